@@ -42,7 +42,7 @@ pub fn restrict_access(path: &Path) {
 /// # Errors
 /// Any I/O error other than `NotFound`.
 pub fn remove(path: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_file(path))
+    optional(fs::remove_file(path)).map(drop)
 }
 
 /// Removes a directory tree if it exists.
@@ -50,13 +50,14 @@ pub fn remove(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Any I/O error other than `NotFound`.
 pub fn remove_all(dir: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_dir_all(dir))
+    optional(fs::remove_dir_all(dir)).map(drop)
 }
 
-fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
+/// Converts a `NotFound` error to `None`.
+pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
     }
 }
 

@@ -32,6 +32,7 @@ mod replication;
 pub mod runtime;
 pub mod storage;
 pub mod telemetry;
+mod watched;
 
 #[cfg(test)]
 mod testing;

@@ -19,8 +19,8 @@ use uuid::Uuid;
 
 use crate::blocking;
 use crate::disk::StorageError;
-use crate::hypervisor::workers::{CALL_TIMEOUT, HypervisorWorkers};
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::hypervisor::HypervisorError;
+use crate::hypervisor::workers::{CALL_TIMEOUT, DriverCall, HypervisorWorkers};
 use crate::migration::{MigrationSource, tunnel};
 use crate::storage::layout::VmFiles;
 
@@ -152,7 +152,7 @@ impl RpcHandler {
     /// Runs a hypervisor call on a worker thread.
     async fn call<T: Send + 'static>(
         &self,
-        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+        operation: impl DriverCall<T>,
     ) -> Result<T, CallRejection> {
         self.workers.call(operation).await.map_err(rejection_of)
     }
@@ -161,7 +161,7 @@ impl RpcHandler {
     /// lifecycle operations.
     async fn call_slow<T: Send + 'static>(
         &self,
-        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+        operation: impl DriverCall<T>,
     ) -> Result<T, CallRejection> {
         let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.slow_calls).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(CallRejection::Busy) };

@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 use crate::blocking;
 use crate::control::rpc::RpcHandler;
-use crate::disk::StorageError;
+use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::ReplicaStore;
 use crate::storage::images::{BlobSource, FetchedChunk, stored_max};
@@ -185,8 +185,11 @@ pub struct MemberBlobs {
 }
 
 impl MemberBlobs {
-    /// Returns the connected members in round-robin order.
-    fn sessions(&self) -> Result<Vec<(MemberId, Session)>, StorageError> {
+    /// Tries `fetch` on each connected member, in round-robin order, until it succeeds.
+    async fn try_members<T, F>(&self, fetch: impl Fn(Session) -> F) -> StorageResult<T>
+    where
+        F: Future<Output = Result<T, String>>,
+    {
         let mut sessions = self.links.sessions();
         if sessions.is_empty() {
             let text = "no member is connected to fetch the image from";
@@ -194,47 +197,32 @@ impl MemberBlobs {
         }
         let first = self.next_member.fetch_add(1, Ordering::Relaxed) % sessions.len();
         sessions.rotate_left(first);
-        Ok(sessions)
+        let mut failure = String::new();
+        for (member, session) in sessions {
+            failure = match tokio::time::timeout(BLOB_TIMEOUT, fetch(session)).await {
+                Ok(Ok(blob)) => return Ok(blob),
+                Ok(Err(text)) => format!("member {member}: {text}"),
+                Err(_) => format!("member {member}: no blob within {BLOB_TIMEOUT:?}"),
+            };
+        }
+        Err(StorageError::Unavailable(format!("cannot fetch the image: {failure}")))
     }
 }
 
 impl BlobSource for MemberBlobs {
-    async fn fetch(&self, digest: Digest, max: usize) -> Result<Bytes, StorageError> {
-        let mut failure = String::new();
-        for (member, session) in self.sessions()? {
-            match with_timeout(fetch(&session, digest, max)).await {
-                Ok(blob) => return Ok(blob),
-                Err(text) => failure = format!("member {member}: {text}"),
-            }
-        }
-        Err(StorageError::Unavailable(format!("cannot fetch the image: {failure}")))
+    async fn fetch(&self, digest: Digest, max: usize) -> StorageResult<Bytes> {
+        self.try_members(|session| async move { fetch(&session, digest, max).await }).await
     }
 
-    async fn fetch_delta(
-        &self,
-        chunk: ImageChunk,
-        base: Bytes,
-    ) -> Result<FetchedChunk, StorageError> {
-        let mut failure = String::new();
-        for (member, session) in self.sessions()? {
-            match with_timeout(fetch_delta(&session, chunk, base.clone())).await {
-                Ok(blob) => return Ok(blob),
-                Err(text) => failure = format!("member {member}: {text}"),
-            }
-        }
-        Err(StorageError::Unavailable(format!("cannot fetch the image: {failure}")))
+    async fn fetch_delta(&self, chunk: ImageChunk, base: Bytes) -> StorageResult<FetchedChunk> {
+        self.try_members(|session| fetch_delta(session, chunk, base.clone())).await
     }
-}
-
-async fn with_timeout<T>(fetch: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let fetched = tokio::time::timeout(BLOB_TIMEOUT, fetch).await;
-    fetched.unwrap_or_else(|_| Err(format!("no blob within {BLOB_TIMEOUT:?}")))
 }
 
 /// Fetches a chunk either compressed or as a delta against `base`, whichever the member finds
 /// smaller.
 async fn fetch_delta(
-    session: &Session,
+    session: Session,
     chunk: ImageChunk,
     base: Bytes,
 ) -> Result<FetchedChunk, String> {
@@ -255,7 +243,7 @@ async fn fetch_delta(
         Ok(content) => Ok(FetchedChunk::Content(content)),
         Err(error) => {
             tracing::warn!(%error, "cannot apply blob delta; fetching the full blob");
-            fetch(session, chunk.digest, max).await.map(FetchedChunk::Stored)
+            fetch(&session, chunk.digest, max).await.map(FetchedChunk::Stored)
         }
     }
 }

@@ -22,6 +22,9 @@ pub enum StorageError {
     Refused(String),
 }
 
+/// Result of an operation that can fail with [`StorageError`].
+pub type StorageResult<T> = Result<T, StorageError>;
+
 /// Source and destination of one disk copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCopy {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 
-use crate::disk::StorageError;
+use crate::disk::{StorageError, StorageResult};
 use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
@@ -29,8 +29,8 @@ pub fn ensure(
     image: &ImageFile,
     base: &Path,
     size: Option<ByteCount>,
-) -> Result<(), StorageError> {
-    if path.try_exists().map_err(|error| disk(&error))? {
+) -> StorageResult<()> {
+    if path.try_exists().map_err(disk)? {
         return size.map_or(Ok(()), |size| grow(path, size));
     }
     if let Some(size) = size.filter(|size| *size < image.virtual_size) {
@@ -50,7 +50,7 @@ pub fn copy(
     to: &Path,
     base: Option<&(ImageFile, PathBuf)>,
     should_abort: &dyn Fn() -> bool,
-) -> Result<(), StorageError> {
+) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     command.args(["convert", "-q", "-f", "qcow2", "-O", "qcow2"]);
     if let Some((image, base)) = base {
@@ -87,7 +87,7 @@ pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
 ///
 /// # Errors
 /// If `qemu-img` fails.
-pub fn flatten(path: &Path) -> Result<(), StorageError> {
+pub fn flatten(path: &Path) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     // No timeout, because the duration depends on the image size.
     run(command.args(["rebase", "-q", "-f", "qcow2", "-b", ""]).arg(path), &|| false)
@@ -97,7 +97,7 @@ pub fn flatten(path: &Path) -> Result<(), StorageError> {
 ///
 /// # Errors
 /// If `qemu-img` fails.
-pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> Result<(), StorageError> {
+pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image), "-b"]);
     run(command.arg(base).arg(path), &default_deadline())
@@ -111,14 +111,14 @@ fn format_of(image: &ImageFile) -> &'static str {
 ///
 /// # Errors
 /// If the file cannot be accessed or `qemu-img` fails.
-pub fn ensure_empty(path: &Path, size: ByteCount) -> Result<(), StorageError> {
-    match path.try_exists().map_err(|error| disk(&error))? {
+pub fn ensure_empty(path: &Path, size: ByteCount) -> StorageResult<()> {
+    match path.try_exists().map_err(disk)? {
         true => grow(path, size),
         false => create(path, &[], Some(size)),
     }
 }
 
-fn create(path: &Path, options: &[&OsStr], size: Option<ByteCount>) -> Result<(), StorageError> {
+fn create(path: &Path, options: &[&OsStr], size: Option<ByteCount>) -> StorageResult<()> {
     let temp_path = path.with_extension("draft");
     let mut command = Command::new("qemu-img");
     command.args(["create", "-q", "-f", "qcow2"]).args(options).arg(&temp_path);
@@ -127,15 +127,15 @@ fn create(path: &Path, options: &[&OsStr], size: Option<ByteCount>) -> Result<()
     }
     run(&mut command, &default_deadline())?;
     files::restrict_access(&temp_path);
-    File::open(&temp_path).and_then(|file| file.sync_all()).map_err(|error| disk(&error))?;
-    files::rename_durably(&temp_path, path).map_err(|error| disk(&error))
+    File::open(&temp_path).and_then(|file| file.sync_all()).map_err(disk)?;
+    files::rename_durably(&temp_path, path).map_err(disk)
 }
 
 /// Grows the disk's virtual size to at least `size`.
 ///
 /// # Errors
 /// If the header cannot be read or `qemu-img` fails.
-pub fn grow(path: &Path, size: ByteCount) -> Result<(), StorageError> {
+pub fn grow(path: &Path, size: ByteCount) -> StorageResult<()> {
     if size_of(path)? >= size {
         return Ok(());
     }
@@ -148,11 +148,9 @@ pub fn grow(path: &Path, size: ByteCount) -> Result<(), StorageError> {
 ///
 /// # Errors
 /// If the header cannot be read.
-pub fn size_of(path: &Path) -> Result<ByteCount, StorageError> {
+pub fn size_of(path: &Path) -> StorageResult<ByteCount> {
     let mut header = [0; HEADER_BYTES as usize];
-    File::open(path)
-        .and_then(|mut file| file.read_exact(&mut header))
-        .map_err(|error| disk(&error))?;
+    File::open(path).and_then(|mut file| file.read_exact(&mut header)).map_err(disk)?;
     Ok(ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default()))
 }
 
@@ -161,8 +159,8 @@ pub fn size_of(path: &Path) -> Result<ByteCount, StorageError> {
 ///
 /// # Errors
 /// If the image has a backing or external data file, or is not readable qcow2.
-pub fn check_base(path: &Path) -> Result<(), StorageError> {
-    let rejection = rejection_of(&header_of(path).map_err(|error| disk(&error))?);
+pub fn check_base(path: &Path) -> StorageResult<()> {
+    let rejection = rejection_of(&header_of(path).map_err(disk)?);
     rejection.map_or(Ok(()), |text| Err(StorageError::Refused(format!("the image's disk {text}"))))
 }
 
@@ -216,14 +214,14 @@ fn default_deadline() -> impl Fn() -> bool {
 }
 
 /// Runs `command` to completion, killing it if `should_abort` returns true.
-fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> Result<(), StorageError> {
+fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> StorageResult<()> {
     let child = command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| StorageError::Refused(format!("cannot run qemu-img: {error}")))?;
-    let (status, text) = wait(child, should_abort).map_err(|error| disk(&error))?;
+    let (status, text) = wait(child, should_abort).map_err(disk)?;
     match status {
         Some(true) => Ok(()),
         Some(false) => Err(StorageError::Refused(format!("qemu-img: {}", text.trim()))),
@@ -252,7 +250,7 @@ fn wait(mut child: Child, should_abort: &dyn Fn() -> bool) -> io::Result<(Option
     Ok((status, text))
 }
 
-fn disk(error: &io::Error) -> StorageError {
+fn disk(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot prepare disk: {error}"))
 }
 

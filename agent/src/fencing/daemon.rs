@@ -27,6 +27,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::fencing::lease_file::{LeaseFile, LeaseRecord};
+use crate::files;
 use crate::hypervisor::libvirt::PIDS_DIR;
 use watchdog::Watchdog;
 pub(crate) use watchdog::is_watchdog;
@@ -127,10 +128,7 @@ fn guests(pids_dir: &Path, vms: &BTreeSet<VmId>) -> impl Iterator<Item = (VmId, 
 /// Returns the VM and process that a pid file refers to. The VM is identified by QEMU's `-uuid`
 /// argument, because an adopted domain keeps its original name until its next start.
 fn guest_of(file: &Path) -> io::Result<Option<(VmId, OwnedFd)>> {
-    let text = match fs::read_to_string(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text?,
-    };
+    let Some(text) = files::optional(fs::read_to_string(file))? else { return Ok(None) };
     let Some(pid) = text.trim().parse().ok().and_then(Pid::from_raw) else {
         return Err(io::Error::other(format!("invalid pid {text:?}")));
     };

@@ -22,7 +22,7 @@ mod unmanaged;
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
@@ -30,6 +30,7 @@ use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
@@ -37,7 +38,8 @@ use virt::error::{Error, ErrorDomain, ErrorNumber};
 use super::domain_xml::{self, DomainType};
 use super::migrations::MigrationDriver;
 use super::{
-    Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, unsupported,
+    Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
+    unsupported,
 };
 use crate::disk::DiskCopy;
 use connection::Connection;
@@ -85,10 +87,7 @@ impl Libvirt {
     }
 
     /// Runs `call` on the connection, which is opened first if there is none.
-    fn call<T>(
-        &self,
-        call: impl FnOnce(&Connection) -> Result<T, CallError>,
-    ) -> Result<T, HypervisorError> {
+    fn call<T>(&self, call: impl FnOnce(&Connection) -> CallResult<T>) -> HypervisorResult<T> {
         let connection = self.connection()?;
         call(&connection).map_err(|error| {
             let error = error.classify(&connection);
@@ -99,24 +98,24 @@ impl Libvirt {
         })
     }
 
-    fn connection(&self) -> Result<Arc<Connection>, HypervisorError> {
+    fn connection(&self) -> HypervisorResult<Arc<Connection>> {
         if let Some(connection) = self.live_connection() {
             return Ok(connection);
         }
         // Connect without holding the lock, so that a hung attempt does not block later calls.
         let opened = Arc::new(self.open(Arc::clone(&self.sink))?);
-        let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.connection.lock();
         Ok(Arc::clone(held.get_or_insert_with(|| Arc::clone(&opened))))
     }
 
-    fn open(&self, sink: EventSink) -> Result<Connection, HypervisorError> {
+    fn open(&self, sink: EventSink) -> HypervisorResult<Connection> {
         Connection::open(&self.uri, sink)
             .map_err(|error| HypervisorError::Unreachable(error.message().to_owned()))
     }
 
     /// Returns the cached connection if it is still alive.
     fn live_connection(&self) -> Option<Arc<Connection>> {
-        let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.connection.lock();
         let (live, gone) = match held.take() {
             Some(connection) if connection.is_alive() => (Some(connection), None),
             gone => (None, gone),
@@ -129,12 +128,12 @@ impl Libvirt {
     }
 
     fn forget(&self, lost: &Arc<Connection>) {
-        let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.connection.lock();
         held.take_if(|connection| Arc::ptr_eq(connection, lost));
     }
 
     /// Returns the domain type, probing for KVM on the first call.
-    fn domain_type(&self, connection: &Connection) -> Result<DomainType, CallError> {
+    fn domain_type(&self, connection: &Connection) -> CallResult<DomainType> {
         match self.known_type() {
             Some(known) => Ok(known),
             None => self.find_type(connection),
@@ -142,10 +141,10 @@ impl Libvirt {
     }
 
     fn known_type(&self) -> Option<DomainType> {
-        *self.domain_type.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.domain_type.lock()
     }
 
-    fn find_type(&self, connection: &Connection) -> Result<DomainType, CallError> {
+    fn find_type(&self, connection: &Connection) -> CallResult<DomainType> {
         let found = match self.acceleration {
             _ if self.uri.starts_with("test:") => DomainType::Test,
             Acceleration::Kvm => DomainType::Kvm,
@@ -162,14 +161,14 @@ impl Libvirt {
                 }
             },
         };
-        *self.domain_type.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+        *self.domain_type.lock() = Some(found);
         Ok(found)
     }
 }
 
 /// Returns the reason why KVM is unusable, if any. Starts a probe guest, because on some machines
 /// `/dev/kvm` opens and creates vCPUs but QEMU still fails.
-fn why_no_kvm(connection: &Connection) -> Result<Option<HypervisorError>, CallError> {
+fn why_no_kvm(connection: &Connection) -> CallResult<Option<HypervisorError>> {
     let probe = DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()));
     let probed = match connection.offers_kvm().and_then(|()| kvm::probe()) {
         Ok(()) => connection.try_run(&domain_xml::render(&probe, DomainType::Kvm)),
@@ -184,7 +183,7 @@ fn why_no_kvm(connection: &Connection) -> Result<Option<HypervisorError>, CallEr
 }
 
 impl Hypervisor for Libvirt {
-    fn host_info(&self) -> Result<HostInfo, HypervisorError> {
+    fn host_info(&self) -> HypervisorResult<HostInfo> {
         self.call(|connection| {
             let domain_type = match self.known_type() {
                 // After a fallback to TCG, probe again, because KVM may have been fixed.
@@ -209,11 +208,11 @@ impl Hypervisor for Libvirt {
         })
     }
 
-    fn networks(&self) -> Result<Option<HostNetworks>, HypervisorError> {
+    fn networks(&self) -> HypervisorResult<Option<HostNetworks>> {
         self.call(|connection| network::all(connection, self.domain_type(connection)?))
     }
 
-    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
+    fn domains(&self) -> HypervisorResult<Vec<DomainInfo>> {
         self.call(|connection| {
             let records = connection.states()?;
             let with_snapshots = connection.with_snapshots()?;
@@ -229,14 +228,14 @@ impl Hypervisor for Libvirt {
         })
     }
 
-    fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError> {
+    fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
         self.call(|connection| {
             let records = connection.stats()?;
             Ok(records.iter().map(|record| (record.id, record.counters())).collect())
         })
     }
 
-    fn define(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn define(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| {
             if let Some(other) = connection.domain_named(spec.name.as_str())?
                 && other != spec.vm
@@ -263,21 +262,21 @@ impl Hypervisor for Libvirt {
         })
     }
 
-    fn start(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn start(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| connection.start(vm))
     }
 
-    fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn shutdown(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| {
             guest_agent::shut_down(&self.uri, &connection.awake(vm)?, &self.powering_off)
         })
     }
 
-    fn destroy(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn destroy(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| connection.destroy(vm))
     }
 
-    fn undefine(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn undefine(&self, vm: VmId) -> HypervisorResult<()> {
         let undefined = self.call(|connection| connection.undefine(vm));
         match undefined {
             Err(HypervisorError::NotFound) => Ok(()),
@@ -285,39 +284,39 @@ impl Hypervisor for Libvirt {
         }
     }
 
-    fn pause(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn pause(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| connection.pause(vm))
     }
 
-    fn resume(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn resume(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| connection.resume(vm))
     }
 
-    fn reset(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn reset(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| connection.reset(vm))
     }
 
-    fn adjust(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| connection.adjust(spec))
     }
 
-    fn record_revision(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn record_revision(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| connection.record_revision(spec.vm, spec.revision))
     }
 
-    fn snapshots(&self, vm: VmId) -> Result<Vec<VmSnapshot>, HypervisorError> {
+    fn snapshots(&self, vm: VmId) -> HypervisorResult<Vec<VmSnapshot>> {
         self.call(|connection| connection.snapshots(vm))
     }
 
-    fn take_snapshot(&self, vm: VmId, name: &Name) -> Result<(), HypervisorError> {
+    fn take_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
         self.call(|connection| connection.take_snapshot(vm, &domain_xml::snapshot(name)))
     }
 
-    fn revert(&self, vm: VmId, name: &Name) -> Result<Generation, HypervisorError> {
+    fn revert(&self, vm: VmId, name: &Name) -> HypervisorResult<Generation> {
         self.call(|connection| connection.revert(vm, name.as_str()))
     }
 
-    fn delete_snapshot(&self, vm: VmId, name: &Name) -> Result<(), HypervisorError> {
+    fn delete_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
         self.call(|connection| connection.delete_snapshot(vm, name.as_str()))
     }
 
@@ -326,49 +325,48 @@ impl Hypervisor for Libvirt {
         vm: VmId,
         disks: &[DiskCopy],
         should_abort: &dyn Fn() -> bool,
-    ) -> Result<Vec<DiskCopy>, HypervisorError> {
+    ) -> HypervisorResult<Vec<DiskCopy>> {
         self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
     }
 
-    fn open_port(&self, vm: VmId, port: ConsoleKind) -> Result<UnixStream, HypervisorError> {
+    fn open_port(&self, vm: VmId, port: ConsoleKind) -> HypervisorResult<UnixStream> {
         self.call(|connection| match port {
             ConsoleKind::Serial => console::serial(&self.uri, vm),
             ConsoleKind::Vnc => console::screen(&connection.domain(vm)?),
         })
     }
 
-    fn screenshot(&self, vm: VmId) -> Result<Vec<u8>, HypervisorError> {
+    fn screenshot(&self, vm: VmId) -> HypervisorResult<Vec<u8>> {
         self.call(|connection| connection.screenshot(vm))
     }
 
-    fn identity(&self, vm: VmId) -> Result<GuestIdentity, HypervisorError> {
+    fn identity(&self, vm: VmId) -> HypervisorResult<GuestIdentity> {
         self.call(|connection| connection.identity(vm))
     }
 
     fn unmanaged_domains(
         &self,
         is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<UnmanagedDomain>, HypervisorError> {
+    ) -> HypervisorResult<Vec<UnmanagedDomain>> {
         self.call(|connection| connection.unmanaged(self.domain_type(connection)?, is_wanted))
     }
 
-    fn definition(&self, vm: VmId) -> Result<String, HypervisorError> {
+    fn definition(&self, vm: VmId) -> HypervisorResult<String> {
         self.call(|connection| connection.definition(vm))
     }
 
-    fn live_definition(&self, vm: VmId) -> Result<Option<String>, HypervisorError> {
+    fn live_definition(&self, vm: VmId) -> HypervisorResult<Option<String>> {
         self.call(|connection| connection.live_definition(vm))
     }
 
     /// Drops the shared connection, because a hung call may block others on it.
     fn handle_hang(&self) {
-        let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
-        let hung = held.take();
-        drop(held);
+        let hung = self.connection.lock().take();
+        // Close the connection outside the lock, because closing can block.
         drop(hung);
     }
 
-    fn migrations(&self) -> Result<&dyn MigrationDriver, HypervisorError> {
+    fn migrations(&self) -> HypervisorResult<&dyn MigrationDriver> {
         if self.uri.starts_with("test:") { Err(unsupported("migration")) } else { Ok(self) }
     }
 
@@ -391,6 +389,9 @@ enum CallError {
     Busy(String),
     Unreachable(String),
 }
+
+/// Result of an operation that can fail with [`CallError`].
+type CallResult<T> = Result<T, CallError>;
 
 impl From<Error> for CallError {
     fn from(error: Error) -> Self {

@@ -12,7 +12,7 @@ use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
-use super::{DomainDisk, HypervisorError, NicLink};
+use super::{DomainDisk, HypervisorResult, NicLink};
 
 /// Longest time that a guest may stay paused while its disk mirrors start.
 pub(crate) const MIRROR_START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -21,7 +21,7 @@ pub(crate) const MIRROR_START_FAILED: &str = "timed out starting disk mirrors, a
 
 /// Live migration operations of a hypervisor.
 ///
-/// Every fallible method returns a [`HypervisorError`], whose variant tells the caller whether to
+/// Every fallible method returns a [`HypervisorError`](super::HypervisorError), whose variant tells the caller whether to
 /// retry.
 pub trait MigrationDriver: Send + Sync {
     /// Migrates a guest with its disks, blocking until the end, and returns the downtime. A stopped
@@ -34,56 +34,56 @@ pub trait MigrationDriver: Send + Sync {
         vm: VmId,
         guest: MigrationMode,
         route: &MigrationRoute,
-    ) -> Result<Duration, HypervisorError>;
+    ) -> HypervisorResult<Duration>;
 
     /// Returns the location of a migrating guest. Reports completion earlier than [`Self::send`],
     /// which also waits for the libvirt daemons to disconnect.
-    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, HypervisorError>;
+    fn guest_location(&self, vm: VmId) -> HypervisorResult<GuestLocation>;
 
     /// Returns a pidfd of the guest's QEMU process, which becomes readable when the process exits.
-    fn process(&self, vm: VmId) -> Result<OwnedFd, HypervisorError>;
+    fn process(&self, vm: VmId) -> HypervisorResult<OwnedFd>;
 
     /// Whether an incoming guest is complete and paused here, and libvirt can no longer roll the
     /// migration back.
-    fn has_arrived(&self, vm: VmId) -> Result<bool, HypervisorError>;
+    fn has_arrived(&self, vm: VmId) -> HypervisorResult<bool>;
 
     /// Makes [`Self::send`] fail, unless the switchover has already happened.
-    fn abort(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn abort(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Sets the maximum downtime of the migration.
-    fn allow_downtime(&self, vm: VmId, downtime: Duration) -> Result<(), HypervisorError>;
+    fn allow_downtime(&self, vm: VmId, downtime: Duration) -> HypervisorResult<()>;
 
     /// Pauses a guest whose disk mirrors are about to start, if its QEMU could miss writes. Returns
     /// the number of mirrors to wait for, or 0 if no pause is needed.
-    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, HypervisorError>;
+    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<usize>;
 
     /// Resumes the guest if `mirrors` mirror jobs have started, and returns whether it did. Must be
     /// called before the switchover.
-    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError>;
+    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> HypervisorResult<bool>;
 
     /// Returns the total bytes that the guest has written to its disks on this host.
-    fn written(&self, vm: VmId) -> Result<ByteCount, HypervisorError>;
+    fn written(&self, vm: VmId) -> HypervisorResult<ByteCount>;
 
     /// Makes each guest disk write wait until it reaches the destination. Not all QEMU versions
     /// support this.
-    fn write_through(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn write_through(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Returns the progress of the outgoing migration, or `None` if there is none.
-    fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError>;
+    fn progress(&self, vm: VmId) -> HypervisorResult<Option<MigrationProgress>>;
 
     /// Starts measuring the memory dirty rate of a running guest that is not yet migrating.
-    fn measure_dirty_rate(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn measure_dirty_rate(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Returns the result of [`Self::measure_dirty_rate`], or `None` during the one-second
     /// measurement.
-    fn dirty_rate(&self, vm: VmId) -> Result<Option<Bitrate>, HypervisorError>;
+    fn dirty_rate(&self, vm: VmId) -> HypervisorResult<Option<Bitrate>>;
 
     /// Aborts any leftover migration job and resumes the guest if it is still here. A VM that was
     /// started only for the transfer is stopped again.
-    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, HypervisorError>;
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus>;
 
     /// Resolves `link` for an incoming guest's NIC, starting the libvirt network if needed.
-    fn resolve_link(&self, link: &NicLink) -> Result<NicLink, HypervisorError>;
+    fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink>;
 
     /// Returns the socket on which this host's libvirt daemon accepts incoming migrations.
     fn control_socket(&self) -> PathBuf;

@@ -45,75 +45,75 @@ pub use simulated::Simulated;
 /// retry.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Returns the host's resources and the hypervisor's version.
-    fn host_info(&self) -> Result<HostInfo, HypervisorError>;
+    fn host_info(&self) -> HypervisorResult<HostInfo>;
 
     /// Lists the bridges and networks that NICs can attach to, or `None` if they cannot be
     /// determined.
-    fn networks(&self) -> Result<Option<HostNetworks>, HypervisorError> {
+    fn networks(&self) -> HypervisorResult<Option<HostNetworks>> {
         Ok(None)
     }
 
     /// Lists all domains, including unmanaged ones, in one call.
-    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError>;
+    fn domains(&self) -> HypervisorResult<Vec<DomainInfo>>;
 
     /// Returns the usage counters of all active domains in one call.
-    fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError>;
+    fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>>;
 
     /// Defines or redefines a domain. A running domain changes at its next start.
-    fn define(&self, spec: &DomainSpec) -> Result<(), HypervisorError>;
+    fn define(&self, spec: &DomainSpec) -> HypervisorResult<()>;
 
     /// Starts a domain. Succeeds if it is already running.
-    fn start(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn start(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Requests a graceful shutdown through the guest agent or the ACPI power button. Resumes a
     /// paused guest first.
-    fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn shutdown(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Forces a domain off. Succeeds if it is already off.
-    fn destroy(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn destroy(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Undefines a stopped domain. Succeeds if it does not exist.
-    fn undefine(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn undefine(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Pauses a guest's vCPUs, keeping its memory.
-    fn pause(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn pause(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Resumes a guest. Succeeds if it is already running.
-    fn resume(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn resume(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Hard-resets an active domain.
-    fn reset(&self, vm: VmId) -> Result<(), HypervisorError>;
+    fn reset(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Applies `spec` to a running guest as far as possible without a restart. Has no effect on a
     /// stopped domain.
     ///
     /// # Errors
     /// [`HypervisorError::Refused`] lists the changes that need a restart.
-    fn adjust(&self, spec: &DomainSpec) -> Result<(), HypervisorError>;
+    fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()>;
 
     /// Records the revision of `spec` in a running domain's metadata, so that snapshots capture it.
-    fn record_revision(&self, _spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn record_revision(&self, _spec: &DomainSpec) -> HypervisorResult<()> {
         Ok(())
     }
 
     /// All snapshots of a domain, the oldest first.
-    fn snapshots(&self, _vm: VmId) -> Result<Vec<VmSnapshot>, HypervisorError> {
+    fn snapshots(&self, _vm: VmId) -> HypervisorResult<Vec<VmSnapshot>> {
         Ok(Vec::new())
     }
 
     /// Takes a snapshot of a domain's disks, and of its memory if it is active.
-    fn take_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
+    fn take_snapshot(&self, _vm: VmId, _name: &Name) -> HypervisorResult<()> {
         Err(unsupported("snapshots"))
     }
 
     /// Reverts disks, memory and hardware to a snapshot, discarding the current state. Returns the
     /// domain's revision at the time of the snapshot.
-    fn revert(&self, _vm: VmId, _name: &Name) -> Result<Generation, HypervisorError> {
+    fn revert(&self, _vm: VmId, _name: &Name) -> HypervisorResult<Generation> {
         Err(unsupported("snapshots"))
     }
 
     /// Deletes a snapshot of a domain.
-    fn delete_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
+    fn delete_snapshot(&self, _vm: VmId, _name: &Name) -> HypervisorResult<()> {
         Err(unsupported("snapshots"))
     }
 
@@ -127,23 +127,23 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _vm: VmId,
         _disks: &[DiskCopy],
         _is_vain: &dyn Fn() -> bool,
-    ) -> Result<Vec<DiskCopy>, HypervisorError> {
+    ) -> HypervisorResult<Vec<DiskCopy>> {
         Err(unsupported("disk copies"))
     }
 
     /// Opens a guest's serial console or VNC display. Opening the console disconnects its previous
     /// user.
-    fn open_port(&self, _vm: VmId, _port: ConsoleKind) -> Result<UnixStream, HypervisorError> {
+    fn open_port(&self, _vm: VmId, _port: ConsoleKind) -> HypervisorResult<UnixStream> {
         Err(unsupported("consoles"))
     }
 
     /// Takes a PNG screenshot of a guest's display.
-    fn screenshot(&self, _vm: VmId) -> Result<Vec<u8>, HypervisorError> {
+    fn screenshot(&self, _vm: VmId) -> HypervisorResult<Vec<u8>> {
         Err(unsupported("screenshots"))
     }
 
     /// Returns the hostname, OS and IP addresses reported by the guest agent.
-    fn identity(&self, _vm: VmId) -> Result<GuestIdentity, HypervisorError> {
+    fn identity(&self, _vm: VmId) -> HypervisorResult<GuestIdentity> {
         Err(unsupported("guest agents"))
     }
 
@@ -152,17 +152,17 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn unmanaged_domains(
         &self,
         _is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<UnmanagedDomain>, HypervisorError> {
+    ) -> HypervisorResult<Vec<UnmanagedDomain>> {
         Ok(Vec::new())
     }
 
     /// Returns a domain's persistent definition in the hypervisor's format, including secrets.
-    fn definition(&self, _vm: VmId) -> Result<String, HypervisorError> {
+    fn definition(&self, _vm: VmId) -> HypervisorResult<String> {
         Err(HypervisorError::NotFound)
     }
 
     /// Returns a domain's live definition, or `None` if it is off.
-    fn live_definition(&self, _vm: VmId) -> Result<Option<String>, HypervisorError> {
+    fn live_definition(&self, _vm: VmId) -> HypervisorResult<Option<String>> {
         Ok(None)
     }
 
@@ -170,7 +170,7 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn handle_hang(&self) {}
 
     /// Returns the migration interface, if this hypervisor can migrate guests.
-    fn migrations(&self) -> Result<&dyn MigrationDriver, HypervisorError> {
+    fn migrations(&self) -> HypervisorResult<&dyn MigrationDriver> {
         Err(unsupported("migration"))
     }
 
@@ -217,6 +217,9 @@ pub enum HypervisorError {
     Refused(String),
 }
 
+/// Result of an operation that can fail with [`HypervisorError`].
+pub type HypervisorResult<T> = Result<T, HypervisorError>;
+
 /// An asynchronous notification from the hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HypervisorEvent {
@@ -254,7 +257,7 @@ pub fn open(
     bridge: Option<LocalName>,
     data_dir: &Path,
     sink: EventSink,
-) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
+) -> HypervisorResult<Arc<dyn Hypervisor>> {
     if uri.starts_with(simulated::SCHEME) {
         return Ok(Arc::new(Simulated::open(uri, data_dir, sink)?));
     }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
@@ -14,8 +13,11 @@ use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_protocol::encoding::record;
 use novacron_protocol::{ByteCount, Name, VcpuCount, VmId};
+use parking_lot::{Mutex, MutexGuard};
 
-use super::{DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorEvent};
+use super::{
+    DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorEvent, HypervisorResult,
+};
 use crate::files;
 
 /// URI prefix that selects the simulated hypervisor.
@@ -65,7 +67,7 @@ impl Simulated {
     ///
     /// # Errors
     /// If the URI or the saved domains are invalid.
-    pub fn open(uri: &str, data_dir: &Path, sink: EventSink) -> Result<Self, HypervisorError> {
+    pub fn open(uri: &str, data_dir: &Path, sink: EventSink) -> HypervisorResult<Self> {
         let options = SimulatedOptions::parse(uri).map_err(HypervisorError::Refused)?;
         let file = data_dir.join(FILE);
         let domains = load(&file).map_err(HypervisorError::Refused)?;
@@ -77,10 +79,10 @@ impl Simulated {
         if !self.options.latency.is_zero() {
             std::thread::sleep(self.options.latency);
         }
-        self.domains.lock().unwrap_or_else(PoisonError::into_inner)
+        self.domains.lock()
     }
 
-    fn save(&self, domains: &Domains) -> Result<(), HypervisorError> {
+    fn save(&self, domains: &Domains) -> HypervisorResult<()> {
         let refuse = |detail: String| HypervisorError::Refused(detail);
         let bytes =
             record::encode(FILE_VERSION, domains).map_err(|error| refuse(error.to_string()))?;
@@ -89,7 +91,7 @@ impl Simulated {
     }
 
     /// Sets a domain's state to `to`. Fails unless its current state is in `from`.
-    fn switch(&self, vm: VmId, from: &[PowerState], to: PowerState) -> Result<(), HypervisorError> {
+    fn switch(&self, vm: VmId, from: &[PowerState], to: PowerState) -> HypervisorResult<()> {
         let mut domains = self.call();
         let domain = domains.get_mut(&vm).ok_or(HypervisorError::NotFound)?;
         if !from.contains(&domain.power) {
@@ -108,7 +110,7 @@ const ANY: &[PowerState] = &[PowerState::Off, PowerState::On, PowerState::Paused
 const UP: &[PowerState] = &[PowerState::On, PowerState::Paused];
 
 impl Hypervisor for Simulated {
-    fn host_info(&self) -> Result<HostInfo, HypervisorError> {
+    fn host_info(&self) -> HypervisorResult<HostInfo> {
         Ok(HostInfo {
             description: "simulated".to_owned(),
             cpus: self.options.cpus,
@@ -119,7 +121,7 @@ impl Hypervisor for Simulated {
         })
     }
 
-    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
+    fn domains(&self) -> HypervisorResult<Vec<DomainInfo>> {
         let domains = self.call();
         let state = |domain: &SimulatedDomain| match domain.power {
             PowerState::Off => DomainState::Off,
@@ -129,7 +131,7 @@ impl Hypervisor for Simulated {
         Ok(domains.iter().map(|(id, domain)| DomainInfo::new(*id, state(domain))).collect())
     }
 
-    fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError> {
+    fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
         let ran_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let counters = |memory: ByteCount| VmCounters {
             cpu_time_ns: ran_ns / 100 * CPU_SHARE_PERCENT,
@@ -141,7 +143,7 @@ impl Hypervisor for Simulated {
         Ok(running.map(|(id, domain)| (*id, counters(domain.memory))).collect())
     }
 
-    fn define(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn define(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         let mut domains = self.call();
         let taken = domains.iter().any(|(id, domain)| *id != spec.vm && domain.name == spec.name);
         if taken {
@@ -154,31 +156,31 @@ impl Hypervisor for Simulated {
         self.save(&domains)
     }
 
-    fn start(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn start(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, ANY, PowerState::On)
     }
 
-    fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn shutdown(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, ANY, PowerState::Off)
     }
 
-    fn destroy(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn destroy(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, ANY, PowerState::Off)
     }
 
-    fn pause(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn pause(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, UP, PowerState::Paused)
     }
 
-    fn resume(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn resume(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, UP, PowerState::On)
     }
 
-    fn reset(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn reset(&self, vm: VmId) -> HypervisorResult<()> {
         self.switch(vm, UP, PowerState::On)
     }
 
-    fn undefine(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn undefine(&self, vm: VmId) -> HypervisorResult<()> {
         let mut domains = self.call();
         if domains.get(&vm).is_some_and(|domain| domain.power != PowerState::Off) {
             return Err(HypervisorError::Refused("cannot undefine a running domain".to_owned()));
@@ -189,7 +191,7 @@ impl Hypervisor for Simulated {
         }
     }
 
-    fn adjust(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+    fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.define(spec)
     }
 

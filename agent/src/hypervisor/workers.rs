@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use super::migrations::MigrationDriver;
-use super::{Hypervisor, HypervisorError};
+use super::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::blocking;
 
 /// Maximum concurrent calls. libvirt gains no throughput from more.
@@ -22,6 +22,14 @@ const CALLS_MAX: usize = 4;
 const HUNG_MAX: usize = 28;
 /// Default timeout; longer than the 30 s that libvirt itself waits for a busy domain.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// A closure that calls the hypervisor on a worker thread.
+pub(crate) trait DriverCall<T>:
+    FnOnce(&dyn Hypervisor) -> HypervisorResult<T> + Send + 'static
+{
+}
+
+impl<T, F: FnOnce(&dyn Hypervisor) -> HypervisorResult<T> + Send + 'static> DriverCall<T> for F {}
 
 /// Runs hypervisor calls on worker threads. Clones share the same concurrency limit.
 #[derive(Debug, Clone)]
@@ -56,8 +64,8 @@ impl HypervisorWorkers {
     /// Runs `call` once a slot is free. Fails with [`HypervisorError::TimedOut`] if it hangs.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-    ) -> Result<T, HypervisorError> {
+        call: impl DriverCall<T>,
+    ) -> HypervisorResult<T> {
         let (result_tx, result_rx) = oneshot::channel();
         // A separate task keeps the slot and the timeout in force if the caller is cancelled.
         tokio::spawn(self.clone().supervise(call, result_tx));
@@ -67,24 +75,24 @@ impl HypervisorWorkers {
     /// Runs a migration operation through [`Self::call`].
     pub(crate) async fn call_migration<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn MigrationDriver) -> Result<T, HypervisorError> + Send + 'static,
-    ) -> Result<T, HypervisorError> {
+        call: impl FnOnce(&dyn MigrationDriver) -> HypervisorResult<T> + Send + 'static,
+    ) -> HypervisorResult<T> {
         self.call(|hypervisor| call(hypervisor.migrations()?)).await
     }
 
     /// Runs `call` immediately and without a timeout, for work such as a migration that takes hours.
     pub(crate) async fn call_unlimited<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-    ) -> Result<T, HypervisorError> {
+        call: impl DriverCall<T>,
+    ) -> HypervisorResult<T> {
         let hypervisor = Arc::clone(&self.hypervisor);
         blocking::run_long(move || call(&*hypervisor)).await?
     }
 
     async fn supervise<T: Send + 'static>(
         self,
-        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-        result_tx: oneshot::Sender<Result<T, HypervisorError>>,
+        call: impl DriverCall<T>,
+        result_tx: oneshot::Sender<HypervisorResult<T>>,
     ) {
         let slot = self.slots.acquire().await;
         let mut running = pin!(self.call_unlimited(call));

@@ -1,8 +1,8 @@
 //! The destination side of a live migration.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use novacron_protocol::migration::MigrationSocket;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, DestinationStatus};
 use novacron_protocol::{HostId, VmId};
 use novacron_transport::{IncomingCall, SessionError};
+use parking_lot::Mutex;
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -22,7 +23,7 @@ use super::cache::{CacheEntry, MigrationCache, extension};
 use super::socket_dir::SocketDir;
 use crate::blocking;
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{DomainNic, HypervisorError, NicLink, nic_mapping};
+use crate::hypervisor::{DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping};
 use crate::migration::tunnel;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
@@ -40,11 +41,12 @@ pub(crate) struct MigrationDestination {
     opened: Arc<Notify>,
 }
 
-/// The source host and attempt number of a migration.
+/// Identifies one migration attempt: the VM, its source host and the attempt number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SourceAttempt {
-    host: HostId,
-    attempt: u32,
+pub(crate) struct SourceAttempt {
+    pub(crate) vm: VmId,
+    pub(crate) host: HostId,
+    pub(crate) attempt: u32,
 }
 
 /// State of one incoming migration.
@@ -61,22 +63,16 @@ struct IncomingMigration {
     consumed: BTreeMap<MigrationSocket, watch::Sender<u64>>,
 }
 
-/// A request from the source host `from` that the event loop must decide.
-#[derive(Debug)]
-pub(crate) struct MigrationRequest {
-    pub(crate) vm: VmId,
-    pub(crate) from: HostId,
-    pub(crate) attempt: u32,
-    pub(crate) query: MigrationQuery,
-}
+/// A request from a migration source that the event loop must decide.
+pub(crate) type MigrationRequest = (SourceAttempt, MigrationQuery);
 
 /// The kind of a [`MigrationRequest`], with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum MigrationQuery {
     /// Asks whether this host is ready to receive the VM. The response includes the VM's NICs.
-    Prepare { response_tx: oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)> },
+    Prepare(oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)>),
     /// Hands ownership of the VM to this host.
-    HandOver { response_tx: oneshot::Sender<bool> },
+    HandOver(oneshot::Sender<bool>),
 }
 
 /// How long a response may wait for this host to become ready. The source times out after 10 s and
@@ -94,6 +90,10 @@ const PREPARE_POLL: Duration = Duration::from_millis(10);
 /// Send buffer towards QEMU, capped by `net.core.wmem_max`. It holds a whole disk write, which
 /// avoids five wakeups per write.
 const SOCKET_BYTES: usize = 1 << 20;
+
+const UNEXPECTED: &str = "the destination does not expect this VM";
+const NOT_CACHED: &str = "the migration cache has no entry for this VM";
+const STOPPING: &str = "the agent is stopping";
 
 impl MigrationDestination {
     pub(crate) fn new(
@@ -113,7 +113,7 @@ impl MigrationDestination {
 
     /// Drops the incoming migrations of a session that has ended.
     pub(crate) fn close(&self, session_id: u64) {
-        self.incoming().retain(|_, migration| migration.session_id != session_id);
+        self.incoming.lock().retain(|_, migration| migration.session_id != session_id);
     }
 
     /// Handles a migration RPC from the agent of `host` on session `session_id`.
@@ -123,77 +123,62 @@ impl MigrationDestination {
         session_id: u64,
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
+        let from = |vm, attempt| SourceAttempt { vm, host, attempt };
         let response = match *call.request() {
-            CallRequest::PrepareMigration { vm, attempt, socket_dir_id: socket_dir } => {
-                self.prepare(vm, SourceAttempt { host, attempt }, session_id, socket_dir).await
+            CallRequest::PrepareMigration { vm, attempt, socket_dir_id } => {
+                let status = self.prepare(from(vm, attempt), session_id, socket_dir_id).await;
+                status.map_or_else(unavailable, CallResponse::DestinationStatus)
             }
             CallRequest::ConfirmMigration { vm, attempt } => {
-                self.take_over(vm, SourceAttempt { host, attempt }).await
+                self.take_over(from(vm, attempt)).await
             }
             CallRequest::MigrationSocket { vm, attempt, socket } => {
-                return self.carry(call, vm, SourceAttempt { host, attempt }, socket, None).await;
+                return self.forward(call, from(vm, attempt), socket, None).await;
             }
             CallRequest::DeduplicatedSocket { vm, attempt, socket } => {
-                let from = SourceAttempt { host, attempt };
-                match self.cache_entry(vm, from) {
-                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
-                    cached => return self.carry(call, vm, from, socket, cached).await,
+                match self.cache_entry(from(vm, attempt)) {
+                    None => unavailable(NOT_CACHED),
+                    cached => return self.forward(call, from(vm, attempt), socket, cached).await,
                 }
             }
-            CallRequest::AwaitTransfer { vm, attempt } => {
-                match self.with_migration(vm, SourceAttempt { host, attempt }, |_| ()) {
-                    Some(()) => self.await_arrived(vm).await,
-                    None => unavailable("the destination does not expect this VM".to_owned()),
-                }
+            CallRequest::AwaitTransfer { vm, attempt } if self.expects(from(vm, attempt)) => {
+                done(self.await_arrived(vm).await)
             }
+            CallRequest::AwaitTransfer { .. } => unavailable(UNEXPECTED),
             CallRequest::MemoryConsumed { vm, attempt } => {
-                return report_consumed(
-                    call,
-                    self.consumed(vm, SourceAttempt { host, attempt }, MigrationSocket::Memory),
-                )
-                .await;
+                let consumed = self.consumed(from(vm, attempt), MigrationSocket::Memory);
+                return report_consumed(call, consumed).await;
             }
             CallRequest::MultifdConsumed { vm, attempt, number } => {
-                let socket = MigrationSocket::Multifd(number);
-                return report_consumed(
-                    call,
-                    self.consumed(vm, SourceAttempt { host, attempt }, socket),
-                )
-                .await;
+                let consumed = self.consumed(from(vm, attempt), MigrationSocket::Multifd(number));
+                return report_consumed(call, consumed).await;
             }
             CallRequest::MigrationCache { vm, attempt } => {
-                match self.find_cache_entry(vm, SourceAttempt { host, attempt }).await {
-                    Some(signature) => {
-                        let signature_len = signature.len() as u64;
-                        let response = CallResponse::DeltaSignature { signature_len };
-                        return call.respond_with_bytes(&response, signature.into()).await;
-                    }
-                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
+                if let Some(signature) = self.find_cache_entry(from(vm, attempt)).await {
+                    let signature_len = signature.len() as u64;
+                    let response = CallResponse::DeltaSignature { signature_len };
+                    return call.respond_with_bytes(&response, signature.into()).await;
                 }
+                unavailable(NOT_CACHED)
             }
             CallRequest::CacheExtension { vm, attempt } => {
-                match self
-                    .cache_entry(vm, SourceAttempt { host, attempt })
-                    .map(|cached| cached.follow())
-                {
-                    Some(hashes) => {
-                        let (_, there) = call.open_channel(&CallResponse::Done).await?.split();
-                        return extension::send_hashes(hashes, there).await;
-                    }
-                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
+                // Drop the entry before streaming, because the stream ends only when the entry is gone.
+                let hashes = self.cache_entry(from(vm, attempt)).map(|cached| cached.follow());
+                if let Some(hashes) = hashes {
+                    let (_, writer) = call.open_channel(&CallResponse::Done).await?.split();
+                    return extension::send_hashes(hashes, writer).await;
                 }
+                unavailable(NOT_CACHED)
             }
             CallRequest::ConsoleHistory { vm, attempt } => {
                 let before = call.body().read_to_end(CONSOLE_TAIL_BYTES_MAX).await?;
-                self.save_console_history(vm, SourceAttempt { host, attempt }, &before)
+                self.save_console_history(from(vm, attempt), &before)
             }
             CallRequest::Nvram { vm, attempt } => {
                 let nvram = call.body().read_to_end(NVRAM_BYTES_MAX).await?;
-                let expected = self.with_migration(vm, SourceAttempt { host, attempt }, |_| ());
-                match expected.map(|()| self.vms.save_nvram(vm, &nvram)) {
-                    Some(Ok(())) => CallResponse::Done,
-                    Some(Err(error)) => unavailable(error.to_string()),
-                    None => unavailable("the destination does not expect this VM".to_owned()),
+                match self.expects(from(vm, attempt)) {
+                    true => done(self.vms.save_nvram(vm, &nvram)),
+                    false => unavailable(UNEXPECTED),
                 }
             }
             CallRequest::BandwidthProbe => {
@@ -209,63 +194,44 @@ impl MigrationDestination {
 
     async fn prepare(
         &self,
-        vm: VmId,
         from: SourceAttempt,
         session_id: u64,
         socket_dir: u128,
-    ) -> CallResponse {
-        let nics = match self.await_ready(vm, from).await {
-            Some((DestinationReadiness::Ready, nics)) => nics,
-            Some((DestinationReadiness::Preparing, _)) => {
-                return CallResponse::DestinationStatus(DestinationStatus::Preparing);
+    ) -> Result<DestinationStatus, String> {
+        let vm = from.vm;
+        let (readiness, nics) = self.await_ready(from).await.ok_or(STOPPING)?;
+        match readiness {
+            DestinationReadiness::Ready => {}
+            DestinationReadiness::Preparing => return Ok(DestinationStatus::Preparing),
+            DestinationReadiness::Failed(why) => {
+                return Err(format!("the destination cannot prepare for the VM: {why}"));
             }
-            Some((DestinationReadiness::Failed(why), _)) => {
-                return unavailable(format!("the destination cannot prepare for the VM: {why}"));
-            }
-            Some((DestinationReadiness::Unexpected, _)) => {
-                return unavailable(
-                    "the control plane has not assigned the VM to the destination".to_owned(),
-                );
-            }
-            None => return unavailable("the agent is stopping".to_owned()),
-        };
-        let mut places = self.vms.migration_paths(vm, &self.images);
-        match self.resolve_links(nics).await {
-            Ok(default) => {
-                places.extend(default.as_ref().and_then(nic_mapping::default_link_entry))
-            }
-            Err(error) => {
-                return unavailable(format!(
-                    "the destination cannot attach the VM's NICs: {error}"
-                ));
+            DestinationReadiness::Unexpected => {
+                return Err("the control plane has not assigned the VM to the destination".into());
             }
         }
+        let no_network = |error| format!("the destination cannot attach the VM's NICs: {error}");
+        let default = self.resolve_links(nics).await.map_err(no_network)?;
+        let mut paths = self.vms.migration_paths(vm, &self.images);
+        paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
         // The source repeats the request if the response was lost. Keep the cache entry, because
         // the source may already have its signature.
-        let before = self.incoming().remove(&vm).filter(|before| before.from == from);
+        let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
         let cache_entry = before.and_then(|before| before.cache_entry);
-        let socket_dir = match SocketDir::create(socket_dir) {
-            Ok(socket_dir) => socket_dir,
-            Err(error) => {
-                return unavailable(format!(
-                    "cannot create the migration socket directory: {error}"
-                ));
-            }
-        };
+        let socket_dir = SocketDir::create(socket_dir)
+            .map_err(|error| format!("cannot create the migration socket directory: {error}"))?;
         let consumed = BTreeMap::new();
-        self.incoming()
+        self.incoming
+            .lock()
             .insert(vm, IncomingMigration { from, session_id, socket_dir, cache_entry, consumed });
         self.opened.notify_waiters();
         // Best effort: the marker only lets a retry reuse the disk data of an aborted migration.
         let _ = self.vms.mark_arriving(vm);
-        CallResponse::DestinationStatus(DestinationStatus::Ready(places))
+        Ok(DestinationStatus::Ready(paths))
     }
 
     /// Activates the networks of `nics`. Returns this host's default link if any NIC uses it.
-    async fn resolve_links(
-        &self,
-        nics: Vec<DomainNic>,
-    ) -> Result<Option<NicLink>, HypervisorError> {
+    async fn resolve_links(&self, nics: Vec<DomainNic>) -> HypervisorResult<Option<NicLink>> {
         let resolved = self.workers.call_unlimited(move |hypervisor| {
             let mut default = None;
             for nic in nics {
@@ -282,97 +248,82 @@ impl MigrationDestination {
     /// Polls the event loop until this host is ready for the VM, or [`PREPARE_TIMEOUT`] expires.
     async fn await_ready(
         &self,
-        vm: VmId,
         from: SourceAttempt,
     ) -> Option<(DestinationReadiness, Vec<DomainNic>)> {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
-            let (response_tx, response_rx) = oneshot::channel();
-            match self
-                .query_loop(vm, from, MigrationQuery::Prepare { response_tx }, response_rx)
-                .await
-            {
-                // The desired set that assigns the VM may still be in flight.
-                Some((readiness, _))
-                    if readiness != DestinationReadiness::Ready && Instant::now() < until =>
-                {
-                    sleep(PREPARE_POLL).await;
-                }
-                readiness => return readiness,
+            let status = self.query_loop(from, MigrationQuery::Prepare).await?;
+            // The desired set that assigns the VM may still be in flight.
+            if status.0 == DestinationReadiness::Ready || Instant::now() >= until {
+                return Some(status);
             }
+            sleep(PREPARE_POLL).await;
         }
     }
 
     /// Waits until the guest has fully arrived, normally milliseconds after it paused on the
     /// source.
-    async fn await_arrived(&self, vm: VmId) -> CallResponse {
+    async fn await_arrived(&self, vm: VmId) -> HypervisorResult<()> {
         let polled = self.workers.call_unlimited(move |hypervisor| {
             let until = std::time::Instant::now() + PREPARE_TIMEOUT;
             while !hypervisor.migrations()?.has_arrived(vm)? {
                 if std::time::Instant::now() > until {
-                    return Err(HypervisorError::Busy(
-                        "the guest has not fully arrived".to_owned(),
-                    ));
+                    return Err(HypervisorError::Busy("the guest has not fully arrived".into()));
                 }
                 std::thread::sleep(ARRIVAL_POLL);
             }
             Ok(())
         });
-        match polled.await {
-            Ok(()) => CallResponse::Done,
-            Err(error) => unavailable(error.to_string()),
-        }
+        polled.await
     }
 
-    async fn take_over(&self, vm: VmId, from: SourceAttempt) -> CallResponse {
-        let (response_tx, response_rx) = oneshot::channel();
-        match self.query_loop(vm, from, MigrationQuery::HandOver { response_tx }, response_rx).await
-        {
+    async fn take_over(&self, from: SourceAttempt) -> CallResponse {
+        let vm = from.vm;
+        match self.query_loop(from, MigrationQuery::HandOver).await {
             Some(true) => {
                 // The migration is complete, so the cached pages are obsolete.
                 self.forget_cache_entry(vm);
                 let _ = self.vms.mark_arrived(vm);
                 CallResponse::Done
             }
-            Some(false) => unavailable("the destination does not expect this VM".to_owned()),
-            None => unavailable("the agent is stopping".to_owned()),
+            Some(false) => unavailable(UNEXPECTED),
+            None => unavailable(STOPPING),
         }
     }
 
     /// Saves the console history, which is the last message of a migration, and drops the
     /// migration's state.
-    fn save_console_history(&self, vm: VmId, from: SourceAttempt, before: &[u8]) -> CallResponse {
-        if self.with_migration(vm, from, |_| ()).is_none() {
-            return unavailable("the destination does not expect this VM".to_owned());
+    fn save_console_history(&self, from: SourceAttempt, before: &[u8]) -> CallResponse {
+        if !self.expects(from) {
+            return unavailable(UNEXPECTED);
         }
-        self.incoming().remove(&vm);
-        match self.vms.save_console_history(vm, before) {
-            Ok(()) => CallResponse::Done,
-            Err(error) => unavailable(error.to_string()),
-        }
+        self.incoming.lock().remove(&from.vm);
+        done(self.vms.save_console_history(from.vm, before))
+    }
+
+    /// Whether `from` is the attempt that this host has prepared for.
+    fn expects(&self, from: SourceAttempt) -> bool {
+        self.with_migration(from, |_| ()).is_some()
     }
 
     /// Tunnels one hypervisor socket until it closes. The stream may reference pages in `cached`.
-    async fn carry(
+    async fn forward(
         &self,
         call: IncomingCall,
-        vm: VmId,
         from: SourceAttempt,
         socket: MigrationSocket,
         cached: Option<CacheEntry>,
     ) -> Result<(), SessionError> {
-        let local = match self.connect(vm, from, socket).await {
+        let vm = from.vm;
+        let local = match self.connect(from, socket).await {
             Ok(local) => local,
-            Err(error) => return call.respond(&unavailable(error.to_string())).await,
+            Err(error) => return call.respond(&unavailable(error)).await,
         };
         let remote = call.open_channel(&CallResponse::Done).await?;
-        let consumed = self.consumed(vm, from, socket).unwrap_or_default();
+        let consumed = self.consumed(from, socket).unwrap_or_default();
         let _syncing = (socket == MigrationSocket::Disks).then(|| {
-            AbortOnDropHandle::new(tokio::spawn(write_behind(
-                self.vms.clone(),
-                vm,
-                consumed.subscribe(),
-            )))
+            let flush = write_behind(self.vms.clone(), vm, consumed.subscribe());
+            AbortOnDropHandle::new(tokio::spawn(flush))
         });
         let ended = match socket.is_compressed() {
             true => tunnel::receive(local, remote, cached, consumed).await,
@@ -392,26 +343,19 @@ impl MigrationDestination {
     }
 
     /// Returns the counter of bytes delivered to QEMU through `socket`.
-    fn consumed(
-        &self,
-        vm: VmId,
-        from: SourceAttempt,
-        socket: MigrationSocket,
-    ) -> Option<watch::Sender<u64>> {
-        self.with_migration(vm, from, |migration| {
-            migration.consumed.entry(socket).or_default().clone()
-        })
+    fn consumed(&self, from: SourceAttempt, socket: MigrationSocket) -> Option<watch::Sender<u64>> {
+        self.with_migration(from, |migration| migration.consumed.entry(socket).or_default().clone())
     }
 
-    fn cache_entry(&self, vm: VmId, from: SourceAttempt) -> Option<CacheEntry> {
-        self.with_migration(vm, from, |migration| migration.cache_entry.clone()).flatten()
+    fn cache_entry(&self, from: SourceAttempt) -> Option<CacheEntry> {
+        self.with_migration(from, |migration| migration.cache_entry.clone()).flatten()
     }
 
     /// Returns the signature of the VM's cache entry, which migration streams may then reference.
     /// The source sends this request in parallel with the prepare request.
-    async fn find_cache_entry(&self, vm: VmId, from: SourceAttempt) -> Option<Vec<u8>> {
-        let started = Instant::now();
-        timeout(PREPARE_TIMEOUT, self.await_prepared(vm, from)).await.ok()?;
+    async fn find_cache_entry(&self, from: SourceAttempt) -> Option<Vec<u8>> {
+        let (vm, started) = (from.vm, Instant::now());
+        timeout(PREPARE_TIMEOUT, self.await_prepared(from)).await.ok()?;
         // The entry of a VM that just left may still be being written. On timeout, all pages are
         // sent.
         let _ = timeout_at(started + CACHE_WRITE_TIMEOUT, self.migration_cache.finished(vm)).await;
@@ -419,15 +363,14 @@ impl MigrationDestination {
         let found = blocking::run(move || migration_cache.find(vm)).await.ok()?;
         // Keep the first entry on a repeated request, because the source may reference its
         // extension.
-        let first =
-            self.with_migration(vm, from, |it| it.cache_entry.get_or_insert(found).clone())?;
+        let first = self.with_migration(from, |it| it.cache_entry.get_or_insert(found).clone())?;
         blocking::run(move || first.signature()).await.ok()
     }
 
-    async fn await_prepared(&self, vm: VmId, from: SourceAttempt) {
+    async fn await_prepared(&self, from: SourceAttempt) {
         loop {
             let opened = self.opened.notified();
-            if self.with_migration(vm, from, |_| ()).is_some() {
+            if self.expects(from) {
                 return;
             }
             opened.await;
@@ -440,38 +383,31 @@ impl MigrationDestination {
         blocking::detach(move || migration_cache.remove(vm));
     }
 
-    /// Runs `access` on the incoming migration of `vm`. Returns `None` unless it comes from `from`.
+    /// Runs `access` on the incoming migration of a VM. Returns `None` unless it comes from `from`.
     fn with_migration<T>(
         &self,
-        vm: VmId,
         from: SourceAttempt,
         access: impl FnOnce(&mut IncomingMigration) -> T,
     ) -> Option<T> {
-        self.incoming().get_mut(&vm).filter(|migration| migration.from == from).map(access)
+        self.incoming
+            .lock()
+            .get_mut(&from.vm)
+            .filter(|migration| migration.from == from)
+            .map(access)
     }
 
     /// Connects to the local libvirt or QEMU socket for this migration.
     async fn connect(
         &self,
-        vm: VmId,
         from: SourceAttempt,
         socket: MigrationSocket,
-    ) -> std::io::Result<UnixStream> {
-        let path = self.with_migration(vm, from, |migration| match socket {
-            MigrationSocket::Control => None,
-            _ => Some(migration.socket_dir.socket(socket)),
-        });
-        let path =
-            path.ok_or_else(|| std::io::Error::other("the destination does not expect this VM"))?;
-        let path = match path {
-            Some(path) => path,
-            None => self
-                .workers
-                .hypervisor()
-                .migrations()
-                .map_err(std::io::Error::other)?
-                .control_socket(),
-        };
+    ) -> io::Result<UnixStream> {
+        let path = self.with_migration(from, |migration| migration.socket_dir.socket(socket));
+        let mut path = path.ok_or_else(|| io::Error::other(UNEXPECTED))?;
+        if socket == MigrationSocket::Control {
+            let driver = self.workers.hypervisor().migrations().map_err(io::Error::other)?;
+            path = driver.control_socket();
+        }
         let local = UnixStream::connect(path).await?;
         set_socket_send_buffer_size(&local, SOCKET_BYTES)?;
         Ok(local)
@@ -480,18 +416,12 @@ impl MigrationDestination {
     /// Sends a query to the event loop. Returns `None` if the agent is stopping.
     async fn query_loop<T>(
         &self,
-        vm: VmId,
         from: SourceAttempt,
-        query: MigrationQuery,
-        response_rx: oneshot::Receiver<T>,
+        query: fn(oneshot::Sender<T>) -> MigrationQuery,
     ) -> Option<T> {
-        let SourceAttempt { host: from, attempt } = from;
-        self.requests_tx.send(MigrationRequest { vm, from, attempt, query }).await.ok()?;
+        let (response_tx, response_rx) = oneshot::channel();
+        self.requests_tx.send((from, query(response_tx))).await.ok()?;
         response_rx.await.ok()
-    }
-
-    fn incoming(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, IncomingMigration>> {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -501,9 +431,7 @@ async fn report_consumed(
     consumed: Option<watch::Sender<u64>>,
 ) -> Result<(), SessionError> {
     let Some(mut consumed) = consumed.map(|consumed| consumed.subscribe()) else {
-        return call
-            .respond(&unavailable("the destination does not expect this VM".to_owned()))
-            .await;
+        return call.respond(&unavailable(UNEXPECTED)).await;
     };
     // Report immediately, because the source may already have exhausted its window.
     consumed.mark_changed();
@@ -532,8 +460,12 @@ async fn write_behind(vms: VmFiles, vm: VmId, mut consumed: watch::Receiver<u64>
     }
 }
 
-fn unavailable(reason: String) -> CallResponse {
-    CallResponse::Rejected(CallRejection::Unavailable(reason))
+fn done(result: Result<(), impl ToString>) -> CallResponse {
+    result.map_or_else(unavailable, |()| CallResponse::Done)
+}
+
+fn unavailable(reason: impl ToString) -> CallResponse {
+    CallResponse::Rejected(CallRejection::Unavailable(reason.to_string()))
 }
 
 #[cfg(test)]
@@ -560,7 +492,8 @@ mod tests {
             MigrationCache::open(path("migration-cache"), ByteCount::ZERO),
             requests_tx,
         );
-        let from = SourceAttempt { host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
+        let from =
+            SourceAttempt { vm: vm_id(1), host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
         let mut states = [
             DestinationReadiness::Unexpected,
             DestinationReadiness::Preparing,
@@ -568,11 +501,7 @@ mod tests {
         ]
         .into_iter();
         let event_loop = async {
-            while let Some(MigrationRequest {
-                query: MigrationQuery::Prepare { response_tx },
-                ..
-            }) = requests_rx.recv().await
-            {
+            while let Some((_, MigrationQuery::Prepare(response_tx))) = requests_rx.recv().await {
                 response_tx
                     .send((states.next().unwrap_or(DestinationReadiness::Preparing), Vec::new()))
                     .unwrap();
@@ -580,12 +509,12 @@ mod tests {
         };
         let requests = async {
             assert_eq!(
-                inbound.await_ready(vm_id(1), from).await,
+                inbound.await_ready(from).await,
                 Some((DestinationReadiness::Ready, vec![]))
             );
             let began = Instant::now();
             assert_eq!(
-                inbound.await_ready(vm_id(1), from).await,
+                inbound.await_ready(from).await,
                 Some((DestinationReadiness::Preparing, vec![]))
             );
             assert!(

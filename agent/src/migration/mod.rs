@@ -22,5 +22,7 @@ mod source_tunnel;
 pub(crate) mod tunnel;
 
 pub(crate) use cache::MigrationCache;
-pub(crate) use destination::{MigrationDestination, MigrationQuery, MigrationRequest};
+pub(crate) use destination::{
+    MigrationDestination, MigrationQuery, MigrationRequest, SourceAttempt,
+};
 pub(crate) use source::MigrationSource;

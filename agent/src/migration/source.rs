@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -25,6 +25,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Endpoint, Links, Session};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,10 +38,10 @@ use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
 use crate::blocking;
 use crate::hypervisor::migrations::{
-    GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationRoute,
+    GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
 };
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{DiskKind, HypervisorError, nic_mapping, path_map};
+use crate::hypervisor::{DiskKind, HypervisorError, HypervisorResult, nic_mapping, path_map};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 
@@ -110,16 +111,8 @@ impl MigrationSource {
         migration_cache: MigrationCache,
         multifd: Option<NonZeroU8>,
     ) -> Self {
-        Self {
-            workers,
-            endpoint,
-            links,
-            vms,
-            images,
-            migration_cache,
-            multifd,
-            active: Arc::default(),
-        }
+        let active = Arc::default();
+        Self { workers, endpoint, links, vms, images, migration_cache, multifd, active }
     }
 
     /// Migrates `desired` to its destination. The VM stays here if `cancellation` fires before the
@@ -142,7 +135,7 @@ impl MigrationSource {
         }
         let ended = self.run_attempt(desired, MigrationMode::of(desired), to, &cancellation).await;
         if ended != Ok(MigrationEnd::Completed) {
-            self.active().remove(&desired.id);
+            self.active.lock().remove(&desired.id);
         }
         tracing::info!(vm = %desired.id, attempt = to.attempt, to = %to.to, ?ended, "migration ended");
         match ended {
@@ -161,7 +154,7 @@ impl MigrationSource {
 
     /// Returns the progress of the VM's outgoing migration.
     pub(crate) fn progress(&self, vm: VmId) -> Option<MigrationProgress> {
-        self.active().get(&vm)?.progress
+        self.active.lock().get(&vm)?.progress
     }
 
     /// Executes the steps of the migration state machine until it ends. Fails only if the local
@@ -172,7 +165,7 @@ impl MigrationSource {
         guest: MigrationMode,
         to: &MigrationTarget,
         cancellation: &CancellationToken,
-    ) -> Result<MigrationEnd, HypervisorError> {
+    ) -> HypervisorResult<MigrationEnd> {
         let vm = desired.id;
         let mut migration = SourceMigration::new(guest);
         let mut tunnel: Option<(MigrationTunnel, ConvergenceEstimator)> = None;
@@ -223,33 +216,20 @@ impl MigrationSource {
             ConvergenceEstimator::begin(&self.workers, desired, session.clone()),
             prepare_destination(&session, vm, to, id)
         );
-        let (destination_paths, cache_offer) = response?;
+        let (remote, offer) = response?;
         if desired.target != TargetState::Running {
             self.send_nvram(vm, to, &session).await?;
         }
-        let mut path_map =
-            path_map::pair(&self.vms.migration_paths(vm, &self.images), &destination_paths);
-        path_map.extend(
-            self.vms
-                .linked_disk_paths(desired, &destination_paths)
-                .map_err(|error| error.to_string())?,
-        );
-        let multifd = self.multifd;
-        let (dir, nics) =
-            (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &destination_paths));
-        let route = MigrationRoute { dir, path_map, nics, disks: spec.disks, multifd };
-        let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
-        let pending_entry =
-            self.migration_cache.begin(vm, own.map(|disk| disk.path.clone()).collect());
-        let tunnel = MigrationTunnel::open(
-            session,
-            (vm, to.attempt),
-            socket_dir,
-            route,
-            pending_entry,
-            cache_offer,
-        )
-        .await;
+        let mut path_map = path_map::pair(&self.vms.migration_paths(vm, &self.images), &remote);
+        let adopted = self.vms.linked_disk_paths(desired, &remote);
+        path_map.extend(adopted.map_err(|error| error.to_string())?);
+        let (dir, nics) = (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &remote));
+        let route =
+            MigrationRoute { dir, path_map, nics, disks: spec.disks, multifd: self.multifd };
+        let disks = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
+        let entry = self.migration_cache.begin(vm, disks.map(|disk| disk.path.clone()).collect());
+        let tunnel =
+            MigrationTunnel::open(session, (vm, to.attempt), socket_dir, route, entry, offer).await;
         Ok((tunnel.map_err(io)?, estimator))
     }
 
@@ -275,7 +255,7 @@ impl MigrationSource {
 
     /// Wakes the migration of `vm`, if any, after a libvirt event.
     pub(crate) fn handle_domain_event(&self, vm: VmId) {
-        if let Some(active) = self.active().get(&vm) {
+        if let Some(active) = self.active.lock().get(&vm) {
             active.changed.notify_one();
         }
     }
@@ -287,7 +267,7 @@ impl MigrationSource {
         guest: MigrationMode,
         (tunnel, estimator): (MigrationTunnel, ConvergenceEstimator),
         cancellation: &CancellationToken,
-    ) -> Result<(), HypervisorError> {
+    ) -> HypervisorResult<()> {
         // Some hypervisors reject this before the migration starts and use their default limit at
         // first.
         let _ = self.workers.call_migration(move |it| it.allow_downtime(vm, downtime_max(0))).await;
@@ -300,7 +280,7 @@ impl MigrationSource {
         // agent crash.
         tunnel.handle_left();
         let since = Instant::now().checked_sub(downtime).unwrap_or_else(Instant::now);
-        self.active().entry(vm).or_default().sent = Some((tunnel.session.clone(), since));
+        self.active.lock().entry(vm).or_default().sent = Some((tunnel.session.clone(), since));
         tokio::spawn(async move {
             if !sending.is_finished() {
                 let _ = timeout(DISCONNECT_TIMEOUT, sending).await;
@@ -314,11 +294,11 @@ impl MigrationSource {
     async fn watch(
         &self,
         vm: VmId,
-        sending: &mut JoinHandle<Result<Duration, HypervisorError>>,
+        sending: &mut JoinHandle<HypervisorResult<Duration>>,
         tunnel: &MigrationTunnel,
         estimator: ConvergenceEstimator,
         cancellation: &CancellationToken,
-    ) -> Result<Duration, HypervisorError> {
+    ) -> HypervisorResult<Duration> {
         let rejection = OnceLock::new();
         let left = async {
             self.begin_mirrors(vm, tunnel).await?;
@@ -337,11 +317,7 @@ impl MigrationSource {
     }
 
     /// Opens the tunnel in stages, so that no guest write is missed while the disk mirrors start.
-    async fn begin_mirrors(
-        &self,
-        vm: VmId,
-        tunnel: &MigrationTunnel,
-    ) -> Result<(), HypervisorError> {
+    async fn begin_mirrors(&self, vm: VmId, tunnel: &MigrationTunnel) -> HypervisorResult<()> {
         let started = Instant::now();
         tunnel.await_prepared().await;
         let prepare_ms = started.elapsed().as_millis();
@@ -350,11 +326,8 @@ impl MigrationSource {
         tunnel.enter(TunnelStage::Disks);
         if mirrors > 0 {
             let released = async {
-                while !self
-                    .workers
-                    .call_migration(move |it| it.release_after_mirrors(vm, mirrors))
-                    .await?
-                {
+                let release = move |it: &dyn MigrationDriver| it.release_after_mirrors(vm, mirrors);
+                while !self.workers.call_migration(release).await? {
                     sleep(MIRROR_POLL).await;
                 }
                 Ok::<(), HypervisorError>(())
@@ -371,7 +344,7 @@ impl MigrationSource {
 
     /// Waits until the guest has left, and returns how long it has been paused.
     async fn await_left(&self, vm: VmId, tunnel: &MigrationTunnel) -> Duration {
-        let changed = Arc::clone(&self.active().entry(vm).or_default().changed);
+        let changed = Arc::clone(&self.active.lock().entry(vm).or_default().changed);
         let mut halted: Option<Instant> = None;
         let mut end: Option<BoxFuture<'_, bool>> = None;
         loop {
@@ -425,7 +398,7 @@ impl MigrationSource {
             };
             idle_polls = 0;
             let progress = estimator.complete(&self.workers, progress).await;
-            self.active().entry(vm).or_default().progress = Some(progress);
+            self.active.lock().entry(vm).or_default().progress = Some(progress);
             if let Some(reason) = estimator.check_convergence(&progress)
                 && !self.may_auto_converge(vm).await
             {
@@ -487,7 +460,7 @@ impl MigrationSource {
         else {
             return TaskOutcome::Done;
         };
-        let (mut session, since) = self.active().remove(&vm).and_then(|it| it.sent).unzip();
+        let (mut session, since) = self.active.lock().remove(&vm).and_then(|it| it.sent).unzip();
         let sent_bytes = session.as_ref().map(|session| session.stats().sent_bytes);
         let request = CallRequest::ConfirmMigration { vm, attempt: to.attempt };
         for pause in CONFIRM_DELAYS {
@@ -505,7 +478,7 @@ impl MigrationSource {
                     return TaskOutcome::Done;
                 }
                 Ok((response, _)) => {
-                    tracing::debug!(%vm, ?response, "handover was not accepted yet")
+                    tracing::debug!(%vm, ?response, "handover was not accepted yet");
                 }
                 Err(error) => tracing::debug!(%vm, %error, "handover request failed"),
             }
@@ -523,10 +496,6 @@ impl MigrationSource {
         if let Err(error) = sent {
             tracing::debug!(%vm, %error, "cannot send console history");
         }
-    }
-
-    fn active(&self) -> MutexGuard<'_, BTreeMap<VmId, OutgoingMigration>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) async fn dial(&self, to: &MigrationTarget) -> Result<Session, String> {
@@ -547,12 +516,11 @@ async fn prepare_destination(
     session: &Session,
     vm: VmId,
     to: &MigrationTarget,
-    socket_dir: u128,
+    socket_dir_id: u128,
 ) -> Result<(Vec<(String, String)>, Option<CacheOffer>), String> {
     let mut last_progress = Instant::now();
     loop {
-        let request =
-            CallRequest::PrepareMigration { vm, attempt: to.attempt, socket_dir_id: socket_dir };
+        let request = CallRequest::PrepareMigration { vm, attempt: to.attempt, socket_dir_id };
         let (response, cache_offer) = tokio::join!(
             session.call(TrafficClass::Command, &request),
             CacheOffer::request(session, vm, to.attempt)

@@ -36,11 +36,7 @@ use crate::migration::tunnel::{self, StreamContext};
 pub(super) struct MigrationTunnel {
     pub(super) session: Session,
     pub(super) route: MigrationRoute,
-    attempt: u32,
-    pending_entry: Option<PendingEntry>,
-    /// Set once the connection between the libvirt daemons has ended.
-    is_control_lost: Arc<AtomicBool>,
-    stage: watch::Sender<TunnelStage>,
+    forwarder: SocketForwarder,
     /// Keeps the socket directory until the tunnel is dropped.
     _socket_dir: SocketDir,
     _tunnels: JoinSet<()>,
@@ -66,6 +62,7 @@ struct SocketForwarder {
     vm: VmId,
     attempt: u32,
     pending_entry: Option<PendingEntry>,
+    /// Set once the connection between the libvirt daemons has ended.
     is_control_lost: Arc<AtomicBool>,
     stage: watch::Sender<TunnelStage>,
     /// Whether the main memory connection has reached the destination's QEMU.
@@ -110,15 +107,13 @@ impl MigrationTunnel {
                 let _ = timeout(SIGNATURE_TIMEOUT, read).await;
             }
         }
-        let is_control_lost = Arc::new(AtomicBool::new(false));
-        let stage = watch::Sender::new(TunnelStage::Negotiating);
         let forwarder = SocketForwarder {
             session: session.clone(),
             vm,
             attempt,
-            pending_entry: pending_entry.clone(),
-            is_control_lost: Arc::clone(&is_control_lost),
-            stage: stage.clone(),
+            pending_entry,
+            is_control_lost: Arc::default(),
+            stage: watch::Sender::new(TunnelStage::Negotiating),
             is_memory_open: watch::Sender::default(),
             known,
         };
@@ -129,25 +124,16 @@ impl MigrationTunnel {
             set_permissions(&path, Permissions::from_mode(0o666))?;
             tunnels.spawn(forwarder.clone().serve(socket, listener));
         }
-        Ok(Self {
-            session,
-            route,
-            attempt,
-            pending_entry,
-            is_control_lost,
-            stage,
-            _socket_dir: socket_dir,
-            _tunnels: tunnels,
-        })
+        Ok(Self { session, route, forwarder, _socket_dir: socket_dir, _tunnels: tunnels })
     }
 
     /// Waits for [`TunnelStage::Prepared`], which lasts until the caller enters the next stage.
     pub(super) async fn await_prepared(&self) {
-        reached(&self.stage, TunnelStage::Prepared).await;
+        reached(&self.forwarder.stage, TunnelStage::Prepared).await;
     }
 
     pub(super) fn enter(&self, stage: TunnelStage) {
-        self.stage.send_replace(stage);
+        self.forwarder.stage.send_replace(stage);
     }
 
     /// Waits for the paused guest's QEMU `process` to exit, and returns whether the migration
@@ -155,18 +141,18 @@ impl MigrationTunnel {
     /// to be intact; otherwise libvirt may have resumed the guest here. libvirt reports the same
     /// about 200 ms later.
     pub(super) async fn await_end(&self, vm: VmId, process: OwnedFd) -> bool {
-        let request = CallRequest::AwaitTransfer { vm, attempt: self.attempt };
+        let request = CallRequest::AwaitTransfer { vm, attempt: self.forwarder.attempt };
         let arrived = self.session.call(TrafficClass::Command, &request);
         let (ended, arrived) =
             tokio::join!(blocking::run_long(move || has_ended(&process)), arrived);
         ended.unwrap_or(false)
             && matches!(arrived, Ok((CallResponse::Done, _)))
-            && !self.is_control_lost.load(Ordering::Relaxed)
+            && !self.forwarder.is_control_lost.load(Ordering::Relaxed)
     }
 
     /// Commits the cache entry after a completed migration.
     pub(super) fn handle_left(&self) {
-        if let Some(pending_entry) = &self.pending_entry {
+        if let Some(pending_entry) = &self.forwarder.pending_entry {
             pending_entry.commit();
         }
     }

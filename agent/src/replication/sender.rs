@@ -21,7 +21,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, HostId, Timestamp, VmId};
-use novacron_transport::{Endpoint, Session, SessionError};
+use novacron_transport::{Endpoint, Session};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -200,7 +200,7 @@ impl Replicator {
         cancellation: &CancellationToken,
     ) -> Result<Duration, ReplicationError> {
         let session = self.endpoint.connect_for_bulk(job.address, Some(Peer::Host(job.to))).await;
-        let session = session.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let session = session.map_err(failed)?;
         let vm = job.vm.id;
         let interval = job.interval().unwrap_or_default();
         let age = request_age(&session, vm).await?;
@@ -224,10 +224,8 @@ impl Replicator {
         let _removal = CopyCleanup { copier: self.copier.clone(), vm };
         let taken =
             blocking::run_long(move || copier.take_replication_copy(&desired, clock, &token)).await;
-        let taken = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
-        let point_in_time = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
-        let point_in_time = point_in_time.ok_or(ReplicationError::Preempted)?;
-        let PointInTimeCopy { at, files, file_stamps } = point_in_time;
+        let taken = taken.map_err(failed)?.map_err(failed)?.ok_or(ReplicationError::Preempted)?;
+        let PointInTimeCopy { at, files, file_stamps } = taken;
         let mut sent_bytes = 0;
         for (file, path) in &files {
             sent_bytes += send(&session, vm, file, path).await?;
@@ -242,7 +240,7 @@ impl Replicator {
     async fn file_stamps(&self, job: &ReplicationJob) -> Result<Vec<FileStamp>, ReplicationError> {
         let (copier, desired) = (self.copier.clone(), Arc::clone(&job.vm));
         let file_stamps = blocking::run(move || copier.file_stamps(&desired)).await;
-        file_stamps.map_err(|error| ReplicationError::Failed(error.to_string()))
+        file_stamps.map_err(failed)
     }
 
     async fn publish(
@@ -254,7 +252,7 @@ impl Replicator {
     ) -> Result<(), ReplicationError> {
         let request = CallRequest::CommitReplica { vm, at, files };
         let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
-        expect_done(response.map(|(response, _)| response))
+        expect_done(response.map_err(failed)?.0)
     }
 }
 
@@ -281,15 +279,15 @@ impl Drop for CopyCleanup {
 async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, ReplicationError> {
     let began = clock::since_boot();
     loop {
-        match session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await {
-            Ok((CallResponse::Replica { age }, _)) => return Ok(age.map(Duration::from)),
-            Ok((
-                CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_)),
-                _,
-            )) if clock::since_boot().saturating_sub(began) < READY_TIMEOUT => {
-                sleep(READY_RETRY_DELAY).await;
+        let result = session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await;
+        match result.map_err(failed)?.0 {
+            CallResponse::Replica { age } => return Ok(age.map(Duration::from)),
+            CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_))
+                if clock::since_boot().saturating_sub(began) < READY_TIMEOUT =>
+            {
+                sleep(READY_RETRY_DELAY).await
             }
-            response => return expect_done(response.map(|(response, _)| response)).map(|()| None),
+            other => return Err(rejection(other)),
         }
     }
 }
@@ -320,7 +318,7 @@ async fn send(
         session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
     // If the call failed, the encoder ends with a broken pipe.
     let coded = coded.await;
-    expect_done(response.map(|(response, _)| response))?;
+    expect_done(response.map_err(failed)?.0)?;
     coded.map_err(io)
 }
 
@@ -331,22 +329,15 @@ async fn request_signature(
     len: ByteCount,
 ) -> Result<BaseSignature, ReplicationError> {
     let request = CallRequest::ReplicaBase { vm, file: file.clone(), len };
-    let lost = |error: SessionError| ReplicationError::Failed(error.to_string());
     let result = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
-    let (response, mut body) = result.map_err(lost)?;
-    let len = match response {
-        CallResponse::DeltaSignature { signature_len } => {
-            usize::try_from(signature_len).unwrap_or(usize::MAX)
-        }
-        other => return Err(expect_done(Ok(other)).err().unwrap_or(ReplicationError::Preempted)),
+    let (response, mut body) = result.map_err(failed)?;
+    let CallResponse::DeltaSignature { signature_len } = response else {
+        return Err(rejection(response));
     };
-    if len > SIGNATURE_BYTES_MAX {
-        return Err(ReplicationError::Failed(
-            "the replica host's signature is too large".to_owned(),
-        ));
-    }
-    let signature = body.read_exactly(len).await.map_err(lost)?;
-    BaseSignature::decode(&signature).map_err(|error| ReplicationError::Failed(error.to_string()))
+    let len = usize::try_from(signature_len).ok().filter(|len| *len <= SIGNATURE_BYTES_MAX);
+    let len = len.ok_or_else(|| failed("the replica host's signature is too large"))?;
+    let signature = body.read_exactly(len).await.map_err(failed)?;
+    BaseSignature::decode(&signature).map_err(failed)
 }
 
 fn truncate_error(mut text: String) -> String {
@@ -356,15 +347,17 @@ fn truncate_error(mut text: String) -> String {
     text
 }
 
-fn expect_done(response: Result<CallResponse, SessionError>) -> Result<(), ReplicationError> {
+fn expect_done(response: CallResponse) -> Result<(), ReplicationError> {
+    if response == CallResponse::Done { Ok(()) } else { Err(rejection(response)) }
+}
+
+fn rejection(response: CallResponse) -> ReplicationError {
     match response {
-        Ok(CallResponse::Done) => Ok(()),
-        Ok(CallResponse::Rejected(rejection)) => {
-            Err(ReplicationError::Failed(rejection.to_string()))
-        }
-        Ok(_) => {
-            Err(ReplicationError::Failed("unexpected response from the replica host".to_owned()))
-        }
-        Err(error) => Err(ReplicationError::Failed(error.to_string())),
+        CallResponse::Rejected(rejection) => failed(rejection),
+        _ => failed("unexpected response from the replica host"),
     }
+}
+
+fn failed(cause: impl ToString) -> ReplicationError {
+    ReplicationError::Failed(cause.to_string())
 }

@@ -18,7 +18,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -32,14 +32,16 @@ use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId};
 use novacron_transport::{IncomingCall, SessionError};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::delta;
-use crate::disk::{StorageError, free_in, qemu_img};
+use crate::disk::{StorageError, StorageResult, free_in, qemu_img};
 use crate::files::make_dir;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
+use crate::watched;
 use crate::{blocking, files};
 
 /// All replicas stored on this host.
@@ -116,7 +118,7 @@ impl ReplicaStore {
     pub(crate) async fn monitor_mounts(self) {
         loop {
             sleep(MOUNT_POLL).await;
-            if !self.state().unloaded().is_empty() {
+            if !self.state.lock().unloaded().is_empty() {
                 let store = self.clone();
                 blocking::run(move || store.load_pending()).await;
             }
@@ -142,7 +144,7 @@ impl ReplicaStore {
         let is_promoted =
             |vm: &&DesiredVm| vm.origin == DiskOrigin::Replica && vm.target != TargetState::Absent;
         let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.wanted, state.promoting) = (wanted, promoting);
         state.forget_gone();
         self.notify(&state);
@@ -155,7 +157,7 @@ impl ReplicaStore {
     }
 
     fn load_pending(&self) {
-        let unloaded = self.state().unloaded();
+        let unloaded = self.state.lock().unloaded();
         for vm in unloaded {
             if let Some(_lock) = self.try_lock(vm, |state| !state.loaded.contains(&vm)) {
                 self.try_load(vm);
@@ -170,14 +172,14 @@ impl ReplicaStore {
     }
 
     /// Loads the VM's manifest if needed. The caller must have exclusive access to its files.
-    fn load(&self, vm: VmId) -> Result<(), StorageError> {
-        if self.state().loaded.contains(&vm) {
+    fn load(&self, vm: VmId) -> StorageResult<()> {
+        if self.state.lock().loaded.contains(&vm) {
             return Ok(());
         }
         let manifest = read(&self.files, vm)?;
         let is_complete =
             manifest.as_ref().map(|manifest| is_complete(&self.files, vm, manifest)).transpose()?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.loaded.insert(vm);
         state.manifests.extend(manifest.map(|manifest| (vm, manifest)));
         if is_complete == Some(false) {
@@ -187,18 +189,13 @@ impl ReplicaStore {
         Ok(())
     }
 
-    fn manifest(&self, vm: VmId) -> Result<Option<ReplicaManifest>, StorageError> {
+    fn manifest(&self, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
         self.load(vm)?;
-        Ok(self.state().manifests.get(&vm).cloned())
+        Ok(self.state.lock().manifests.get(&vm).cloned())
     }
 
     fn notify(&self, state: &StoreState) {
-        self.timestamps.send_if_modified(|before| {
-            let timestamps = state.timestamps();
-            let has_changed = *before != timestamps;
-            *before = timestamps;
-            has_changed
-        });
+        watched::publish(&self.timestamps, state.timestamps());
     }
 
     /// Removes unneeded replicas. Locked ones are skipped and cleaned up when their transfer ends.
@@ -216,7 +213,7 @@ impl ReplicaStore {
         for dir in self.files.replica_dirs(*vm) {
             files::remove(&dir.join(MANIFEST))?;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.manifests.remove(vm);
         state.incomplete.remove(vm);
         state.forget_gone();
@@ -287,7 +284,7 @@ impl ReplicaStore {
             _ => blocking::run(move || store.begin(vm)).await,
         };
         drop(lock);
-        if !self.state().needs(vm) {
+        if !self.state.lock().needs(vm) {
             let store = self.clone();
             blocking::detach(move || store.clear());
         }
@@ -312,7 +309,7 @@ impl ReplicaStore {
     /// Whether `host` may send replicas of `vm`. Long operations poll this, because a failover must
     /// wait for them to release the lock.
     fn expects(&self, host: HostId, vm: VmId) -> bool {
-        self.state().wanted.get(&vm) == Some(&Some(host))
+        self.state.lock().wanted.get(&vm) == Some(&Some(host))
     }
 
     /// Completes once `host` may no longer send replicas of `vm`. Polls, because the next chunk of
@@ -329,18 +326,18 @@ impl ReplicaStore {
         vm: VmId,
         condition: impl FnOnce(&StoreState) -> bool,
     ) -> Option<ReplicaLock> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_free = condition(&state) && state.busy.insert(vm);
         is_free.then(|| ReplicaLock { store: self.clone(), vm })
     }
 
     /// Starts a transfer: turns uncommitted files into delta bases, and returns the current
     /// replica's age.
-    fn begin(&self, vm: VmId) -> Result<CallResponse, StorageError> {
+    fn begin(&self, vm: VmId) -> StorageResult<CallResponse> {
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
                 for (path, name) in named(&dir, prefix) {
-                    fs::rename(path, dir.join(format!("{PART}.{name}"))).map_err(|e| disk(&e))?;
+                    fs::rename(path, dir.join(format!("{PART}.{name}"))).map_err(disk)?;
                 }
             }
         }
@@ -357,15 +354,15 @@ impl ReplicaStore {
         (host, vm): (HostId, VmId),
         file: &ReplicaFile,
         len: ByteCount,
-    ) -> Result<Vec<u8>, StorageError> {
+    ) -> StorageResult<Vec<u8>> {
         let base = self.base(vm, file)?;
         let signed = delta::sign(base.as_deref(), len, || self.expects(host, vm));
-        signed.map_err(|error| disk(&error))
+        signed.map_err(disk)
     }
 
     /// Returns the delta base for `file`: its committed version, or the data of an aborted
     /// transfer.
-    fn base(&self, vm: VmId, file: &ReplicaFile) -> Result<Option<PathBuf>, StorageError> {
+    fn base(&self, vm: VmId, file: &ReplicaFile) -> StorageResult<Option<PathBuf>> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         let number = self.manifest(vm)?.and_then(|manifest| manifest.number(file));
         let path = match number {
@@ -381,10 +378,10 @@ impl ReplicaStore {
         file: &ReplicaFile,
         (len, digest): (ByteCount, Digest),
         mut bytes_rx: mpsc::Receiver<Bytes>,
-    ) -> Result<(), StorageError> {
+    ) -> StorageResult<()> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
-        make_dir(&dir).map_err(|error| disk(&error))?;
-        let free = ByteCount(free_in(&dir).map_err(|error| disk(&error))?);
+        make_dir(&dir).map_err(disk)?;
+        let free = ByteCount(free_in(&dir).map_err(disk)?);
         if len > free {
             let text = format!(
                 "not enough disk space: the replica needs {len}, but {} has {free} left",
@@ -395,20 +392,20 @@ impl ReplicaStore {
         let (base, name) = (self.base(vm, file)?, file_name(&file.role));
         let temp_path = dir.join(format!("{DRAFT}.{name}"));
         let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();
-        let mut written = options.open(&temp_path).map_err(|error| disk(&error))?;
+        let mut written = options.open(&temp_path).map_err(disk)?;
         let next = || bytes_rx.blocking_recv();
         let is_wanted = || self.expects(host, vm);
         let decoded = delta::decode(base.as_deref(), (len, digest), &mut written, next, is_wanted);
         decoded.map_err(|error| {
             StorageError::Unavailable(format!("cannot receive {name}: {error}"))
         })?;
-        written.sync_all().map_err(|error| disk(&error))?;
+        written.sync_all().map_err(disk)?;
         let new = dir.join(format!("{NEW}.{name}"));
-        files::rename_durably(&temp_path, &new).map_err(|error| disk(&error))
+        files::rename_durably(&temp_path, &new).map_err(disk)
     }
 
     /// Commits `files` as the VM's replica.
-    fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> Result<(), StorageError> {
+    fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> StorageResult<()> {
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
         if files.is_empty() || files.len() > REPLICA_FILES_MAX || unique.len() < files.len() {
             return Err(StorageError::Refused("invalid list of replica files".to_owned()));
@@ -421,7 +418,7 @@ impl ReplicaStore {
             let new = dir.join(format!("{NEW}.{}", file_name(&file.role)));
             if new.exists() {
                 let path = dir.join(numbered(next, file));
-                files::rename_durably(&new, &path).map_err(|error| disk(&error))?;
+                files::rename_durably(&new, &path).map_err(disk)?;
                 numbers.push((file.clone(), next));
                 continue;
             }
@@ -431,9 +428,9 @@ impl ReplicaStore {
             numbers.push((file.clone(), number.ok_or_else(missing)?));
         }
         let manifest = ReplicaManifest { at, received_at: self.clock.timestamp(), files: numbers };
-        self.write_manifest(vm, &manifest).map_err(|error| disk(&error))?;
+        self.write_manifest(vm, &manifest).map_err(disk)?;
         self.remove_others(vm, &manifest);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.manifests.insert(vm, manifest);
         state.incomplete.remove(&vm);
         self.notify(&state);
@@ -464,7 +461,7 @@ impl ReplicaStore {
 
     /// Turns the replica of `vm` into its disks. Idempotent: a repeated call never overwrites the
     /// guest's later writes.
-    pub(crate) fn promote(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
+    pub(crate) fn promote(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<()> {
         let targets = self.files.copied_files(vm)?;
         let busy = || StorageError::Unavailable("the VM's replica is in use".to_owned());
         let lock = self.try_lock(vm.id, |_| true).ok_or_else(busy)?;
@@ -484,11 +481,7 @@ impl ReplicaStore {
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
-        self.remove(&lock).map_err(|error| disk(&error))
-    }
-
-    fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.remove(&lock).map_err(disk)
     }
 }
 
@@ -536,7 +529,7 @@ impl ReplicaManifest {
 
 impl Drop for ReplicaLock {
     fn drop(&mut self) {
-        self.store.state().busy.remove(&self.vm);
+        self.store.state.lock().busy.remove(&self.vm);
     }
 }
 
@@ -545,7 +538,7 @@ fn move_into_place(
     from: &Path,
     to: &Path,
     base: Option<(&ImageFile, PathBuf)>,
-) -> Result<(), StorageError> {
+) -> StorageResult<()> {
     match (from.exists(), to.exists()) {
         (false, true) => return Ok(()),
         (true, false) => {}
@@ -560,17 +553,17 @@ fn move_into_place(
     }
     if let Some((image, base)) = base {
         qemu_img::set_backing_file(from, image, &base)?;
-        File::open(from).and_then(|file| file.sync_all()).map_err(|error| disk(&error))?;
+        File::open(from).and_then(|file| file.sync_all()).map_err(disk)?;
     }
     files::restrict_access(from);
     if let Some(dir) = to.parent() {
-        make_dir(dir).map_err(|error| disk(&error))?;
+        make_dir(dir).map_err(disk)?;
     }
-    files::rename_durably(from, to).map_err(|error| disk(&error))
+    files::rename_durably(from, to).map_err(disk)
 }
 
 /// Reads a VM's manifest. A corrupt one counts as missing, so that a new replica is sent.
-fn read(files: &VmFiles, vm: VmId) -> Result<Option<ReplicaManifest>, StorageError> {
+fn read(files: &VmFiles, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
     match fs::read(files.replica_dir(vm, None)?.join(MANIFEST)) {
         Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -581,11 +574,7 @@ fn read(files: &VmFiles, vm: VmId) -> Result<Option<ReplicaManifest>, StorageErr
 }
 
 /// Whether all files listed in the manifest exist.
-fn is_complete(
-    files: &VmFiles,
-    vm: VmId,
-    manifest: &ReplicaManifest,
-) -> Result<bool, StorageError> {
+fn is_complete(files: &VmFiles, vm: VmId, manifest: &ReplicaManifest) -> StorageResult<bool> {
     for (file, number) in &manifest.files {
         match files.replica_dir(vm, file.pool.as_ref()) {
             Ok(dir) if dir.join(numbered(*number, file)).exists() => {}
@@ -612,7 +601,7 @@ fn named(dir: &Path, prefix: &str) -> Vec<(PathBuf, String)> {
     named.collect()
 }
 
-fn disk(error: &io::Error) -> StorageError {
+fn disk(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot store replica: {error}"))
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
 use crate::blocking;
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
 
 /// Responds to `request`, applying a local override if it changes a VM's target state.
@@ -84,7 +84,7 @@ fn call_hypervisor(
     calls: &HypervisorCalls,
     vm: LocalVm,
     response_tx: oneshot::Sender<LocalResponse>,
-    call: fn(&dyn Hypervisor, VmId) -> Result<(), HypervisorError>,
+    call: fn(&dyn Hypervisor, VmId) -> HypervisorResult<()>,
 ) {
     let id = vm.id;
     if let Some(text) = direct_call_blocker(core, &vm) {

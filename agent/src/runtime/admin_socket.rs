@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::input::LoopInput;
+use crate::files;
 
 /// File name of the admin socket in the agent's data directory.
 pub const SOCKET: &str = "local.sock";
@@ -29,10 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the socket cannot be bound or restricted to its owner.
 pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
     let path = data_dir.join(SOCKET);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    files::remove(&path)?;
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     Ok(listener)

@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 
 use super::drift_check::{self, LiveState};
 use super::input::LoopInput;
-use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::hypervisor::workers::{DriverCall, HypervisorWorkers};
+use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::copy::DiskCopier;
 
@@ -35,8 +35,12 @@ impl HypervisorCalls {
         Self { workers, slow, inputs_tx, is_describing: false, is_counting: false }
     }
 
-    pub(super) fn inputs_tx(&self) -> mpsc::Sender<LoopInput> {
-        self.inputs_tx.clone()
+    /// Runs a VM's async `task` in the background and sends [`LoopInput::TaskDone`].
+    pub(super) fn spawn(&self, vm: VmId, task: impl Future<Output = TaskOutcome> + Send + 'static) {
+        let inputs_tx = self.inputs_tx.clone();
+        tokio::spawn(async move {
+            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome: task.await }).await;
+        });
     }
 
     /// Lists the domains and sends [`LoopInput::Observed`]. The reconciler requests one poll at a
@@ -91,40 +95,26 @@ impl HypervisorCalls {
     }
 
     /// Runs a VM task and sends [`LoopInput::TaskDone`]. A VM has one task at a time.
-    pub(super) fn task(
-        &self,
-        vm: VmId,
-        task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
-    ) {
-        self.submit(&self.workers, vm, |hypervisor| outcome(task(hypervisor)));
+    pub(super) fn task(&self, vm: VmId, task: impl DriverCall<()>) {
+        self.submit(&self.workers, vm, |hypervisor| Ok(outcome(task(hypervisor))));
     }
 
     /// Runs a VM task that waits for the guest or saves its memory.
-    pub(super) fn long_task(
-        &self,
-        vm: VmId,
-        task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
-    ) {
-        self.submit(&self.slow, vm, |hypervisor| outcome(task(hypervisor)));
+    pub(super) fn long_task(&self, vm: VmId, task: impl DriverCall<()>) {
+        self.submit(&self.slow, vm, |hypervisor| Ok(outcome(task(hypervisor))));
     }
 
     pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: DiskCopier) {
         self.submit(&self.slow, vm, move |hypervisor| {
             let _hold = copier.hold(vm);
-            let reverted = hypervisor.revert(vm, &snapshot);
-            if reverted.is_ok() {
-                drift_check::record(&copier.vms, hypervisor, vm, LiveState::Settled);
-            }
-            reverted.map_or_else(HypervisorError::into_outcome, TaskOutcome::Reverted)
+            let revision = hypervisor.revert(vm, &snapshot)?;
+            drift_check::record(&copier.vms, hypervisor, vm, LiveState::Settled);
+            Ok(TaskOutcome::Reverted(revision))
         });
     }
 
     /// Runs a drift check and sends [`LoopInput::Compared`].
-    pub(super) fn compare(
-        &self,
-        vm: VmId,
-        compare: impl FnOnce(&dyn Hypervisor) -> Result<Vec<String>, HypervisorError> + Send + 'static,
-    ) {
+    pub(super) fn compare(&self, vm: VmId, compare: impl DriverCall<Vec<String>>) {
         self.query(compare, move |changes| LoopInput::Compared { vm, changes });
     }
 
@@ -132,8 +122,8 @@ impl HypervisorCalls {
     /// effect through libvirt events.
     pub(super) fn call_then(
         &self,
-        call: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
-        then: impl FnOnce(Result<(), HypervisorError>) + Send + 'static,
+        call: impl DriverCall<()>,
+        then: impl FnOnce(HypervisorResult<()>) + Send + 'static,
     ) {
         let workers = self.workers.clone();
         tokio::spawn(async move { then(workers.call(call).await) });
@@ -143,42 +133,35 @@ impl HypervisorCalls {
     pub(super) fn task_then(
         &self,
         vm: VmId,
-        task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
-        rest: impl FnOnce() -> Result<(), HypervisorError> + Send + 'static,
+        task: impl DriverCall<()>,
+        rest: impl FnOnce() -> HypervisorResult<()> + Send + 'static,
     ) {
-        let (workers, inputs_tx) = (self.workers.clone(), self.inputs_tx.clone());
-        tokio::spawn(async move {
+        let workers = self.workers.clone();
+        self.spawn(vm, async move {
             let done = match workers.call(task).await {
                 // Use a dedicated thread, because large files can take minutes.
                 Ok(()) => workers.call_unlimited(|_| rest()).await,
                 failed => failed,
             };
-            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome: outcome(done) }).await;
+            outcome(done)
         });
     }
 
-    fn submit(
-        &self,
-        workers: &HypervisorWorkers,
-        vm: VmId,
-        task: impl FnOnce(&dyn Hypervisor) -> TaskOutcome + Send + 'static,
-    ) {
-        let (workers, inputs_tx) = (workers.clone(), self.inputs_tx());
-        tokio::spawn(async move {
-            let result = workers.call(|hypervisor| Ok(task(hypervisor))).await;
+    fn submit(&self, workers: &HypervisorWorkers, vm: VmId, task: impl DriverCall<TaskOutcome>) {
+        let workers = workers.clone();
+        self.spawn(vm, async move {
             // After a timeout, the next poll shows whether the task took effect.
-            let outcome = result.unwrap_or_else(HypervisorError::into_outcome);
-            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
+            workers.call(task).await.unwrap_or_else(HypervisorError::into_outcome)
         });
     }
 
     /// Runs a host-level call and sends `input(result)`. A timeout counts as an unreachable hypervisor.
     fn query<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-        input: impl FnOnce(Result<T, HypervisorError>) -> LoopInput + Send + 'static,
+        call: impl DriverCall<T>,
+        input: impl FnOnce(HypervisorResult<T>) -> LoopInput + Send + 'static,
     ) {
-        let (workers, inputs_tx) = (self.workers.clone(), self.inputs_tx());
+        let (workers, inputs_tx) = (self.workers.clone(), self.inputs_tx.clone());
         tokio::spawn(async move {
             let result = workers.call(call).await.map_err(|error| match error {
                 HypervisorError::TimedOut => HypervisorError::Unreachable("timed out".to_owned()),
@@ -197,7 +180,7 @@ pub(super) enum CallStatus {
     AlreadyRunning,
 }
 
-fn outcome(done: Result<(), HypervisorError>) -> TaskOutcome {
+fn outcome(done: HypervisorResult<()>) -> TaskOutcome {
     done.map_or_else(HypervisorError::into_outcome, |()| TaskOutcome::Done)
 }
 
@@ -211,7 +194,7 @@ mod tests {
     use novacron_agent_core::telemetry::VmCounters;
 
     use super::*;
-    use crate::hypervisor::{DomainSpec, HostInfo};
+    use crate::hypervisor::{DomainSpec, HostInfo, Hypervisor};
     use crate::testing::vm_id;
 
     /// A hypervisor whose calls block until the sender is dropped.
@@ -219,58 +202,58 @@ mod tests {
     struct HungHypervisor(Mutex<Receiver<()>>);
 
     impl HungHypervisor {
-        fn hang<T>(&self) -> Result<T, HypervisorError> {
+        fn hang<T>(&self) -> HypervisorResult<T> {
             let _ = self.0.lock().unwrap().recv();
             Err(HypervisorError::NotFound)
         }
     }
 
     impl Hypervisor for HungHypervisor {
-        fn host_info(&self) -> Result<HostInfo, HypervisorError> {
+        fn host_info(&self) -> HypervisorResult<HostInfo> {
             self.hang()
         }
 
-        fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
+        fn domains(&self) -> HypervisorResult<Vec<DomainInfo>> {
             self.hang()
         }
 
-        fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError> {
+        fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
             self.hang()
         }
 
-        fn define(&self, _: &DomainSpec) -> Result<(), HypervisorError> {
+        fn define(&self, _: &DomainSpec) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn start(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn start(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn shutdown(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn shutdown(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn destroy(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn destroy(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn undefine(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn undefine(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn pause(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn pause(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn resume(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn resume(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn reset(&self, _: VmId) -> Result<(), HypervisorError> {
+        fn reset(&self, _: VmId) -> HypervisorResult<()> {
             self.hang()
         }
 
-        fn adjust(&self, _: &DomainSpec) -> Result<(), HypervisorError> {
+        fn adjust(&self, _: &DomainSpec) -> HypervisorResult<()> {
             self.hang()
         }
 

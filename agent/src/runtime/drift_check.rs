@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use novacron_protocol::VmId;
 
-use crate::hypervisor::{DefinitionDigest, Hypervisor, HypervisorError};
+use crate::hypervisor::{DefinitionDigest, Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
 
 /// VMs waiting for a drift check.
@@ -74,7 +74,7 @@ pub(super) fn changes(
     vms: &VmFiles,
     hypervisor: &dyn Hypervisor,
     vm: VmId,
-) -> Result<Vec<String>, HypervisorError> {
+) -> HypervisorResult<Vec<String>> {
     let now = digest(&hypervisor.definition(vm)?, hypervisor.live_definition(vm)?.as_deref())?;
     let Some(recorded) = vms.recorded_definition(vm).map_err(|error| refused(&error))? else {
         vms.record_definition(vm, &now).map_err(|error| refused(&error))?;
@@ -83,7 +83,7 @@ pub(super) fn changes(
     Ok(now.changes_since(&recorded).into_iter().map(str::to_owned).collect())
 }
 
-fn digest(defined: &str, guest: Option<&str>) -> Result<DefinitionDigest, HypervisorError> {
+fn digest(defined: &str, guest: Option<&str>) -> HypervisorResult<DefinitionDigest> {
     let definition = DefinitionDigest::of(defined).and_then(|definition| match guest {
         Some(xml) => definition.with_guest(xml),
         None => Ok(definition),

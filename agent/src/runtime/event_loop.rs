@@ -27,8 +27,8 @@ use crate::control::bandwidth_caps;
 use crate::control::members::own_address;
 use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
-use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent};
-use crate::migration::{MigrationQuery, MigrationRequest};
+use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorResult};
+use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::storage::capacity::{self, DiskCapacity};
 use crate::storage::layout;
 
@@ -190,16 +190,16 @@ impl Agent {
     }
 
     fn handle_migration(&mut self, request: MigrationRequest) {
-        let MigrationRequest { vm, from, attempt, query } = request;
+        let (SourceAttempt { vm, host: from, attempt }, query) = request;
         let now = clock::since_boot();
         match query {
-            MigrationQuery::Prepare { response_tx } => {
+            MigrationQuery::Prepare(response_tx) => {
                 let readiness = self.core.handle_prepare_migration(now, vm, from, attempt);
                 let nics = self.core.vm(vm).map(|(desired, _)| layout::nics(desired));
                 // The requester may have disconnected.
                 let _ = response_tx.send((readiness, nics.unwrap_or_default()));
             }
-            MigrationQuery::HandOver { response_tx } => {
+            MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);
                 if taken && !self.core.is_settled(vm) {
                     // Respond once the guest has been resumed or stopped.
@@ -233,7 +233,7 @@ impl Agent {
 
     fn handle_host_info(
         &mut self,
-        host_info: Result<(HostInfo, DiskCapacity), HypervisorError>,
+        host_info: HypervisorResult<(HostInfo, DiskCapacity)>,
         uplink: &Uplink,
     ) {
         self.executor.calls.handle_described();
@@ -266,7 +266,7 @@ impl Agent {
     fn handle_counters(
         &mut self,
         now: Duration,
-        counters: Result<BTreeMap<VmId, VmCounters>, HypervisorError>,
+        counters: HypervisorResult<BTreeMap<VmId, VmCounters>>,
         uplink: &Uplink,
     ) {
         self.executor.calls.handle_counted();

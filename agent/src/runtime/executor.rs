@@ -6,16 +6,14 @@ use std::sync::Arc;
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, OneShotKind};
 use novacron_protocol::{Digest, VmId};
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
-use super::input::LoopInput;
 use super::journal_writer::JournalWriter;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
-use crate::disk::StorageError;
+use crate::disk::StorageResult;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
@@ -35,7 +33,6 @@ pub(super) struct Executor {
     pub(super) outbound: MigrationSource,
     copier: DiskCopier,
     replica_store: ReplicaStore,
-    inputs_tx: mpsc::Sender<LoopInput>,
     /// Cancellation tokens of running prepare and migration tasks.
     in_flight: BTreeMap<VmId, CancellationToken>,
 }
@@ -50,7 +47,6 @@ impl Executor {
         outbound: MigrationSource,
     ) -> Self {
         Self {
-            inputs_tx: calls.inputs_tx(),
             calls,
             needs_images: copier.hypervisor.needs_images(),
             images: Arc::clone(&copier.images),
@@ -139,11 +135,8 @@ impl Executor {
             VmTask::Destroy => self.calls.task(vm, move |hypervisor| hypervisor.destroy(vm)),
             VmTask::Migrate(desired) => self.migrate(desired),
             VmTask::Confirm(desired) => {
-                let (outbound, inputs_tx) = (self.outbound.clone(), self.inputs_tx.clone());
-                tokio::spawn(async move {
-                    let outcome = Box::pin(outbound.confirm(&desired)).await;
-                    let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
-                });
+                let outbound = self.outbound.clone();
+                self.calls.spawn(vm, async move { Box::pin(outbound.confirm(&desired)).await });
             }
             VmTask::Resume => self.calls.task(vm, move |hypervisor| hypervisor.resume(vm)),
             VmTask::Remove(desired) => {
@@ -195,19 +188,13 @@ impl Executor {
                         // A failure only makes the guest appear outdated after a snapshot revert.
                         let _ = hypervisor.record_revision(&spec);
                     }
-                    let released = match has_files {
-                        true => {
-                            let guest = if adjusted.is_ok() {
-                                LiveState::Settled
-                            } else {
-                                LiveState::Lagging
-                            };
-                            drift_check::record(&vms, hypervisor, vm, guest);
-                            vms.release_detached(&desired).map_err(HypervisorError::from)
-                        }
-                        false => Ok(()),
-                    };
-                    adjusted.and(released)
+                    if !has_files {
+                        return adjusted;
+                    }
+                    let live =
+                        if adjusted.is_ok() { LiveState::Settled } else { LiveState::Lagging };
+                    drift_check::record(&vms, hypervisor, vm, live);
+                    adjusted.and(vms.release_detached(&desired).map_err(HypervisorError::from))
                 });
             }
             OneShotKind::TakeSnapshot(name) => {
@@ -231,9 +218,9 @@ impl Executor {
         self.in_flight.insert(vm, cancellation.clone());
         let (images, vms, blobs) =
             (Arc::clone(&self.images), self.vms.clone(), Arc::clone(&self.blobs));
-        let (copier, inputs_tx) = (self.copier.clone(), self.inputs_tx.clone());
+        let copier = self.copier.clone();
         let replica_store = self.replica_store.clone();
-        tokio::spawn(async move {
+        self.calls.spawn(vm, async move {
             let copied = match desired.origin {
                 DiskOrigin::Image => Ok(TaskOutcome::Done),
                 DiskOrigin::Vm(source) => copier.copy(&desired, source, &cancellation).await,
@@ -249,23 +236,18 @@ impl Executor {
                 }
                 other => other,
             };
-            let outcome = prepared.unwrap_or_else(|error| match error {
-                StorageError::Unavailable(reason) => TaskOutcome::Unavailable(reason),
-                StorageError::Refused(reason) => TaskOutcome::Rejected(reason),
-            });
-            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
+            prepared.unwrap_or_else(|error| HypervisorError::from(error).into_outcome())
         });
     }
 
     fn migrate(&mut self, desired: Arc<DesiredVm>) {
         let (vm, cancellation) = (desired.id, CancellationToken::new());
         self.in_flight.insert(vm, cancellation.clone());
-        let (outbound, inputs_tx) = (self.outbound.clone(), self.inputs_tx.clone());
+        let outbound = self.outbound.clone();
         let copier = self.copier.clone();
-        tokio::spawn(async move {
+        self.calls.spawn(vm, async move {
             let _hold = blocking::run(move || copier.hold(vm)).await;
-            let outcome = Box::pin(outbound.migrate(&desired, cancellation)).await;
-            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
+            Box::pin(outbound.migrate(&desired, cancellation)).await
         });
     }
 }
@@ -278,7 +260,7 @@ async fn prepare(
     source: &impl BlobSource,
     desired: &DesiredVm,
     cancellation: &CancellationToken,
-) -> Result<TaskOutcome, StorageError> {
+) -> StorageResult<TaskOutcome> {
     vms.record_bases(desired).await?;
     match cancellation.run_until_cancelled(images.ensure_all(desired, source)).await {
         None => return Ok(TaskOutcome::Abandoned),
@@ -302,7 +284,7 @@ mod tests {
     struct NoBlobs;
 
     impl BlobSource for NoBlobs {
-        async fn fetch(&self, _: Digest, _: usize) -> Result<Bytes, StorageError> {
+        async fn fetch(&self, _: Digest, _: usize) -> StorageResult<Bytes> {
             unreachable!("all images are cached")
         }
     }
@@ -319,6 +301,8 @@ mod tests {
         let vm_dir = dir.path().join("vms").join(vm.id.to_string());
         let cancellation = CancellationToken::new();
         runtime.unwrap().block_on(async {
+            let (start_tx, start_rx) = channel::<()>();
+            blocking::detach(move || _ = start_rx.recv());
             let mut prepared = Box::pin(prepare(&vms, &images, &NoBlobs, &vm, &cancellation));
             assert!(
                 prepared.as_mut().now_or_never().is_none(),
@@ -331,6 +315,7 @@ mod tests {
                 busy_tx.send(()).unwrap();
                 release_rx.recv()
             });
+            drop(start_tx);
             busy_rx.await.unwrap();
             assert!(prepared.as_mut().now_or_never().is_none());
             cancellation.cancel();

@@ -9,7 +9,7 @@ use novacron_protocol::api::local::{LocalRequest, LocalResponse};
 use novacron_protocol::host::HostNetworks;
 use tokio::sync::oneshot;
 
-use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent};
+use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};
 use crate::journal::JournalError;
 use crate::storage::capacity::DiskCapacity;
 
@@ -17,20 +17,20 @@ use crate::storage::capacity::DiskCapacity;
 #[derive(Debug)]
 pub(crate) enum LoopInput {
     Persisted(Result<(), JournalError>),
-    Observed(Result<Vec<DomainInfo>, HypervisorError>),
+    Observed(HypervisorResult<Vec<DomainInfo>>),
     TaskDone {
         vm: VmId,
         outcome: TaskOutcome,
     },
     Hypervisor(HypervisorEvent),
-    HostInfo(Result<(HostInfo, DiskCapacity), HypervisorError>),
-    Counters(Result<BTreeMap<VmId, VmCounters>, HypervisorError>),
+    HostInfo(HypervisorResult<(HostInfo, DiskCapacity)>),
+    Counters(HypervisorResult<BTreeMap<VmId, VmCounters>>),
     /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
     Compared {
         vm: VmId,
-        changes: Result<Vec<String>, HypervisorError>,
+        changes: HypervisorResult<Vec<String>>,
     },
-    InventoryRefresh(Result<Option<HostNetworks>, HypervisorError>, Option<DiskCapacity>),
+    InventoryRefresh(HypervisorResult<Option<HostNetworks>>, Option<DiskCapacity>),
     /// A request on the admin socket.
     Local {
         request: LocalRequest,

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use crate::replication::{
     ReplicaStore, ReplicaTimes, ReplicationErrors, ReplicationJob, ReplicationJobs, observed,
 };
+use crate::watched;
 
 /// The event loop's handle to the replicator and the replica store.
 pub(super) struct ReplicationTracker {
@@ -55,11 +56,7 @@ impl ReplicationTracker {
             self.version = Some(core.report_version());
             let jobs = desired.replicas.iter().filter_map(|replica| job(core, replica));
             let jobs: ReplicationJobs = jobs.map(|job| (job.vm.id, job)).collect();
-            self.jobs_tx.send_if_modified(|before| {
-                let differs = *before != jobs;
-                *before = jobs;
-                differs
-            });
+            watched::publish(&self.jobs_tx, jobs);
         }
         let has_changed = |changed: Result<bool, _>| changed.unwrap_or(false);
         if is_new

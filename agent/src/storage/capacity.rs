@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use novacron_protocol::host::PoolCapacity;
 use novacron_protocol::{ByteCount, Name};
+use parking_lot::Mutex;
 
 use crate::disk::{allocated_bytes, free_in, qemu_img};
 use crate::storage::layout::VmFiles;
@@ -58,12 +59,12 @@ impl DiskGauge {
     pub fn read(&self) -> DiskCapacity {
         if !self.is_measuring.swap(true, Ordering::Relaxed) {
             let time_limit =
-                if self.latest().is_some() { MEASURE_TIMEOUT } else { FIRST_MEASURE_TIMEOUT };
+                if self.latest.lock().is_some() { MEASURE_TIMEOUT } else { FIRST_MEASURE_TIMEOUT };
             let (done_tx, done_rx) = sync_channel(1);
             let gauge = self.clone();
             let run_measurement = move || {
                 match measure(&gauge.files, &gauge.migration_cache) {
-                    Ok(room) => *gauge.latest() = Some(room),
+                    Ok(room) => *gauge.latest.lock() = Some(room),
                     Err(error) => tracing::warn!(%error, "cannot measure disk capacity"),
                 }
                 gauge.is_measuring.store(false, Ordering::Relaxed);
@@ -74,11 +75,7 @@ impl DiskGauge {
                 Err(_) => self.is_measuring.store(false, Ordering::Relaxed),
             }
         }
-        self.latest().clone().unwrap_or_default()
-    }
-
-    fn latest(&self) -> MutexGuard<'_, Option<DiskCapacity>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock().clone().unwrap_or_default()
     }
 }
 

@@ -21,8 +21,8 @@ use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
-use crate::disk::{DiskCopy, StorageError, allocated_bytes, free_in, qemu_img};
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::disk::{DiskCopy, StorageError, StorageResult, allocated_bytes, free_in, qemu_img};
+use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
 use claims::{DiskClaim, DiskClaims};
@@ -66,7 +66,7 @@ impl DiskCopier {
     }
 
     /// Claims the VM's disks for a start. Fails with `Busy` while they are being cloned.
-    pub(crate) fn hold_to_start(&self, vm: VmId) -> Result<DiskClaim, HypervisorError> {
+    pub(crate) fn hold_to_start(&self, vm: VmId) -> HypervisorResult<DiskClaim> {
         match self.claims.is_cloned(vm) {
             true => Err(HypervisorError::Busy(CLONE_IN_PROGRESS.to_owned())),
             false => Ok(self.hold(vm)),
@@ -85,10 +85,10 @@ impl DiskCopier {
         vm: &DesiredVm,
         clock: Clock,
         cancellation: &CancellationToken,
-    ) -> Result<Option<PointInTimeCopy>, StorageError> {
+    ) -> StorageResult<Option<PointInTimeCopy>> {
         let Some(_claim) = self.claims.copy(vm.id, cancellation) else { return Ok(None) };
         // The destination files must be empty.
-        self.vms.remove_outgoing(vm.id).map_err(|error| disk(&error))?;
+        self.vms.remove_outgoing(vm.id).map_err(disk)?;
         let point_in_time = self.copy_to_outgoing(vm, clock, cancellation);
         if cancellation.is_cancelled() || point_in_time.is_err() {
             let _ = self.vms.remove_outgoing(vm.id);
@@ -101,7 +101,7 @@ impl DiskCopier {
         vm: &DesiredVm,
         clock: Clock,
         cancellation: &CancellationToken,
-    ) -> Result<PointInTimeCopy, StorageError> {
+    ) -> StorageResult<PointInTimeCopy> {
         let file_stamps = self.file_stamps(vm)?;
         let (mut files, copies): (Vec<_>, Vec<_>) = self
             .vms
@@ -111,11 +111,11 @@ impl DiskCopier {
             .unzip();
         check_free_space(&copies, free_in)?;
         let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
-        if let Some(nvram) = self.vms.nvram(vm.id).map_err(|error| disk(&error))? {
+        if let Some(nvram) = self.vms.nvram(vm.id).map_err(disk)? {
             let role = ReplicaFileRole::Nvram;
             let dir = files.first().and_then(|(_, path)| path.parent());
             let path = dir.unwrap_or(Path::new("/")).join(file_name(&role));
-            fs::write(&path, nvram).map_err(|error| disk(&error))?;
+            fs::write(&path, nvram).map_err(disk)?;
             files.push((ReplicaFile { role, pool: None }, path));
         }
         Ok(PointInTimeCopy { at, files, file_stamps })
@@ -123,14 +123,14 @@ impl DiskCopier {
 
     /// Returns the current stamps of the VM's files. Replacing a file with an older one also
     /// changes its stamp.
-    pub(crate) fn file_stamps(&self, vm: &DesiredVm) -> Result<Vec<FileStamp>, StorageError> {
+    pub(crate) fn file_stamps(&self, vm: &DesiredVm) -> StorageResult<Vec<FileStamp>> {
         let files = self.vms.copied_files(vm)?.into_iter().filter(|(_, path)| path.exists());
         let stamp = |(file, path): (ReplicaFile, PathBuf)| {
             let metadata = fs::metadata(path)?;
             Ok(FileStamp { file, written_at: metadata.modified()?, len: ByteCount(metadata.len()) })
         };
         let file_stamps: io::Result<Vec<FileStamp>> = files.map(stamp).collect();
-        match file_stamps.map_err(|error| disk(&error))? {
+        match file_stamps.map_err(disk)? {
             file_stamps if file_stamps.is_empty() => {
                 Err(StorageError::Unavailable("the VM has no disks yet".to_owned()))
             }
@@ -149,7 +149,7 @@ impl DiskCopier {
 
     /// Aborts replication copies left by a previous agent process, whose mirror jobs may still be
     /// running.
-    pub(crate) fn abort_stale_copies(&self) -> Result<(), HypervisorError> {
+    pub(crate) fn abort_stale_copies(&self) -> HypervisorResult<()> {
         for vm in self.vms.left_outgoing() {
             let _claim = self.hold(vm);
             self.hypervisor.copy_disks(vm, &[], &|| false)?;
@@ -165,7 +165,7 @@ impl DiskCopier {
         vm: &DesiredVm,
         source: VmId,
         cancellation: &CancellationToken,
-    ) -> Result<TaskOutcome, StorageError> {
+    ) -> StorageResult<TaskOutcome> {
         let (copier, vm, cancellation) = (self.clone(), vm.clone(), cancellation.clone());
         let copied =
             blocking::run_long(move || copier.clone_disks(&vm, source, &cancellation)).await;
@@ -187,7 +187,7 @@ impl DiskCopier {
         vm: &DesiredVm,
         source: VmId,
         cancellation: &CancellationToken,
-    ) -> Result<TaskOutcome, StorageError> {
+    ) -> StorageResult<TaskOutcome> {
         let Some(claim) = self.claims.clone_from(source) else {
             return Err(StorageError::Unavailable(
                 "another clone of the source VM is in progress".to_owned(),
@@ -203,7 +203,7 @@ impl DiskCopier {
         vm: &DesiredVm,
         source: VmId,
         cancellation: &CancellationToken,
-    ) -> Result<TaskOutcome, StorageError> {
+    ) -> StorageResult<TaskOutcome> {
         if self.vms.copied_from(vm.id).is_some() {
             self.discard_partial_clone(vm.id, source)?;
         }
@@ -212,11 +212,11 @@ impl DiskCopier {
             return Ok(TaskOutcome::Done);
         }
         check_free_space(&copies, free_in)?;
-        self.vms.mark_copying(vm.id, source).map_err(|error| disk(&error))?;
+        self.vms.mark_copying(vm.id, source).map_err(disk)?;
         let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
         let filled =
             filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_nvram(source, vm.id));
-        let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(|error| disk(&error)));
+        let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(disk));
         if whole.is_err() {
             // The likely cause is a full disk, so free the space of the partial copy.
             let _ = self.discard_partial_clone(vm.id, source);
@@ -226,7 +226,7 @@ impl DiskCopier {
 
     /// Discards a partial clone. The in-progress marker is removed last, so the cleanup is retried
     /// while the source may still be paused.
-    fn discard_partial_clone(&self, vm: VmId, source: VmId) -> Result<(), StorageError> {
+    fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
         self.vms.remove(vm)
@@ -239,7 +239,7 @@ impl DiskCopier {
         source: VmId,
         clock: Clock,
         should_abort: &dyn Fn() -> bool,
-    ) -> Result<Timestamp, StorageError> {
+    ) -> StorageResult<Timestamp> {
         for copy in copies {
             self.vms.make_empty(copy)?;
         }
@@ -258,32 +258,32 @@ impl DiskCopier {
     }
 
     /// Copies the UEFI variables, which hold the boot entries.
-    fn copy_nvram(&self, source: VmId, vm: VmId) -> Result<(), StorageError> {
+    fn copy_nvram(&self, source: VmId, vm: VmId) -> StorageResult<()> {
         match self.vms.nvram(source) {
             Ok(Some(nvram)) => self.vms.save_nvram(vm, &nvram),
             other => other.map(drop),
         }
-        .map_err(|error| disk(&error))
+        .map_err(disk)
     }
 }
 
-fn sync(copies: &[DiskCopy]) -> Result<(), StorageError> {
+fn sync(copies: &[DiskCopy]) -> StorageResult<()> {
     let sync = |copy: &DiskCopy| File::open(&copy.to)?.sync_all();
-    copies.iter().try_for_each(sync).map_err(|error| disk(&error))
+    copies.iter().try_for_each(sync).map_err(disk)
 }
 
 /// Rejects copies that do not fit, before they fill the file system and stall other guests.
 fn check_free_space(
     copies: &[DiskCopy],
     free_in: impl Fn(&Path) -> io::Result<u64>,
-) -> Result<(), StorageError> {
+) -> StorageResult<()> {
     let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
     for copy in copies {
         let pool = copy.to.parent().and_then(Path::parent).unwrap_or(Path::new("/"));
         *wanted.entry(pool).or_default() += allocated_bytes(&copy.from);
     }
     for (pool, wanted) in wanted {
-        let free = ByteCount(free_in(pool).map_err(|error| disk(&error))?);
+        let free = ByteCount(free_in(pool).map_err(disk)?);
         let wanted = ByteCount(wanted);
         if wanted > free {
             let text = format!(
@@ -296,7 +296,7 @@ fn check_free_space(
     Ok(())
 }
 
-fn disk(error: &io::Error) -> StorageError {
+fn disk(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot copy the disks: {error}"))
 }
 
@@ -376,7 +376,7 @@ mod tests {
             fs::read(raw).unwrap()
         }
 
-        fn copy(&self) -> Result<TaskOutcome, StorageError> {
+        fn copy(&self) -> StorageResult<TaskOutcome> {
             let [source, vm] = &self.vms;
             self.copier.clone_disks(vm, source.id, &CancellationToken::new())
         }

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -22,9 +22,10 @@ use novacron_protocol::storage::image::{
 };
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Digest, ImageId};
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::disk::StorageError;
+use crate::disk::{StorageError, StorageResult};
 use crate::{blocking, files};
 use delta_base::DeltaBase;
 
@@ -38,7 +39,7 @@ pub trait BlobSource: Send + Sync {
         &self,
         digest: Digest,
         max: usize,
-    ) -> impl Future<Output = Result<Bytes, StorageError>> + Send;
+    ) -> impl Future<Output = StorageResult<Bytes>> + Send;
 
     /// Fetches a chunk, using the similar local data in `base` for delta compression.
     ///
@@ -48,7 +49,7 @@ pub trait BlobSource: Send + Sync {
         &self,
         chunk: ImageChunk,
         base: Bytes,
-    ) -> impl Future<Output = Result<FetchedChunk, StorageError>> + Send {
+    ) -> impl Future<Output = StorageResult<FetchedChunk>> + Send {
         drop(base);
         async move { self.fetch(chunk.digest, stored_max(chunk)).await.map(FetchedChunk::Stored) }
     }
@@ -110,11 +111,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// See [`Self::ensure`].
-    pub async fn ensure_all(
-        &self,
-        vm: &DesiredVm,
-        source: &impl BlobSource,
-    ) -> Result<(), StorageError> {
+    pub async fn ensure_all(&self, vm: &DesiredVm, source: &impl BlobSource) -> StorageResult<()> {
         for boot in vm.images() {
             self.ensure(boot, source).await?;
         }
@@ -126,11 +123,7 @@ impl ImageStore {
     /// # Errors
     /// [`StorageError::Unavailable`] if a blob is missing or corrupt; [`StorageError::Refused`] if
     /// the image is invalid or cannot be written.
-    pub async fn ensure(
-        &self,
-        boot: &ImageBoot,
-        source: &impl BlobSource,
-    ) -> Result<(), StorageError> {
+    pub async fn ensure(&self, boot: &ImageBoot, source: &impl BlobSource) -> StorageResult<()> {
         let mut manifest = None;
         for file in &boot.files {
             let download_guard = self.download_lock(file.digest).lock_owned().await;
@@ -171,21 +164,18 @@ impl ImageStore {
     }
 
     fn download_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut download_lock = self.download_lock.lock();
         Arc::clone(download_lock.entry(digest).or_default())
     }
 
     fn forget_idle(&self) {
-        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut download_lock = self.download_lock.lock();
         download_lock.retain(|_, download_guard| Arc::strong_count(download_guard) > 1);
     }
 
-    fn has(&self, file: &ImageFile) -> Result<bool, StorageError> {
-        match fs::metadata(self.path(file.digest)) {
-            Ok(found) => Ok(found.len() == file.size.0),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(disk(&error)),
-        }
+    fn has(&self, file: &ImageFile) -> StorageResult<bool> {
+        let found = files::optional(fs::metadata(self.path(file.digest))).map_err(disk)?;
+        Ok(found.is_some_and(|found| found.len() == file.size.0))
     }
 
     async fn download(
@@ -193,15 +183,14 @@ impl ImageStore {
         wanted: &ManifestFile,
         source: &impl BlobSource,
         download_guard: OwnedMutexGuard<()>,
-    ) -> Result<(), StorageError> {
+    ) -> StorageResult<()> {
         let partial = self.dir.join(PARTIAL).join(wanted.file.digest.to_string());
         let chunks = wanted.chunks.clone();
         let mut in_progress =
             blocking::run(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
         let (dir, like) = (self.dir.clone(), wanted.clone());
         let delta_base =
-            blocking::run(move || DeltaBase::closest(&dir, &like).map_err(|error| disk(&error)))
-                .await?;
+            blocking::run(move || DeltaBase::closest(&dir, &like).map_err(disk)).await?;
         let rest = wanted.chunks.iter().copied().enumerate().skip(in_progress.chunks_done);
         let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
             let delta_base = delta_base.clone();
@@ -233,9 +222,9 @@ impl PartialDownload {
         path: &Path,
         chunks: &[ImageChunk],
         download_guard: OwnedMutexGuard<()>,
-    ) -> Result<Self, StorageError> {
+    ) -> StorageResult<Self> {
         let open = File::options().read(true).write(true).create(true).truncate(false).open(path);
-        let mut file = open.map_err(|error| disk(&error))?;
+        let mut file = open.map_err(disk)?;
         let mut hasher = blake3::Hasher::new();
         let mut content = Vec::new();
         let mut chunks_done = 0;
@@ -243,7 +232,7 @@ impl PartialDownload {
         for chunk in chunks {
             content.clear();
             let read = (&mut file).take(u64::from(chunk.len)).read_to_end(&mut content);
-            read.map_err(|error| disk(&error))?;
+            read.map_err(disk)?;
             if content.len() != chunk.len as usize || Digest::of(&content) != chunk.digest {
                 break;
             }
@@ -251,8 +240,8 @@ impl PartialDownload {
             chunks_done += 1;
             good_bytes += u64::from(chunk.len);
         }
-        file.set_len(good_bytes).map_err(|error| disk(&error))?;
-        file.seek(SeekFrom::Start(good_bytes)).map_err(|error| disk(&error))?;
+        file.set_len(good_bytes).map_err(disk)?;
+        file.seek(SeekFrom::Start(good_bytes)).map_err(disk)?;
         Ok(Self {
             path: path.to_owned(),
             file,
@@ -262,7 +251,7 @@ impl PartialDownload {
         })
     }
 
-    fn append(mut self, chunk: ImageChunk, blob: FetchedChunk) -> Result<Self, StorageError> {
+    fn append(mut self, chunk: ImageChunk, blob: FetchedChunk) -> StorageResult<Self> {
         let content = match blob {
             FetchedChunk::Stored(stored) => decompress(chunk.digest, &stored, chunk.len as usize)?,
             FetchedChunk::Content(content) => content,
@@ -278,12 +267,12 @@ impl PartialDownload {
         } else {
             self.file.write_all(&content)
         };
-        written.map_err(|error| disk(&error))?;
+        written.map_err(disk)?;
         Ok(self)
     }
 
     /// Verifies the digest of the whole file and renames it to `path`.
-    fn finish(self, file: &ImageFile, path: &Path) -> Result<(), StorageError> {
+    fn finish(self, file: &ImageFile, path: &Path) -> StorageResult<()> {
         let found = Digest(*self.hasher.finalize().as_bytes());
         if found != file.digest {
             // Every chunk was valid, so the manifest is inconsistent and a retry cannot help.
@@ -291,12 +280,12 @@ impl PartialDownload {
             let text = format!("the manifest's chunks do not match file digest {}", file.digest);
             return Err(StorageError::Refused(text));
         }
-        self.file.set_len(file.size.0).map_err(|error| disk(&error))?;
+        self.file.set_len(file.size.0).map_err(disk)?;
         if file.role == FileRole::Qcow2Disk {
             crate::disk::qemu_img::check_base(&self.path)?;
         }
-        self.file.sync_all().map_err(|error| disk(&error))?;
-        files::rename_durably(&self.path, path).map_err(|error| disk(&error))
+        self.file.sync_all().map_err(disk)?;
+        files::rename_durably(&self.path, path).map_err(disk)
     }
 }
 
@@ -307,7 +296,7 @@ async fn fetch_chunk(
     chunk: ImageChunk,
     delta_base: Option<DeltaBase>,
     source: &impl BlobSource,
-) -> Result<FetchedChunk, StorageError> {
+) -> StorageResult<FetchedChunk> {
     let base = match delta_base {
         Some(delta_base) => blocking::run(move || delta_base.chunk(index, chunk)).await,
         None => Bytes::new(),
@@ -321,10 +310,7 @@ async fn fetch_chunk(
     source.fetch_delta(chunk, base).await
 }
 
-async fn fetch_manifest(
-    image: ImageId,
-    source: &impl BlobSource,
-) -> Result<ImageManifest, StorageError> {
+async fn fetch_manifest(image: ImageId, source: &impl BlobSource) -> StorageResult<ImageManifest> {
     let stored = source.fetch(image.0, BLOB_BYTES_MAX).await?;
     blocking::run(move || {
         let content = decompress(image.0, &stored, BLOB_BYTES_MAX)?;
@@ -335,7 +321,7 @@ async fn fetch_manifest(
 }
 
 /// Decompresses `stored`, verifying that the content has `digest` and at most `max` bytes.
-fn decompress(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, StorageError> {
+fn decompress(digest: Digest, stored: &[u8], max: usize) -> StorageResult<Vec<u8>> {
     let bad = |_| damaged(digest);
     let mut decoder = zstd::stream::read::Decoder::with_buffer(stored).map_err(bad)?;
     decoder.window_log_max(WINDOW_LOG_MAX).map_err(bad)?;
@@ -352,7 +338,7 @@ fn damaged(digest: Digest) -> StorageError {
     StorageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
 }
 
-fn disk(error: &io::Error) -> StorageError {
+fn disk(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot store image: {error}"))
 }
 

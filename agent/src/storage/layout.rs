@@ -22,7 +22,7 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention, Firmware, MacAddress, Nic};
 use novacron_protocol::{Name, VmId};
 
-use crate::disk::{DiskCopy, StorageError, qemu_img};
+use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img};
 use crate::files::make_dir;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::storage::cloud_init;
@@ -75,12 +75,12 @@ impl VmFiles {
 
     /// Checks that the VM's pools are mounted and records them. Must precede file creation, because
     /// only recorded pools are searched later.
-    fn register_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
             self.dirs.require_mounted(pool)?;
         }
-        self.add_pools(vm.id, &pools).map_err(|error| disk(&error))
+        self.add_pools(vm.id, &pools).map_err(disk)
     }
 
     /// Returns this host's detached volumes.
@@ -92,11 +92,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If one of its pools is unknown or not mounted.
-    pub fn domain_spec(
-        &self,
-        vm: &DesiredVm,
-        images: &ImageStore,
-    ) -> Result<DomainSpec, StorageError> {
+    pub fn domain_spec(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<DomainSpec> {
         let spec = &vm.spec;
         let path = |role| vm.boot.as_ref()?.file(role).map(|file| images.path(file.digest));
         let kernel = path(FileRole::Kernel).map(|kernel| KernelBoot {
@@ -127,11 +123,7 @@ impl VmFiles {
         })
     }
 
-    fn domain_disks(
-        &self,
-        vm: &DesiredVm,
-        images: &ImageStore,
-    ) -> Result<Vec<DomainDisk>, StorageError> {
+    fn domain_disks(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<Vec<DomainDisk>> {
         let mut disks = Vec::new();
         let root = &vm.spec.root;
         if vm.boot_disk().is_some() {
@@ -158,11 +150,11 @@ impl VmFiles {
     ///
     /// # Errors
     /// If a pool is unavailable or the record cannot be written.
-    pub async fn record_bases(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    pub async fn record_bases(&self, vm: &DesiredVm) -> StorageResult<()> {
         let (files, vm) = (self.clone(), vm.clone());
         blocking::run(move || {
             files.register_pools(&vm)?;
-            files.add_bases(&vm).map_err(|error| disk(&error))
+            files.add_bases(&vm).map_err(disk)
         })
         .await
     }
@@ -171,23 +163,19 @@ impl VmFiles {
     ///
     /// # Errors
     /// If a pool or volume is unavailable, or a file cannot be created.
-    pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
+    pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<()> {
         let base = vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)));
         let (files, vm) = (self.clone(), vm.clone());
         blocking::run(move || files.make_on(&vm, base)).await
     }
 
     /// Creates the VM's files, with `base` as the root disk's backing image.
-    fn make_on(
-        &self,
-        vm: &DesiredVm,
-        base: Option<(ImageFile, PathBuf)>,
-    ) -> Result<(), StorageError> {
+    fn make_on(&self, vm: &DesiredVm, base: Option<(ImageFile, PathBuf)>) -> StorageResult<()> {
         let dir = self.of(vm.id);
-        rotate_console_log(&dir.join(CONSOLE)).map_err(|error| disk(&error))?;
+        rotate_console_log(&dir.join(CONSOLE)).map_err(disk)?;
         if let Some((image, base)) = base {
             let dir = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?;
-            make_dir(&dir).map_err(|error| disk(&error))?;
+            make_dir(&dir).map_err(disk)?;
             qemu_img::ensure(&dir.join(DISK), &image, &base, vm.spec.disk)?;
         }
         for data in &vm.spec.disks {
@@ -196,7 +184,7 @@ impl VmFiles {
         let (path, seed) = (dir.join(SEED), cloud_init::seed_image(vm));
         match seed {
             Some(seed) if fs::read(&path).ok().as_ref() != Some(&seed) => {
-                files::replace(&path, &seed, files::Fsync::Yes).map_err(|error| disk(&error))?;
+                files::replace(&path, &seed, files::Fsync::Yes).map_err(disk)?;
                 files::restrict_access(&path);
             }
             _ => {}
@@ -213,7 +201,7 @@ impl VmFiles {
         vm: &DesiredVm,
         source: VmId,
         images: &ImageStore,
-    ) -> Result<Vec<DiskCopy>, StorageError> {
+    ) -> StorageResult<Vec<DiskCopy>> {
         self.register_pools(vm)?;
         if !self.of(source).is_dir() {
             let text = "cannot clone: the source VM is no longer on this host";
@@ -247,10 +235,7 @@ impl VmFiles {
     /// # Errors
     /// If the file exists but cannot be read.
     pub fn nvram(&self, vm: VmId) -> io::Result<Option<Vec<u8>>> {
-        match fs::read(self.of(vm).join(NVRAM)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some),
-        }
+        files::optional(fs::read(self.of(vm).join(NVRAM)))
     }
 
     /// Writes the initial UEFI variables of a VM that has not run on this host.
@@ -268,10 +253,10 @@ impl VmFiles {
     ///
     /// # Errors
     /// If the source cannot be read or the disk cannot be created.
-    pub fn make_empty(&self, copy: &DiskCopy) -> Result<(), StorageError> {
+    pub fn make_empty(&self, copy: &DiskCopy) -> StorageResult<()> {
         let size = qemu_img::size_of(&copy.from)?;
         if let Some(dir) = copy.to.parent() {
-            make_dir(dir).map_err(|error| disk(&error))?;
+            make_dir(dir).map_err(disk)?;
         }
         match &copy.base {
             Some((image, base)) => qemu_img::ensure(&copy.to, image, base, Some(size)),
@@ -329,7 +314,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If a pool or volume is unavailable, or a disk cannot be created.
-    pub fn make_new_disks(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    pub fn make_new_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
         self.register_pools(vm)?;
         for data in &vm.spec.disks {
             if !self.data_disk(vm.id, data)?.exists() {
@@ -340,9 +325,9 @@ impl VmFiles {
     }
 
     /// Ensures that a data disk exists, by attaching its volume or creating it empty.
-    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> Result<(), StorageError> {
+    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
         let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
-        make_dir(&self.dir_of(vm.id, pool)?).map_err(|error| disk(&error))?;
+        make_dir(&self.dir_of(vm.id, pool)?).map_err(disk)?;
         if path.is_symlink() && !path.exists() {
             // The adopted disk's file system may not be mounted yet.
             let text =
@@ -381,7 +366,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If a file is already managed by NovaCron, or the links cannot be created.
-    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> Result<(), StorageError> {
+    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> StorageResult<()> {
         let is_ours = |file: &Path| {
             let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.default_dir()]);
             dirs.any(|dir| file.starts_with(dir))
@@ -396,17 +381,17 @@ impl VmFiles {
             };
             // Keep correct links from an earlier attempt, which may have succeeded.
             if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
-                fs::remove_file(path).map_err(|error| disk(&error))?;
+                fs::remove_file(path).map_err(disk)?;
             }
         }
         let dir = self.of(vm);
-        self.add_pools(vm, &BTreeSet::new()).map_err(|error| disk(&error))?;
+        self.add_pools(vm, &BTreeSet::new()).map_err(disk)?;
         let link = |(name, file): &(Name, String)| {
             let path = dir.join(data_disk_file(name));
             if path.is_symlink() { Ok(()) } else { symlink(file, path) }
         };
         let linked = disks.iter().try_for_each(link);
-        linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(|error| disk(&error))
+        linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(disk)
     }
 
     /// Returns the source and destination path of each adopted disk, for a migration.
@@ -417,7 +402,7 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
         destination_paths: &[(String, String)],
-    ) -> Result<Vec<(String, String)>, StorageError> {
+    ) -> StorageResult<Vec<(String, String)>> {
         let mut linked_disk_paths = Vec::new();
         for data in &vm.spec.disks {
             let Ok(file) = fs::read_link(self.data_disk(vm.id, data)?) else { continue };
@@ -434,7 +419,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If the guest still has such a disk open; its name stays reserved until then.
-    pub fn release_detached(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
         let mut in_use = Vec::new();
         for (pool, name, path) in self.detached(vm)? {
             if qemu_img::is_open(&path) {
@@ -452,7 +437,7 @@ impl VmFiles {
     }
 
     /// Forgets pools in which `vm` has no files, so that it no longer depends on them.
-    fn leave_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    fn leave_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let wanted = pools_in(vm);
         let mut left = Vec::new();
         for (pool, dir) in self.all_dirs_of(vm.id)? {
@@ -462,11 +447,11 @@ impl VmFiles {
                 _ => left.push(pool),
             }
         }
-        self.forget_pools(vm.id, &left).map_err(|error| disk(&error))
+        self.forget_pools(vm.id, &left).map_err(disk)
     }
 
     /// Lists the VM's local data disks that are no longer in its spec.
-    fn detached(&self, vm: &DesiredVm) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
+    fn detached(&self, vm: &DesiredVm) -> StorageResult<Vec<(Option<Name>, Name, PathBuf)>> {
         let mut disks = self.data_disks(vm.id)?;
         disks.retain(|(pool, name, _)| {
             !vm.spec.disks.iter().any(|disk| disk.name == *name && disk.pool == *pool)
@@ -479,7 +464,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If a pool is unavailable, or a disk cannot be flattened or moved.
-    pub fn release_retained(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+    pub fn release_retained(&self, vm: &DesiredVm) -> StorageResult<()> {
         if self.copied_from(vm.id).is_some() {
             // The disks of an unfinished clone are incomplete.
             return Ok(());
@@ -501,23 +486,19 @@ impl VmFiles {
 
     /// Lists the VM's directories with their pools. Fails while one is unmounted; skips pools that
     /// are no longer configured.
-    fn all_dirs_of(&self, vm: VmId) -> Result<Vec<(Option<Name>, PathBuf)>, StorageError> {
-        let mut pools = self.pools_of(vm).map_err(|error| disk(&error))?;
+    fn all_dirs_of(&self, vm: VmId) -> StorageResult<Vec<(Option<Name>, PathBuf)>> {
+        let mut pools = self.pools_of(vm).map_err(disk)?;
         pools.retain(|pool| self.dirs.of(Some(pool)).is_ok());
         let all = iter::once(None).chain(pools.into_iter().map(Some));
         all.map(|pool| Ok((pool.clone(), self.dir_of(vm, pool.as_ref())?))).collect()
     }
 
     /// All data disks that `vm` has on this host, each with its pool and its name.
-    fn data_disks(&self, vm: VmId) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
+    fn data_disks(&self, vm: VmId) -> StorageResult<Vec<(Option<Name>, Name, PathBuf)>> {
         let mut disks = Vec::new();
         for (pool, dir) in self.all_dirs_of(vm)? {
-            let entries = match fs::read_dir(dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                entries => entries.map_err(|error| disk(&error))?,
-            };
-            for entry in entries {
-                let entry = entry.map_err(|error| disk(&error))?;
+            for entry in files::optional(fs::read_dir(dir)).map_err(disk)?.into_iter().flatten() {
+                let entry = entry.map_err(disk)?;
                 let name = entry.file_name().to_str().and_then(data_disk_name);
                 disks.extend(name.map(|name| (pool.clone(), name, entry.path())));
             }
@@ -529,7 +510,7 @@ impl VmFiles {
     ///
     /// # Errors
     /// If one of its pools is unavailable or a file cannot be removed.
-    pub fn remove(&self, vm: VmId) -> Result<(), StorageError> {
+    pub fn remove(&self, vm: VmId) -> StorageResult<()> {
         let dirs = self.all_dirs_of(vm)?;
         let mut pools = dirs.iter().filter(|(pool, _)| pool.is_some());
         let removed = pools.try_for_each(|(_, dir)| files::remove_all(dir));
@@ -578,11 +559,11 @@ impl VmFiles {
     }
 
     /// Returns the VM's directory in `pool`. Fails while the pool is not mounted.
-    fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+    fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.dirs.require_mounted(pool)?.join(vm.to_string()))
     }
 
-    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> Result<PathBuf, StorageError> {
+    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> StorageResult<PathBuf> {
         let dir = self.dir_of(vm, disk.pool.as_ref())?;
         Ok(dir.join(data_disk_file(&disk.name)))
     }
@@ -652,7 +633,7 @@ fn rotate_console_log(console: &Path) -> io::Result<()> {
     }
 }
 
-fn disk(error: &io::Error) -> StorageError {
+fn disk(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot create the VM's files: {error}"))
 }
 

@@ -9,16 +9,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io, iter, thread};
 
 use novacron_protocol::Name;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::disk::StorageError;
+use crate::disk::{StorageError, StorageResult};
+use crate::watched;
 use crate::{blocking, files};
 
 /// The directories that hold VM disks.
@@ -64,10 +66,7 @@ impl StoragePools {
         pools: BTreeMap<Name, PathBuf>,
     ) -> io::Result<Self> {
         let list = data_dir.join(LIST);
-        let text = match fs::read_to_string(&list) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-            read => read?,
-        };
+        let text = files::optional(fs::read_to_string(&list))?.unwrap_or_default();
         let marked = Mutex::new(text.lines().map(PathBuf::from).collect());
         let mounted = watch::Sender::default();
         let dirs = Self { default_dir, pools, list, marked, hung: Arc::default(), mounted };
@@ -89,7 +88,7 @@ impl StoragePools {
     ///
     /// # Errors
     /// If the pool is not configured.
-    pub fn of(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
+    pub fn of(&self, pool: Option<&Name>) -> StorageResult<&Path> {
         let Some(name) = pool else { return Ok(&self.default_dir) };
         let missing = || StorageError::Refused(format!("this host has no pool {name}"));
         self.pools.get(name).map(PathBuf::as_path).ok_or_else(missing)
@@ -105,7 +104,7 @@ impl StoragePools {
     pub fn is_mounted(&self, dir: &Path) -> bool {
         match self.check_marker(dir) {
             MountState::Marked => true,
-            MountState::Unmarked => !locked(&self.marked).contains(dir),
+            MountState::Unmarked => !self.marked.lock().contains(dir),
             MountState::Hung => false,
         }
     }
@@ -114,11 +113,11 @@ impl StoragePools {
     ///
     /// # Errors
     /// If the pool is not configured, or its file system is unmounted, replaced or hung.
-    pub fn require_mounted(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
+    pub fn require_mounted(&self, pool: Option<&Name>) -> StorageResult<&Path> {
         let dir = self.of(pool)?;
         let shown = dir.display();
         let mount_state = self.check_marker(dir);
-        let mut marked = locked(&self.marked);
+        let mut marked = self.marked.lock();
         match (mount_state, marked.contains(dir)) {
             (MountState::Marked, true) => return Ok(dir),
             (MountState::Unmarked, true) => {
@@ -162,11 +161,7 @@ impl StoragePools {
             sleep(POLL_INTERVAL).await;
             let dirs = Arc::clone(&self);
             let now = blocking::run(move || dirs.mounted_dirs()).await;
-            self.mounted.send_if_modified(|before| {
-                let has_changed = *before != now;
-                *before = now;
-                has_changed
-            });
+            watched::publish(&self.mounted, now);
         }
     }
 
@@ -201,14 +196,14 @@ impl StoragePools {
         path: &Path,
         check: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Option<T> {
-        if locked(&self.hung).contains(path) {
+        if self.hung.lock().contains(path) {
             return None;
         }
         let (response_tx, response_rx) = sync_channel(1);
         let (hung, probed_path) = (Arc::clone(&self.hung), path.to_owned());
         let work = move || {
             let _ = response_tx.send(check(&probed_path));
-            if locked(&hung).remove(&probed_path) {
+            if hung.lock().remove(&probed_path) {
                 tracing::info!(path = %probed_path.display(), "file system responds again");
             }
         };
@@ -217,7 +212,7 @@ impl StoragePools {
             return None;
         }
         response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
-            let mut hung = locked(&self.hung);
+            let mut hung = self.hung.lock();
             // Check again under the lock: the probe sends its result before it clears the hung
             // flag.
             response_rx.try_recv().ok().or_else(|| {
@@ -229,10 +224,6 @@ impl StoragePools {
             })
         })
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

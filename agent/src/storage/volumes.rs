@@ -6,18 +6,20 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use novacron_protocol::limits::{NAME_LEN_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::{ByteCount, Name, VolumeId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::disk::{StorageError, qemu_img};
+use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::files;
 use crate::files::make_dir;
 use crate::storage::pools::StoragePools;
+use crate::watched;
 
 /// All volumes of this host.
 #[derive(Debug, Clone)]
@@ -40,7 +42,7 @@ impl VolumeStore {
 
     /// Lists the volumes again, after pools were mounted or unmounted.
     pub(crate) fn rescan(&self) {
-        let _changing = self.change();
+        let _changing = self.changing.lock();
         self.handle_change();
     }
 
@@ -56,11 +58,11 @@ impl VolumeStore {
         path: &Path,
         pool: Option<&Name>,
         (vm, disk): (&Name, &str),
-    ) -> Result<(), StorageError> {
-        let _changing = self.change();
+    ) -> StorageResult<()> {
+        let _changing = self.changing.lock();
         let id = VolumeId::from_uuid(Uuid::now_v7());
         let volume_path = self.path(id, &name_of(vm, disk), pool)?;
-        files::rename_durably(path, &volume_path).map_err(|error| disk_error(&error))?;
+        files::rename_durably(path, &volume_path).map_err(disk_error)?;
         self.handle_change();
         Ok(())
     }
@@ -71,20 +73,20 @@ impl VolumeStore {
         id: VolumeId,
         pool: Option<&Name>,
         path: &Path,
-    ) -> Result<(), StorageError> {
-        let _changing = self.change();
+    ) -> StorageResult<()> {
+        let _changing = self.changing.lock();
         let (volume, volume_path) = self.find_or_rescan(id)?;
         if volume.pool.as_ref() != pool {
             return Err(StorageError::Refused(format!("volume {id} is in another pool")));
         }
-        files::rename_durably(&volume_path, path).map_err(|error| disk_error(&error))?;
+        files::rename_durably(&volume_path, path).map_err(disk_error)?;
         self.handle_change();
         Ok(())
     }
 
     /// Creates, grows or deletes a volume. Repeating a request has no further effect.
-    pub(crate) fn apply_request(&self, request: &VolumeRequest) -> Result<(), StorageError> {
-        let _changing = self.change();
+    pub(crate) fn apply_request(&self, request: &VolumeRequest) -> StorageResult<()> {
+        let _changing = self.changing.lock();
         match request {
             VolumeRequest::Create(volume) if self.find(volume.id).is_some() => {}
             VolumeRequest::Create(volume) => {
@@ -98,18 +100,14 @@ impl VolumeStore {
             }
             VolumeRequest::Delete { id } => {
                 let (_, path) = self.find_or_rescan(*id)?;
-                fs::remove_file(path).map_err(|error| disk_error(&error))?;
+                fs::remove_file(path).map_err(disk_error)?;
             }
         }
         self.handle_change();
         Ok(())
     }
 
-    fn change(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn check_limit(&self) -> Result<(), StorageError> {
+    fn check_limit(&self) -> StorageResult<()> {
         if self.listed.borrow().len() < VOLUMES_PER_HOST_MAX {
             return Ok(());
         }
@@ -118,14 +116,9 @@ impl VolumeStore {
     }
 
     /// Returns the path for a new volume, creating its directory.
-    fn path(
-        &self,
-        id: VolumeId,
-        name: &Name,
-        pool: Option<&Name>,
-    ) -> Result<PathBuf, StorageError> {
+    fn path(&self, id: VolumeId, name: &Name, pool: Option<&Name>) -> StorageResult<PathBuf> {
         let dir = self.dirs.require_mounted(pool)?.join(DIR);
-        make_dir(&dir).map_err(|error| disk_error(&error))?;
+        make_dir(&dir).map_err(disk_error)?;
         Ok(dir.join(format!("{id}.{name}{ENDING}")))
     }
 
@@ -137,7 +130,7 @@ impl VolumeStore {
     }
 
     /// Finds a volume, rescanning once in case its pool was mounted recently.
-    fn find_or_rescan(&self, id: VolumeId) -> Result<(Volume, PathBuf), StorageError> {
+    fn find_or_rescan(&self, id: VolumeId) -> StorageResult<(Volume, PathBuf)> {
         let found = self.find(id).or_else(|| {
             self.handle_change();
             self.find(id)
@@ -157,11 +150,7 @@ impl VolumeStore {
 
     fn handle_change(&self) {
         let now = self.list();
-        self.listed.send_if_modified(|listed| {
-            let has_changed = *listed != now;
-            *listed = now;
-            has_changed
-        });
+        watched::publish(&self.listed, now);
     }
 
     fn list(&self) -> Vec<Volume> {
@@ -214,7 +203,7 @@ fn name_of(vm: &Name, disk: &str) -> Name {
     text.trim_end_matches('-').parse().expect("a prefix of two joined names is a valid name")
 }
 
-fn disk_error(error: &io::Error) -> StorageError {
+fn disk_error(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot update volume: {error}"))
 }
 

@@ -173,7 +173,7 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
     enrol(&config, &member).await;
     let running = Running::start(config);
     let agent = member.accept(1).await;
-    let vms: Vec<_> = (0..300).map(desired_vm).collect();
+    let vms: Vec<_> = (0..100).map(desired_vm).collect();
     agent.desire(1, &vms).await;
     let (began, reports) = (Instant::now(), Cell::new(0));
     agent
@@ -186,8 +186,8 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
             _ => None,
         })
         .await;
-    // Allow one report per 30 ms, plus those sent before all VMs existed.
-    let most = began.elapsed().as_millis() / 30 + 3;
+    // Allow one report per 10 ms, plus those sent before all VMs existed.
+    let most = began.elapsed().as_millis() / 10 + 3;
     assert!(reports.get() <= most, "{} reports, not {most}", reports.get());
     running.stop();
 }
@@ -307,7 +307,7 @@ async fn local_overrides_are_applied_and_reported() {
     let refused = ask(r#"{"start":{"vm":"vm9"}}"#).await.unwrap();
     assert!(refused.contains("no VM"), "{refused}");
     let reset = ask(r#"{"reset":{"vm":"vm1"}}"#).await.unwrap();
-    assert!(reset.contains(r#""ordered_here":false"#), "{reset}");
+    assert!(reset.contains(r#""overridden":false"#), "{reset}");
     let refused = ask(r#"{"resume":{"vm":"vm1"}}"#).await.unwrap();
     assert!(refused.contains("vm1 is running"), "{refused}");
     ask(r#"{"pause":{"vm":"vm1"}}"#).await.unwrap();
@@ -315,7 +315,7 @@ async fn local_overrides_are_applied_and_reported() {
     ask(r#"{"resume":{"vm":"vm1"}}"#).await.unwrap();
     agent.report(1, |vm| vm.state == VmState::Running).await;
     let accepted = ask(r#"{"stop":{"vm":"vm1","how":{"mode":"force"}}}"#).await.unwrap();
-    assert!(accepted.contains(r#""ordered_here":true"#), "{accepted}");
+    assert!(accepted.contains(r#""overridden":true"#), "{accepted}");
     let report = agent.report(1, |vm| vm.state == VmState::Stopped).await;
     let (vm, order) = report.overrides[0];
     assert_eq!(

@@ -11,7 +11,7 @@ use virt::error::Error;
 use virt::sys;
 
 use super::connection::Connection;
-use super::{CallError, replaced};
+use super::{CallError, CallResult, replaced};
 use crate::hypervisor::domain_xml::{self, DeviceNames};
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
@@ -26,7 +26,7 @@ const GUEST_POLL: Duration = Duration::from_millis(100);
 
 impl Connection {
     /// Applies every change that works live, then fails with a list of those that need a restart.
-    pub(super) fn adjust(&self, spec: &DomainSpec) -> Result<(), CallError> {
+    pub(super) fn adjust(&self, spec: &DomainSpec) -> CallResult<()> {
         let domain = self.domain(spec.vm)?;
         if !domain.is_active()? {
             return Ok(());
@@ -69,7 +69,7 @@ impl Connection {
 }
 
 /// Sets the balloon target to `kib`. Returns the reason if the guest does not reach it.
-fn adjust_memory(domain: &Domain, kib: u64) -> Result<Option<String>, CallError> {
+fn adjust_memory(domain: &Domain, kib: u64) -> CallResult<Option<String>> {
     if configured_memory_kib(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
         // The target is unchanged, so do not wait again for a guest that lacks a balloon driver.
         return Ok(None);
@@ -109,7 +109,7 @@ fn adjust_disks(
     xml: &str,
     spec: &DomainSpec,
     note: &mut impl FnMut(&str, Result<(), Error>),
-) -> Result<bool, CallError> {
+) -> CallResult<bool> {
     let live: Vec<&str> = disks(xml).collect();
     let mut names =
         DeviceNames::without(live.iter().filter_map(|disk| attribute(disk, "target", "dev")));
@@ -150,7 +150,7 @@ fn adjust_disks(
 }
 
 /// Waits for the guest to release the disks at `paths`. Returns `false` on timeout.
-fn await_detached(domain: &Domain, paths: &[&str]) -> Result<bool, CallError> {
+fn await_detached(domain: &Domain, paths: &[&str]) -> CallResult<bool> {
     let deadline = Instant::now() + DETACH_TIMEOUT;
     while !paths.is_empty() {
         let xml = domain.xml_desc(0)?;

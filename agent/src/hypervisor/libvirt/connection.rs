@@ -21,8 +21,8 @@ use virt::error::{Error, ErrorNumber};
 use virt::stream::Stream;
 use virt::sys;
 
-use super::CallError;
 use super::stats::{self, StatsRecord};
+use super::{CallError, CallResult};
 use crate::files;
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{EventSink, HypervisorEvent};
@@ -64,13 +64,13 @@ impl Connection {
         self.connect.is_alive().unwrap_or(false)
     }
 
-    pub(super) fn node(&self) -> Result<NodeInfo, CallError> {
+    pub(super) fn node(&self) -> CallResult<NodeInfo> {
         let node = self.connect.node_info()?;
         Ok(NodeInfo { cpus: node.cpus, memory_kib: node.memory })
     }
 
     /// Returns a version string such as `QEMU 7.2.0 via libvirt 9.0.0`.
-    pub(super) fn describe(&self) -> Result<String, CallError> {
+    pub(super) fn describe(&self) -> CallResult<String> {
         let version = |number: u32| {
             format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000)
         };
@@ -81,7 +81,7 @@ impl Connection {
     }
 
     /// Returns the hypervisor version in libvirt's encoding: 7.2.9 is 7,002,009.
-    pub(super) fn hypervisor_version(&self) -> Result<u32, CallError> {
+    pub(super) fn hypervisor_version(&self) -> CallResult<u32> {
         Ok(self.connect.hyp_version()?)
     }
 
@@ -94,7 +94,7 @@ impl Connection {
     }
 
     /// Ids and states of all domains.
-    pub(super) fn states(&self) -> Result<Vec<StatsRecord>, CallError> {
+    pub(super) fn states(&self) -> CallResult<Vec<StatsRecord>> {
         match self.all_stats(sys::VIR_DOMAIN_STATS_STATE, 0) {
             Err(error) if error.is(ErrorNumber::NoSupport) => self.each_info(0),
             other => other,
@@ -102,14 +102,14 @@ impl Connection {
     }
 
     /// All domains that have snapshots, in one call.
-    pub(super) fn with_snapshots(&self) -> Result<BTreeSet<VmId>, CallError> {
+    pub(super) fn with_snapshots(&self) -> CallResult<BTreeSet<VmId>> {
         let found = self.connect.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_HAS_SNAPSHOT)?;
         let id = |domain: Domain| Ok(VmId::from_uuid(domain.uuid()?));
         found.into_iter().map(id).collect()
     }
 
     /// Returns the counters of all active domains, without waiting for busy ones.
-    pub(super) fn stats(&self) -> Result<Vec<StatsRecord>, CallError> {
+    pub(super) fn stats(&self) -> CallResult<Vec<StatsRecord>> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL
             | sys::VIR_DOMAIN_STATS_BALLOON
@@ -126,7 +126,7 @@ impl Connection {
     }
 
     /// Starts a transient domain, checks that it keeps running, and destroys it.
-    pub(super) fn try_run(&self, xml: &str) -> Result<(), CallError> {
+    pub(super) fn try_run(&self, xml: &str) -> CallResult<()> {
         let domain = self.connect.create_domain_xml(xml, sys::VIR_DOMAIN_START_AUTODESTROY)?;
         // A virtual CPU that fails stops its domain within its first instructions.
         std::thread::sleep(PROBE_DURATION);
@@ -138,7 +138,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn domain_named(&self, name: &str) -> Result<Option<VmId>, CallError> {
+    pub(super) fn domain_named(&self, name: &str) -> CallResult<Option<VmId>> {
         match self.connect.lookup_domain_by_name(name) {
             Ok(domain) => Ok(Some(VmId::from_uuid(domain.uuid()?))),
             Err(error) if error.code() == ErrorNumber::NoDomain.into() => Ok(None),
@@ -147,13 +147,13 @@ impl Connection {
     }
 
     /// Returns the names of all libvirt networks, including inactive ones.
-    pub(super) fn networks(&self) -> Result<Vec<String>, CallError> {
+    pub(super) fn networks(&self) -> CallResult<Vec<String>> {
         let networks = self.connect.list_all_networks(0)?;
         networks.iter().map(|network| Ok(network.name()?)).collect()
     }
 
     /// Starts the libvirt network `name` if needed. Returns `false` if it does not exist.
-    pub(super) fn activate_network(&self, name: &str) -> Result<bool, CallError> {
+    pub(super) fn activate_network(&self, name: &str) -> CallResult<bool> {
         let network = match self.connect.lookup_network_by_name(name) {
             Ok(network) => network,
             Err(error) if error.code() == ErrorNumber::NoNetwork.into() => return Ok(false),
@@ -165,7 +165,7 @@ impl Connection {
         Ok(true)
     }
 
-    pub(super) fn define(&self, xml: &str) -> Result<(), CallError> {
+    pub(super) fn define(&self, xml: &str) -> CallResult<()> {
         let domain = self.connect.define_domain_xml(xml)?;
         // An adopted domain may have autostart set, but only the agent may start VMs.
         if domain.autostart()? {
@@ -175,7 +175,7 @@ impl Connection {
     }
 
     /// Renames the domain if it exists, because libvirt rejects a redefinition under another name.
-    pub(super) fn rename(&self, vm: VmId, name: &str) -> Result<(), CallError> {
+    pub(super) fn rename(&self, vm: VmId, name: &str) -> CallResult<()> {
         match self.domain(vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => Ok(()),
             domain => match domain? {
@@ -187,7 +187,7 @@ impl Connection {
 
     /// Copies the domain's UEFI variables from libvirt's default location in `dir` to `path`,
     /// unless `path` exists.
-    pub(super) fn take_nvram(&self, vm: VmId, dir: &Path, path: &Path) -> Result<(), CallError> {
+    pub(super) fn take_nvram(&self, vm: VmId, dir: &Path, path: &Path) -> CallResult<()> {
         let domain = match self.domain(vm) {
             _ if path.exists() => return Ok(()),
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
@@ -211,7 +211,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn start(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn start(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         match domain.create() {
             Err(_) if domain.is_active().unwrap_or(false) => Ok(()),
@@ -221,7 +221,7 @@ impl Connection {
 
     /// Returns the domain, resuming it first if needed, because a paused guest ignores the power
     /// button.
-    pub(super) fn awake(&self, vm: VmId) -> Result<Domain, CallError> {
+    pub(super) fn awake(&self, vm: VmId) -> CallResult<Domain> {
         let domain = self.domain(vm)?;
         let state = domain.state()?.0;
         if [DomainState::Paused, DomainState::PMSuspended].iter().any(|it| state == (*it).into()) {
@@ -230,7 +230,7 @@ impl Connection {
         Ok(domain)
     }
 
-    pub(super) fn destroy(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn destroy(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         match domain.destroy() {
             Err(_) if matches!(domain.is_active(), Ok(false)) => Ok(()),
@@ -240,7 +240,7 @@ impl Connection {
 
     /// Undefines a domain and removes its managed save, snapshot and checkpoint metadata, and
     /// NVRAM.
-    pub(super) fn undefine(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn undefine(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         // libvirt would keep the domain running as transient while the agent deletes its files.
         if domain.is_active()? {
@@ -259,11 +259,11 @@ impl Connection {
         }
     }
 
-    pub(super) fn pause(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn pause(&self, vm: VmId) -> CallResult<()> {
         Ok(self.domain(vm)?.suspend()?)
     }
 
-    pub(super) fn resume(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn resume(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         match wake(&domain) {
             Err(_) if domain.state()?.0 == DomainState::Running.into() => Ok(()),
@@ -271,26 +271,26 @@ impl Connection {
         }
     }
 
-    pub(super) fn reset(&self, vm: VmId) -> Result<(), CallError> {
+    pub(super) fn reset(&self, vm: VmId) -> CallResult<()> {
         Ok(self.domain(vm)?.reset()?)
     }
 
-    pub(super) fn domain(&self, vm: VmId) -> Result<Domain, CallError> {
+    pub(super) fn domain(&self, vm: VmId) -> CallResult<Domain> {
         Ok(self.connect.lookup_domain_by_uuid(vm.as_uuid())?)
     }
 
     /// Lists all domains, including unmanaged ones.
-    pub(super) fn domains(&self) -> Result<Vec<Domain>, CallError> {
+    pub(super) fn domains(&self) -> CallResult<Vec<Domain>> {
         Ok(self.connect.list_all_domains(0)?)
     }
 
     /// Creates a blocking libvirt data stream.
-    pub(super) fn stream(&self) -> Result<Stream, CallError> {
+    pub(super) fn stream(&self) -> CallResult<Stream> {
         Ok(Stream::new(&self.connect, 0)?)
     }
 
     /// Returns the selected statistics groups of one domain.
-    pub(super) fn stats_of(&self, vm: VmId, groups: u32) -> Result<Option<StatsRecord>, CallError> {
+    pub(super) fn stats_of(&self, vm: VmId, groups: u32) -> CallResult<Option<StatsRecord>> {
         let domain = self.domain(vm)?;
         let mut records: *mut sys::virDomainStatsRecordPtr = std::ptr::null_mut();
         // SAFETY: `domain` outlives the call and the list is null-terminated. On success libvirt
@@ -304,7 +304,7 @@ impl Connection {
         Ok(records.into_iter().next())
     }
 
-    fn all_stats(&self, groups: u32, flags: u32) -> Result<Vec<StatsRecord>, CallError> {
+    fn all_stats(&self, groups: u32, flags: u32) -> CallResult<Vec<StatsRecord>> {
         let mut records: *mut sys::virDomainStatsRecordPtr = std::ptr::null_mut();
         // SAFETY: the connection is open as long as `self`; libvirt writes one pointer to
         // `records` when it gives a count.
@@ -317,7 +317,7 @@ impl Connection {
 
     /// Queries each domain separately, for drivers without bulk statistics. Those run in-process,
     /// so calls are cheap.
-    fn each_info(&self, flags: u32) -> Result<Vec<StatsRecord>, CallError> {
+    fn each_info(&self, flags: u32) -> CallResult<Vec<StatsRecord>> {
         let mut records = Vec::new();
         for domain in self.connect.list_all_domains(flags)? {
             let id = VmId::from_uuid(domain.uuid()?);
@@ -414,7 +414,7 @@ fn wake(domain: &Domain) -> Result<(), Error> {
 unsafe fn take_records(
     count: c_int,
     records: *mut sys::virDomainStatsRecordPtr,
-) -> Result<Vec<StatsRecord>, CallError> {
+) -> CallResult<Vec<StatsRecord>> {
     let Ok(count) = usize::try_from(count) else { return Err(Error::last_error().into()) };
     if records.is_null() {
         return Ok(Vec::new());

@@ -25,7 +25,7 @@ use virt::error::Error;
 use virt::stream::Stream;
 use virt::sys;
 
-use super::CallError;
+use super::{CallError, CallResult};
 
 /// Maximum guest output read per event.
 const OUTPUT_CHUNK_BYTES: usize = 16 << 10;
@@ -42,7 +42,7 @@ const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens a guest's serial console. Disconnects any previous session, which is often the same user's
 /// broken connection.
-pub(super) fn serial(uri: &str, vm: VmId) -> Result<UnixStream, CallError> {
+pub(super) fn serial(uri: &str, vm: VmId) -> CallResult<UnixStream> {
     let io = |error: io::Error| CallError::Refused(format!("cannot open console: {error}"));
     let connect = Connect::open(Some(uri))?;
     let domain = connect.lookup_domain_by_uuid(vm.as_uuid())?;
@@ -61,7 +61,7 @@ pub(super) fn serial(uri: &str, vm: VmId) -> Result<UnixStream, CallError> {
 }
 
 /// Opens a guest's VNC display.
-pub(super) fn screen(domain: &Domain) -> Result<UnixStream, CallError> {
+pub(super) fn screen(domain: &Domain) -> CallResult<UnixStream> {
     let fd = domain.open_graphics_fd(0, 0)?;
     let fd = i32::try_from(fd).map_err(|_| {
         CallError::Refused("cannot open VNC display: invalid file descriptor".to_owned())
@@ -86,7 +86,7 @@ struct ConsoleOutput {
 }
 
 impl SerialConsole {
-    fn forward_output(&self, screen: ConsoleOutput) -> Result<(), CallError> {
+    fn forward_output(&self, screen: ConsoleOutput) -> CallResult<()> {
         let events = sys::VIR_STREAM_EVENT_READABLE
             | sys::VIR_STREAM_EVENT_ERROR
             | sys::VIR_STREAM_EVENT_HANGUP;

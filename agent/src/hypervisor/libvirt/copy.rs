@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::mem::MaybeUninit;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::VmId;
+use parking_lot::Mutex;
 use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
 use virt::sys;
@@ -23,7 +23,7 @@ use virt::sys;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::{CallError, guest_agent};
+use super::{CallError, CallResult, guest_agent};
 use crate::disk::DiskCopy;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::{XmlWriter, escape};
@@ -42,7 +42,7 @@ pub(super) struct CopyPauses(Mutex<BTreeSet<VmId>>);
 
 impl CopyPauses {
     pub(super) fn contains(&self, vm: VmId) -> bool {
-        self.vms().contains(&vm)
+        self.0.lock().contains(&vm)
     }
 
     /// Runs `work` with the guest paused.
@@ -50,8 +50,8 @@ impl CopyPauses {
         &self,
         vm: VmId,
         domain: &Domain,
-        work: impl FnOnce() -> Result<(), CallError>,
-    ) -> Result<(), CallError> {
+        work: impl FnOnce() -> CallResult<()>,
+    ) -> CallResult<()> {
         let runs = || domain.state().map(|(state, _)| state == DomainState::Running.into());
         let work = || {
             work()?;
@@ -63,16 +63,12 @@ impl CopyPauses {
         if !runs()? {
             return work();
         }
-        self.vms().insert(vm);
+        self.0.lock().insert(vm);
         let done = domain.suspend().map_err(CallError::from).and_then(|()| work());
         // If both attempts fail, the reconciler sees the guest as paused externally.
         let _ = domain.resume().or_else(|_| domain.resume());
-        self.vms().remove(&vm);
+        self.0.lock().remove(&vm);
         done
-    }
-
-    fn vms(&self) -> MutexGuard<'_, BTreeSet<VmId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -83,7 +79,7 @@ impl Connection {
         copies: &[DiskCopy],
         copy_pauses: &CopyPauses,
         should_abort: &dyn Fn() -> bool,
-    ) -> Result<Vec<DiskCopy>, CallError> {
+    ) -> CallResult<Vec<DiskCopy>> {
         let domain = match self.domain(vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(copies.to_vec()),
             other => other?,
@@ -122,7 +118,7 @@ impl Connection {
     }
 }
 
-fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
 }
 
@@ -133,7 +129,7 @@ fn begin_mirrors_paused(
     copies: &[DiskCopy],
     copy_pauses: &CopyPauses,
     should_abort: &dyn Fn() -> bool,
-) -> Result<(), CallError> {
+) -> CallResult<()> {
     // QEMU first zeroes a destination that has no backing image, mostly allocating qcow2 tables. A
     // throwaway mirror does that while the guest still runs.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
@@ -155,8 +151,8 @@ fn begin_mirrors_paused(
 fn await_started(
     domain: &Domain,
     copies: &[DiskCopy],
-    check_deadline: impl Fn() -> Result<(), CallError>,
-) -> Result<(), CallError> {
+    check_deadline: impl Fn() -> CallResult<()>,
+) -> CallResult<()> {
     while QemuMonitor(domain).mirrors_started()? < copies.len() {
         // Fails if a mirror job has died.
         is_ready(domain, copies)?;
@@ -171,7 +167,7 @@ fn await_ready(
     domain: &Domain,
     copies: &[DiskCopy],
     should_abort: &dyn Fn() -> bool,
-) -> Result<(), CallError> {
+) -> CallResult<()> {
     while !is_ready(domain, copies)? {
         check_not_cancelled(should_abort)?;
         thread::sleep(POLL);
@@ -179,14 +175,14 @@ fn await_ready(
     Ok(())
 }
 
-fn check_not_cancelled(should_abort: &dyn Fn() -> bool) -> Result<(), CallError> {
+fn check_not_cancelled(should_abort: &dyn Fn() -> bool) -> CallResult<()> {
     match should_abort() {
         true => Err(CallError::Busy("the disk copy was cancelled".to_owned())),
         false => Ok(()),
     }
 }
 
-fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> Result<bool, CallError> {
+fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> CallResult<bool> {
     let xml = domain.xml_desc(0)?;
     copies.iter().try_fold(true, |all, copy| {
         let text = "cannot copy disk: the mirror job failed, possibly for lack of disk space";
@@ -197,7 +193,7 @@ fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> Result<bool, CallError> {
 }
 
 /// Drains and detaches the mirrors of a paused guest.
-fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     if !await_synced(domain, copies, POLL_WHILE_PAUSED)? {
         return Err(CallError::Busy("timed out waiting for disk mirrors to sync".to_owned()));
     }
@@ -206,7 +202,7 @@ fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError>
 
 /// Waits until the mirrors have no pending data. Returns `false` on timeout, which can happen while
 /// the guest writes.
-fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> Result<bool, CallError> {
+fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> CallResult<bool> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     for copy in copies {
         while !is_synced(domain, &copy.from)? {
@@ -220,7 +216,7 @@ fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> Result<
 }
 
 /// Aborts all mirror jobs of a domain, leaving their copies unusable.
-fn end_mirrors(domain: &Domain, xml: &str) -> Result<(), CallError> {
+fn end_mirrors(domain: &Domain, xml: &str) -> CallResult<()> {
     for disk in disks(xml).filter(|disk| disk.contains("<mirror ")) {
         if let Some(target) = attribute(disk, "target", "dev") {
             end_mirror(domain, Path::new(target))?;
@@ -241,7 +237,7 @@ fn disk_at<'a>(xml: &'a str, path: &Path) -> Option<&'a str> {
     disks(xml).find(|disk| attribute(disk, "source", "file") == Some(&path))
 }
 
-fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> Result<(), CallError> {
+fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
     let mut xml = XmlWriter::default();
     xml.open("disk", &[("type", "file")]);
     xml.empty("driver", &[("type", "qcow2")]);
@@ -266,7 +262,7 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> Result<(), CallError> {
 }
 
 /// Whether the mirror of the disk at `path` has no pending data.
-fn is_synced(domain: &Domain, path: &Path) -> Result<bool, CallError> {
+fn is_synced(domain: &Domain, path: &Path) -> CallResult<bool> {
     let disk = text(path)?;
     let mut info = MaybeUninit::<sys::virDomainBlockJobInfo>::zeroed();
     // SAFETY: the domain and string outlive the call, and `info` holds only integers.
@@ -283,14 +279,14 @@ fn is_synced(domain: &Domain, path: &Path) -> Result<bool, CallError> {
 
 /// Ends the mirror job of `disk`, a path or a target such as `vda`. If the job was ready, the copy
 /// is complete.
-fn end_mirror(domain: &Domain, disk: &Path) -> Result<(), CallError> {
+fn end_mirror(domain: &Domain, disk: &Path) -> CallResult<()> {
     let disk = text(disk)?;
     // SAFETY: the domain and string outlive the call.
     let ended = unsafe { sys::virDomainBlockJobAbort(domain.as_ptr(), disk.as_ptr(), 0) };
     if ended < 0 { Err(Error::last_error().into()) } else { Ok(()) }
 }
 
-fn text(path: &Path) -> Result<CString, CallError> {
+fn text(path: &Path) -> CallResult<CString> {
     Ok(CString::new(path.to_string_lossy().as_bytes()).map_err(Error::from)?)
 }
 

@@ -18,7 +18,7 @@ use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
-use super::CallError;
+use super::CallResult;
 use super::connection::Connection;
 
 /// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
@@ -38,7 +38,7 @@ const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
 const STACK_BYTES: usize = 256 << 10;
 
 impl Connection {
-    pub(super) fn identity(&self, vm: VmId) -> Result<GuestIdentity, CallError> {
+    pub(super) fn identity(&self, vm: VmId) -> CallResult<GuestIdentity> {
         Ok(with_agent_timeout(&self.domain(vm)?, QUERY_TIMEOUT_S, |domain| {
             // Query the hostname first, because it fails fastest if there is no guest agent.
             let hostname = domain.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)?;
@@ -55,11 +55,7 @@ impl Connection {
 
 /// Requests a shutdown through the guest agent, falling back to the ACPI power button. `permits`
 /// limits concurrent guest agent requests.
-pub(super) fn shut_down(
-    uri: &str,
-    domain: &Domain,
-    permits: &Arc<Semaphore>,
-) -> Result<(), CallError> {
+pub(super) fn shut_down(uri: &str, domain: &Domain, permits: &Arc<Semaphore>) -> CallResult<()> {
     let permit = Arc::clone(permits).try_acquire_owned();
     let Some(permit) = permit.ok().filter(|_| is_agent_connected(domain)) else {
         return Ok(press_power_button(domain)?);

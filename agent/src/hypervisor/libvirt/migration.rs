@@ -6,7 +6,7 @@
 
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_int};
+use std::ffi::c_int;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -27,10 +27,10 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::stats::number;
-use super::{CallError, Libvirt, PIDS_DIR, adjust, network};
+use super::stats::for_each_number;
+use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network};
 use crate::hypervisor::migrations::{GuestLocation, MigrationDriver, MigrationRoute};
-use crate::hypervisor::{HypervisorError, NicLink, nic_mapping, path_map};
+use crate::hypervisor::{HypervisorError, HypervisorResult, NicLink, nic_mapping, path_map};
 
 /// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
 /// up to 15 s for QEMU.
@@ -50,7 +50,7 @@ impl MigrationDriver for Libvirt {
         vm: VmId,
         guest: MigrationMode,
         route: &MigrationRoute,
-    ) -> Result<Duration, HypervisorError> {
+    ) -> HypervisorResult<Duration> {
         // Use a separate connection: while one call blocks, libvirt's client may delay other calls
         // on the same connection.
         let connection = self.open(Arc::new(|_| {}))?;
@@ -65,11 +65,11 @@ impl MigrationDriver for Libvirt {
         })
     }
 
-    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, HypervisorError> {
+    fn guest_location(&self, vm: VmId) -> HypervisorResult<GuestLocation> {
         self.call(|connection| connection.guest_location(vm))
     }
 
-    fn process(&self, vm: VmId) -> Result<OwnedFd, HypervisorError> {
+    fn process(&self, vm: VmId) -> HypervisorResult<OwnedFd> {
         let name = self.call(|connection| Ok(connection.domain(vm)?.name()?))?;
         let noted = fs::read_to_string(Path::new(PIDS_DIR).join(format!("{name}.pid")));
         let pid = noted.ok().and_then(|text| text.trim().parse().ok()).and_then(Pid::from_raw);
@@ -77,7 +77,7 @@ impl MigrationDriver for Libvirt {
         process.ok_or(HypervisorError::NotFound)
     }
 
-    fn has_arrived(&self, vm: VmId) -> Result<bool, HypervisorError> {
+    fn has_arrived(&self, vm: VmId) -> HypervisorResult<bool> {
         self.call(|connection| {
             // The pause reason changes from "migration" to "user" once the destination has reported
             // success to the source.
@@ -89,22 +89,22 @@ impl MigrationDriver for Libvirt {
         })
     }
 
-    fn abort(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn abort(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| abort(&connection.domain(vm)?))
     }
 
-    fn allow_downtime(&self, vm: VmId, downtime: Duration) -> Result<(), HypervisorError> {
+    fn allow_downtime(&self, vm: VmId, downtime: Duration) -> HypervisorResult<()> {
         let downtime_ms = u64::try_from(downtime.as_millis()).unwrap_or(u64::MAX);
         self.call(|connection| {
             Ok(connection.domain(vm)?.migrate_set_max_downtime(downtime_ms, 0).map(drop)?)
         })
     }
 
-    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, HypervisorError> {
+    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<usize> {
         self.call(|connection| connection.hold_for_mirrors(vm))
     }
 
-    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError> {
+    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> HypervisorResult<bool> {
         self.call(|connection| {
             let qemu = QemuMonitor(&connection.domain(vm)?);
             let have_started = qemu.mirrors_started()? >= mirrors;
@@ -115,39 +115,39 @@ impl MigrationDriver for Libvirt {
         })
     }
 
-    fn written(&self, vm: VmId) -> Result<ByteCount, HypervisorError> {
+    fn written(&self, vm: VmId) -> HypervisorResult<ByteCount> {
         let record =
             self.call(|connection| connection.stats_of(vm, sys::VIR_DOMAIN_STATS_BLOCK))?;
         Ok(ByteCount(record.ok_or(HypervisorError::NotFound)?.counters().disk_write_bytes))
     }
 
-    fn write_through(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn write_through(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| QemuMonitor(&connection.domain(vm)?).write_through())
     }
 
-    fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError> {
+    fn progress(&self, vm: VmId) -> HypervisorResult<Option<MigrationProgress>> {
         self.call(|connection| {
             let job = JobStats::of(&connection.domain(vm)?, 0)?;
             Ok(job.sends_guest().then(|| job.progress()))
         })
     }
 
-    fn measure_dirty_rate(&self, vm: VmId) -> Result<(), HypervisorError> {
+    fn measure_dirty_rate(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| measure_dirty_rate(&connection.domain(vm)?))
     }
 
-    fn dirty_rate(&self, vm: VmId) -> Result<Option<Bitrate>, HypervisorError> {
+    fn dirty_rate(&self, vm: VmId) -> HypervisorResult<Option<Bitrate>> {
         self.call(|connection| {
             let record = connection.stats_of(vm, sys::VIR_DOMAIN_STATS_DIRTYRATE)?;
             Ok(record.and_then(|record| record.dirty_rate()))
         })
     }
 
-    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, HypervisorError> {
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus> {
         self.call(|connection| connection.reclaim(vm, guest))
     }
 
-    fn resolve_link(&self, link: &NicLink) -> Result<NicLink, HypervisorError> {
+    fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink> {
         self.call(|connection| network::resolve_link(connection, link, self.bridge.as_ref()))
     }
 
@@ -167,7 +167,7 @@ impl Connection {
         guest: MigrationMode,
         route: &MigrationRoute,
         default: &str,
-    ) -> Result<Duration, CallError> {
+    ) -> CallResult<Duration> {
         let domain = self.domain(vm)?;
         if guest == MigrationMode::Cold {
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
@@ -176,7 +176,7 @@ impl Connection {
         if let Some(why) = adjust::difference(&xml, &route.disks) {
             return Err(CallError::Refused(why.to_owned()));
         }
-        let described = |flags| -> Result<String, CallError> {
+        let described = |flags| -> CallResult<String> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
             let xml = path_map::translate(&domain.xml_desc(flags | secrets)?, &route.path_map);
             nic_mapping::replug(&xml, default, &route.nics)
@@ -215,7 +215,7 @@ impl Connection {
         Ok(job.progress.downtime_expected.into())
     }
 
-    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, CallError> {
+    fn hold_for_mirrors(&self, vm: VmId) -> CallResult<usize> {
         let domain = self.domain(vm)?;
         let is_mirrored = |disk: &&str| {
             disk.contains("<source ")
@@ -236,7 +236,7 @@ impl Connection {
         Ok(mirrors)
     }
 
-    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, CallError> {
+    fn guest_location(&self, vm: VmId) -> CallResult<GuestLocation> {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
@@ -256,12 +256,12 @@ impl Connection {
 
     /// Whether migrating this guest live would corrupt its memory. TCG misses some writes before
     /// [`TCG_DIRTY_TRACKING_FIXED`]; KVM is not affected.
-    fn misses_writes(&self, xml: &str) -> Result<bool, CallError> {
+    fn misses_writes(&self, xml: &str) -> CallResult<bool> {
         let is_emulated = adjust::attribute(xml, "domain", "type") == Some("qemu");
         Ok(is_emulated && self.hypervisor_version()? < TCG_DIRTY_TRACKING_FIXED)
     }
 
-    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, CallError> {
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> CallResult<SourceStatus> {
         let domain = match self.domain(vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(SourceStatus::Off),
             other => other?,
@@ -309,7 +309,7 @@ fn was_sent(reason: &DomainStateReasonEnum) -> bool {
     )
 }
 
-fn abort(domain: &Domain) -> Result<(), CallError> {
+fn abort(domain: &Domain) -> CallResult<()> {
     // SAFETY: `domain` keeps the pointer valid.
     if unsafe { sys::virDomainAbortJob(domain.as_ptr()) } < 0 {
         return Err(Error::last_error().into());
@@ -318,7 +318,7 @@ fn abort(domain: &Domain) -> Result<(), CallError> {
 }
 
 /// Starts a dirty-rate measurement by page sampling, which does not slow the guest.
-fn measure_dirty_rate(domain: &Domain) -> Result<(), CallError> {
+fn measure_dirty_rate(domain: &Domain) -> CallResult<()> {
     let by_samples = sys::VIR_DOMAIN_DIRTYRATE_MODE_PAGE_SAMPLING;
     // SAFETY: `domain` keeps the pointer valid.
     let status = unsafe {
@@ -338,7 +338,7 @@ struct JobStats {
 
 impl JobStats {
     /// Reads the statistics of the current job, or of the job that `flags` select.
-    fn of(domain: &Domain, flags: u32) -> Result<Self, CallError> {
+    fn of(domain: &Domain, flags: u32) -> CallResult<Self> {
         let (mut kind, mut count) = (0, 0);
         let mut params: sys::virTypedParameterPtr = std::ptr::null_mut();
         // SAFETY: `domain` keeps the pointer valid; libvirt writes the list that it made to
@@ -360,24 +360,12 @@ impl JobStats {
         }
         let mut job = Self::default();
         if !params.is_null() {
-            job.read(params, count);
+            // SAFETY: libvirt returned `count` parameters.
+            unsafe { for_each_number(params, count, |name, value| job.take(name, value)) };
             // SAFETY: we own the parameter list and no longer use it.
             unsafe { sys::virTypedParamsFree(params, count) };
         }
         Ok(job)
-    }
-
-    fn read(&mut self, params: sys::virTypedParameterPtr, count: c_int) {
-        // SAFETY: libvirt gave `count` parameters, whose names end with a NUL.
-        let params =
-            unsafe { std::slice::from_raw_parts(params, usize::try_from(count).unwrap_or(0)) };
-        for param in params {
-            // SAFETY: libvirt's parameter names are NUL-terminated.
-            let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
-            if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
-                self.take(name, value);
-            }
-        }
     }
 
     /// Stores one parameter; see `VIR_DOMAIN_JOB_*` in libvirt-domain.h.

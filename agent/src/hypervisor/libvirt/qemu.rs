@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use virt::domain::Domain;
 
-use super::CallError;
+use super::{CallError, CallResult};
 
 /// The QEMU monitor of an active domain.
 pub(super) struct QemuMonitor<'a>(pub(super) &'a Domain);
@@ -31,7 +31,7 @@ struct BlockJob {
 }
 
 impl QemuMonitor<'_> {
-    pub(super) fn version(&self) -> Result<QemuVersion, CallError> {
+    pub(super) fn version(&self) -> CallResult<QemuVersion> {
         #[derive(Deserialize)]
         struct Versions {
             qemu: QemuVersion,
@@ -41,13 +41,13 @@ impl QemuMonitor<'_> {
 
     /// Counts the mirror jobs that have finished their initial disk scan, after which they report a
     /// length.
-    pub(super) fn mirrors_started(&self) -> Result<usize, CallError> {
+    pub(super) fn mirrors_started(&self) -> CallResult<usize> {
         Ok(self.mirrors()?.filter(|job| job.len > 0 || job.ready).count())
     }
 
     /// Switches all mirrors to write-blocking mode, in which a guest write completes only after it
     /// reaches the copy.
-    pub(super) fn write_through(&self) -> Result<(), CallError> {
+    pub(super) fn write_through(&self) -> CallResult<()> {
         let version @ QemuVersion { major, minor, micro } = self.version()?;
         if !version.writes_through() {
             let why = format!(
@@ -64,13 +64,13 @@ impl QemuMonitor<'_> {
 
     /// Resumes the guest directly, because libvirt refuses to during a migration. A QMP event
     /// updates libvirt's state.
-    pub(super) fn resume(&self) -> Result<(), CallError> {
+    pub(super) fn resume(&self) -> CallResult<()> {
         self.execute::<Value>("cont", &json!({})).map(drop)
     }
 
     /// Deletes an internal snapshot from all disks. The caller must delete libvirt's metadata for
     /// it.
-    pub(super) fn delete_snapshot(&self, name: &str) -> Result<(), CallError> {
+    pub(super) fn delete_snapshot(&self, name: &str) -> CallResult<()> {
         let line = json!({ "command-line": format!("delvm {name}") });
         match self.execute::<String>("human-monitor-command", &line)?.trim() {
             "" => Ok(()),
@@ -78,16 +78,12 @@ impl QemuMonitor<'_> {
         }
     }
 
-    fn mirrors(&self) -> Result<impl Iterator<Item = BlockJob>, CallError> {
+    fn mirrors(&self) -> CallResult<impl Iterator<Item = BlockJob>> {
         let jobs: Vec<BlockJob> = self.execute("query-block-jobs", &json!({}))?;
         Ok(jobs.into_iter().filter(|job| job.kind == "mirror"))
     }
 
-    fn execute<T: DeserializeOwned>(
-        &self,
-        command: &str,
-        arguments: &Value,
-    ) -> Result<T, CallError> {
+    fn execute<T: DeserializeOwned>(&self, command: &str, arguments: &Value) -> CallResult<T> {
         #[derive(Deserialize)]
         struct Success<T> {
             r#return: T,

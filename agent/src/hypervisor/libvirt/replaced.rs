@@ -11,13 +11,13 @@ use roxmltree::{Document, Node};
 use virt::error::ErrorNumber;
 use virt::sys;
 
-use super::CallError;
 use super::connection::Connection;
+use super::{CallError, CallResult};
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
 impl Connection {
     /// Fails if the live or persistent definition has a replaced disk.
-    pub(super) fn check_disks(&self, spec: &DomainSpec) -> Result<(), CallError> {
+    pub(super) fn check_disks(&self, spec: &DomainSpec) -> CallResult<()> {
         let domain = match self.domain(spec.vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
             domain => domain?,

@@ -5,15 +5,15 @@ use novacron_protocol::limits::SCREENSHOT_BYTES_MAX;
 use novacron_protocol::{ByteCount, VmId};
 use virt::stream::Stream;
 
-use super::CallError;
 use super::connection::Connection;
+use super::{CallError, CallResult};
 
 const PIECE_BYTES: usize = 64 << 10;
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
 
 impl Connection {
     /// Captures the guest's first display as PNG.
-    pub(super) fn screenshot(&self, vm: VmId) -> Result<Vec<u8>, CallError> {
+    pub(super) fn screenshot(&self, vm: VmId) -> CallResult<Vec<u8>> {
         let (domain, stream) = (self.domain(vm)?, self.stream()?);
         domain.screenshot(&stream, 0, 0)?;
         match receive(&stream) {
@@ -30,7 +30,7 @@ impl Connection {
     }
 }
 
-fn receive(stream: &Stream) -> Result<Vec<u8>, CallError> {
+fn receive(stream: &Stream) -> CallResult<Vec<u8>> {
     let (mut picture, mut piece) = (Vec::new(), vec![0; PIECE_BYTES]);
     while let Ok(len @ 1..) = usize::try_from(stream.recv(&mut piece)?) {
         picture.extend_from_slice(&piece[..len]);
@@ -41,7 +41,7 @@ fn receive(stream: &Stream) -> Result<Vec<u8>, CallError> {
     Ok(picture)
 }
 
-fn to_png(picture: Vec<u8>) -> Result<Vec<u8>, CallError> {
+fn to_png(picture: Vec<u8>) -> CallResult<Vec<u8>> {
     if picture.starts_with(PNG) {
         return Ok(picture);
     }

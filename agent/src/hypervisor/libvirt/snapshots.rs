@@ -10,10 +10,10 @@ use virt::domain_snapshot::DomainSnapshot;
 use virt::error::ErrorNumber;
 use virt::sys;
 
-use super::CallError;
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
+use super::{CallError, CallResult};
 use crate::disk::free_in;
 use crate::disk::qemu_img::has_snapshot;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
@@ -26,7 +26,7 @@ const FULL_BYTES: u64 = 1 << 20;
 const PLUGGED_CPU: &str = "enabled='yes' hotpluggable='yes'";
 
 impl Connection {
-    pub(super) fn snapshots(&self, vm: VmId) -> Result<Vec<VmSnapshot>, CallError> {
+    pub(super) fn snapshots(&self, vm: VmId) -> CallResult<Vec<VmSnapshot>> {
         let mut snapshots = Vec::new();
         for snapshot in self.domain(vm)?.list_all_snapshots(0)? {
             let xml = snapshot.xml_desc(0)?;
@@ -41,7 +41,7 @@ impl Connection {
         Ok(snapshots)
     }
 
-    pub(super) fn take_snapshot(&self, vm: VmId, xml: &str) -> Result<(), CallError> {
+    pub(super) fn take_snapshot(&self, vm: VmId, xml: &str) -> CallResult<()> {
         let (domain, name) = (self.domain(vm)?, leaf(xml, "name"));
         if find(&domain, name).is_ok() {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
@@ -71,7 +71,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn revert(&self, vm: VmId, name: &str) -> Result<Generation, CallError> {
+    pub(super) fn revert(&self, vm: VmId, name: &str) -> CallResult<Generation> {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         let xml = snapshot.xml_desc(0)?;
@@ -102,7 +102,7 @@ impl Connection {
     }
 
     /// Updates the revision in an active domain's live metadata.
-    pub(super) fn record_revision(&self, vm: VmId, revision: Generation) -> Result<(), CallError> {
+    pub(super) fn record_revision(&self, vm: VmId, revision: Generation) -> CallResult<()> {
         // libvirt adds the namespace prefix to every element.
         let mark = format!("<vm><id>{vm}</id><revision>{revision}</revision></vm>");
         let kind = sys::VIR_DOMAIN_METADATA_ELEMENT as i32;
@@ -111,7 +111,7 @@ impl Connection {
         Ok(self.domain(vm)?.set_metadata(kind, Some(&mark), key, uri, live)?)
     }
 
-    pub(super) fn delete_snapshot(&self, vm: VmId, name: &str) -> Result<(), CallError> {
+    pub(super) fn delete_snapshot(&self, vm: VmId, name: &str) -> CallResult<()> {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         match snapshot.delete(0) {
@@ -143,7 +143,7 @@ fn files_of(xml: &str) -> Vec<String> {
     kept.filter_map(|disk| of(disk, "source", "file")).map(str::to_owned).collect()
 }
 
-fn find(domain: &Domain, name: &str) -> Result<DomainSnapshot, CallError> {
+fn find(domain: &Domain, name: &str) -> CallResult<DomainSnapshot> {
     match Domain::lookup_snapshot_by_name(domain, name, 0) {
         Err(error) if error.code() == ErrorNumber::NoDomainSnapshot.into() => {
             Err(CallError::Refused(format!("there is no snapshot {name}")))

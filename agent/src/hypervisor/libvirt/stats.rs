@@ -22,10 +22,8 @@ pub(super) struct StatsRecord {
     /// RSS of the QEMU process, or the guest's memory size if the driver has no bulk statistics.
     pub(super) memory_kib: u64,
     balloon_kib: u64,
-    disk_read_bytes: u64,
-    disk_write_bytes: u64,
-    net_rx_bytes: u64,
-    net_tx_bytes: u64,
+    /// Disk and network counters, summed over all devices.
+    io: VmCounters,
     dirty_mib_per_s: Option<u64>,
 }
 
@@ -38,10 +36,7 @@ impl StatsRecord {
             cpu_time_ns: 0,
             memory_kib: 0,
             balloon_kib: 0,
-            disk_read_bytes: 0,
-            disk_write_bytes: 0,
-            net_rx_bytes: 0,
-            net_tx_bytes: 0,
+            io: VmCounters::default(),
             dirty_mib_per_s: None,
         }
     }
@@ -58,10 +53,12 @@ impl StatsRecord {
             // Present only after a measurement. The unit is MiB/s.
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
             _ => match name.rsplit_once('.') {
-                Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.disk_read_bytes),
-                Some((head, "bytes")) if head.ends_with(".wr") => add(&mut self.disk_write_bytes),
-                Some((head, "bytes")) if head.ends_with(".rx") => add(&mut self.net_rx_bytes),
-                Some((head, "bytes")) if head.ends_with(".tx") => add(&mut self.net_tx_bytes),
+                Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.io.disk_read_bytes),
+                Some((head, "bytes")) if head.ends_with(".wr") => {
+                    add(&mut self.io.disk_write_bytes)
+                }
+                Some((head, "bytes")) if head.ends_with(".rx") => add(&mut self.io.net_rx_bytes),
+                Some((head, "bytes")) if head.ends_with(".tx") => add(&mut self.io.net_tx_bytes),
                 _ => {}
             },
         }
@@ -76,12 +73,12 @@ impl StatsRecord {
             _ => DomainState::On,
         };
         let shutoff_reason =
-            if state == DomainState::Off { self.ending() } else { ShutoffReason::Unknown };
+            if state == DomainState::Off { self.shutoff_reason() } else { ShutoffReason::Unknown };
         DomainInfo { shutoff_reason, ..DomainInfo::new(self.id, state) }
     }
 
     /// Returns the reason why an inactive domain stopped.
-    fn ending(&self) -> ShutoffReason {
+    fn shutoff_reason(&self) -> ShutoffReason {
         if self.state == u64::from(sys::VIR_DOMAIN_CRASHED) {
             return ShutoffReason::Crashed;
         }
@@ -115,10 +112,7 @@ impl StatsRecord {
         VmCounters {
             cpu_time_ns: self.cpu_time_ns,
             memory_bytes: memory_kib.saturating_mul(1024),
-            disk_read_bytes: self.disk_read_bytes,
-            disk_write_bytes: self.disk_write_bytes,
-            net_rx_bytes: self.net_rx_bytes,
-            net_tx_bytes: self.net_tx_bytes,
+            ..self.io
         }
     }
 }
@@ -139,23 +133,33 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
         record
     };
     let mut read = StatsRecord::new(VmId::from_uuid(Uuid::from_bytes(uuid)));
-    let count = usize::try_from(record.nparams).unwrap_or(0);
-    if count == 0 {
-        return Some(read);
-    }
-    // SAFETY: a record has `nparams` parameters, whose names end with a NUL.
-    let params = unsafe { std::slice::from_raw_parts(record.params, count) };
-    for param in params {
-        // SAFETY: libvirt's parameter names are NUL-terminated.
-        let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
-        if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
-            read.take(name, value);
-        }
-    }
+    // SAFETY: a record has `nparams` parameters.
+    unsafe { for_each_number(record.params, record.nparams, |name, value| read.take(name, value)) };
     Some(read)
 }
 
-pub(super) fn number(param: &sys::virTypedParameter) -> Option<u64> {
+/// Passes the name and value of each numeric parameter to `take`.
+///
+/// # Safety
+///
+/// `params` must point to `count` parameters from libvirt.
+pub(super) unsafe fn for_each_number(
+    params: sys::virTypedParameterPtr,
+    count: i32,
+    mut take: impl FnMut(&str, u64),
+) {
+    for index in 0..usize::try_from(count).unwrap_or(0) {
+        // SAFETY: `index` is within the list.
+        let param = unsafe { &*params.add(index) };
+        // SAFETY: libvirt's parameter names are NUL-terminated.
+        let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
+        if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
+            take(name, value);
+        }
+    }
+}
+
+fn number(param: &sys::virTypedParameter) -> Option<u64> {
     let type_ = u32::try_from(param.type_).ok()?;
     // SAFETY: the type tag identifies the initialized union field.
     unsafe {
@@ -218,7 +222,7 @@ mod tests {
     fn shutoff_reasons_are_distinguished() {
         let mut record = StatsRecord::new(VmId::from_uuid(Uuid::nil()));
         record.take("state.state", 5);
-        for (reason, ending) in [
+        for (reason, shutoff_reason) in [
             (0, ShutoffReason::Unknown),
             (1, ShutoffReason::PoweredOff),
             (2, ShutoffReason::ForcedOff),
@@ -226,7 +230,7 @@ mod tests {
             (5, ShutoffReason::Saved),
         ] {
             record.take("state.reason", reason);
-            let expected = (DomainState::Off, ending);
+            let expected = (DomainState::Off, shutoff_reason);
             assert_eq!((record.domain().state, record.domain().shutoff_reason), expected);
         }
     }

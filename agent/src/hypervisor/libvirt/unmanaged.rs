@@ -10,9 +10,9 @@ use virt::domain::{Domain, DomainState};
 use virt::error::ErrorNumber;
 use virt::sys;
 
-use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
+use super::{CallError, CallResult};
 use crate::disk::qemu_img;
 use crate::hypervisor::domain_xml::DomainType;
 use crate::hypervisor::import::{ImportedDomain, read};
@@ -23,7 +23,7 @@ impl Connection {
         &self,
         kind: DomainType,
         is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<UnmanagedDomain>, CallError> {
+    ) -> CallResult<Vec<UnmanagedDomain>> {
         let mut found = Vec::new();
         for domain in self.domains()? {
             let id = VmId::from_uuid(domain.uuid()?);
@@ -40,12 +40,12 @@ impl Connection {
     }
 
     /// Returns the persistent XML in the form that `virsh define` accepts.
-    pub(super) fn definition(&self, vm: VmId) -> Result<String, CallError> {
+    pub(super) fn definition(&self, vm: VmId) -> CallResult<String> {
         let flags = sys::VIR_DOMAIN_XML_INACTIVE | sys::VIR_DOMAIN_XML_SECURE;
         Ok(self.domain(vm)?.xml_desc(flags)?)
     }
 
-    pub(super) fn live_definition(&self, vm: VmId) -> Result<Option<String>, CallError> {
+    pub(super) fn live_definition(&self, vm: VmId) -> CallResult<Option<String>> {
         let domain = self.domain(vm)?;
         let xml = domain.xml_desc(0)?;
         // Check after reading: for a domain that just stopped, libvirt returns the persistent XML.
@@ -53,7 +53,7 @@ impl Connection {
     }
 }
 
-fn describe(id: VmId, domain: &Domain, kind: DomainType) -> Result<UnmanagedDomain, CallError> {
+fn describe(id: VmId, domain: &Domain, kind: DomainType) -> CallResult<UnmanagedDomain> {
     let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
     let ImportedDomain { spec, disks, mut blockers } =
         read(&defined, kind, &qemu_img::measure).map_err(CallError::Refused)?;
@@ -84,7 +84,7 @@ fn describe(id: VmId, domain: &Domain, kind: DomainType) -> Result<UnmanagedDoma
     })
 }
 
-fn state_of(domain: &Domain) -> Result<VmState, CallError> {
+fn state_of(domain: &Domain) -> CallResult<VmState> {
     let (state, _) = domain.state()?;
     let is = |known: &DomainState| state == (*known).into();
     Ok(match () {

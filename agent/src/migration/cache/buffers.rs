@@ -3,9 +3,8 @@
 //! Page faults on fresh memory take a quarter of the agent's time during a migration, and more if
 //! the host is itself a VM.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 
 /// Size of one buffer, which serves many reads.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -25,7 +24,7 @@ struct FreeList {
 impl BufferPool {
     /// Returns an empty buffer.
     pub(super) fn take(&self) -> BytesMut {
-        let mut pool = self.lock();
+        let mut pool = self.pool.lock();
         pool.was_used = true;
         pool.free.pop().unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES))
     }
@@ -35,22 +34,18 @@ impl BufferPool {
         if let Ok(mut buffer) = part.try_into_mut() {
             buffer.clear();
             if buffer.try_reclaim(BUFFER_BYTES) {
-                self.lock().free.push(buffer);
+                self.pool.lock().free.push(buffer);
             }
         }
     }
 
     /// Frees all buffers if none was taken since the last call. Returns whether any were freed.
     pub(super) fn release_idle(&self) -> bool {
-        let mut pool = self.lock();
+        let mut pool = self.pool.lock();
         let is_idle = !std::mem::take(&mut pool.was_used);
         let free = if is_idle { std::mem::take(&mut pool.free) } else { Vec::new() };
         drop(pool);
         !free.is_empty()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FreeList> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -35,7 +35,7 @@ impl StoreFixture {
     /// Opens the store as a restarted agent would.
     fn store(&self) -> ReplicaStore {
         let store = ReplicaStore::open(self.files(), Clock::start());
-        store.state().wanted = BTreeMap::from([(self.vm.id, Some(HOST))]);
+        store.state.lock().wanted = BTreeMap::from([(self.vm.id, Some(HOST))]);
         store
     }
 
@@ -45,7 +45,7 @@ impl StoreFixture {
     }
 
     /// Promotes the replica to the VM's disks.
-    fn promote(&self, store: &ReplicaStore) -> Result<(), StorageError> {
+    fn promote(&self, store: &ReplicaStore) -> StorageResult<()> {
         let images = ImageStore::open(self.dir.path().join("images")).unwrap();
         store.promote(&self.vm, &images)
     }
@@ -55,7 +55,7 @@ impl StoreFixture {
     }
 
     /// Sends `content` as the disk `name`.
-    fn send(&self, store: &ReplicaStore, name: &str, content: &str) -> Result<(), StorageError> {
+    fn send(&self, store: &ReplicaStore, name: &str, content: &str) -> StorageResult<()> {
         self.send_and(store, name, content, || {})
     }
 
@@ -66,7 +66,7 @@ impl StoreFixture {
         name: &str,
         content: &str,
         meanwhile: impl FnOnce(),
-    ) -> Result<(), StorageError> {
+    ) -> StorageResult<()> {
         let file = self.dir.path().join("outgoing");
         fs::write(&file, content).unwrap();
         let (len, digest) = delta::measure(&file).unwrap();
@@ -135,7 +135,7 @@ fn replica_is_not_reported_until_mounted() {
     let (dir, away) = (fixture.dir.path().join("vms"), fixture.dir.path().join("away"));
     let store = || {
         let store = ReplicaStore::open(fixture.files(), Clock::start());
-        store.state().wanted = BTreeMap::from([(fixture.vm.id, Some(HOST))]);
+        store.state.lock().wanted = BTreeMap::from([(fixture.vm.id, Some(HOST))]);
         store.load_pending();
         store
     };
@@ -184,7 +184,7 @@ fn transfer_is_cancelled_when_source_host_is_lost() {
     let (store, vm) = (fixture.store(), fixture.vm.id);
     fixture.send(&store, "a", "copied").unwrap();
     store.publish(vm, Timestamp(1), &[role("a")]).unwrap();
-    let lose = || store.state().wanted.clear();
+    let lose = || store.state.lock().wanted.clear();
     let written = fixture.send_and(&store, "a", "newer", lose).unwrap_err().to_string();
     let signed = store.sign((HOST, vm), &role("a"), ByteCount(6)).unwrap_err().to_string();
     for error in [written, signed] {
@@ -240,7 +240,7 @@ fn only_unneeded_replicas_are_removed() {
     let has = |store: &ReplicaStore| {
         store.clear();
         // Wait for the background cleanup that the desired set started.
-        while !store.state().busy.is_empty() {
+        while !store.state.lock().busy.is_empty() {
             std::thread::yield_now();
         }
         store.watch().borrow().values().flatten().count()

@@ -2,10 +2,11 @@
 //! is not, so conflicting operations wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::VmId;
+use parking_lot::{Condvar, Mutex};
 use tokio_util::sync::CancellationToken;
 
 /// The disk claims of all VMs on this host.
@@ -49,13 +50,13 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
 impl DiskClaims {
     /// Whether `vm` is being cloned.
     pub(crate) fn is_cloned(&self, vm: VmId) -> bool {
-        self.all().cloned.contains(&vm)
+        self.0.claims.lock().cloned.contains(&vm)
     }
 
     /// Claims `vm` as the source of a clone, after cancelling any replication copy. Returns `None`
     /// if it is already being cloned.
     pub(crate) fn clone_from(&self, vm: VmId) -> Option<DiskClaim> {
-        if !self.all().cloned.insert(vm) {
+        if !self.0.claims.lock().cloned.insert(vm) {
             return None;
         }
         self.end_copy(vm);
@@ -65,7 +66,7 @@ impl DiskClaims {
     /// Claims `vm` for a replication copy that `cancellation` can cancel. Returns `None` if its
     /// disks are already claimed.
     pub(crate) fn copy(&self, vm: VmId, cancellation: &CancellationToken) -> Option<DiskClaim> {
-        let mut all = self.all();
+        let mut all = self.0.claims.lock();
         if all.cloned.contains(&vm) || all.held.contains_key(&vm) || all.copied.contains_key(&vm) {
             return None;
         }
@@ -76,7 +77,7 @@ impl DiskClaims {
     /// Blocks new replication copies of `vm` so that old copy files can be removed. Returns `None`
     /// if a copy is in progress; other claims do not conflict.
     pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
-        let mut all = self.all();
+        let mut all = self.0.claims.lock();
         if all.copied.contains_key(&vm) {
             return None;
         }
@@ -87,7 +88,7 @@ impl DiskClaims {
     /// Claims `vm` for an operation that excludes replication copies. Cancels a running copy and
     /// waits for it to end.
     pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
-        *self.all().held.entry(vm).or_default() += 1;
+        *self.0.claims.lock().held.entry(vm).or_default() += 1;
         self.end_copy(vm);
         self.claim(vm, ClaimKind::Hold)
     }
@@ -97,21 +98,17 @@ impl DiskClaims {
     }
 
     fn end_copy(&self, vm: VmId) {
-        let all = self.all();
+        let mut all = self.0.claims.lock();
         let Some(cancellation) = all.copied.get(&vm) else { return };
         cancellation.cancel();
         let is_copied = |all: &mut ClaimTable| all.copied.contains_key(&vm);
-        drop(self.0.released.wait_timeout_while(all, CANCEL_TIMEOUT, is_copied));
-    }
-
-    fn all(&self) -> MutexGuard<'_, ClaimTable> {
-        self.0.claims.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.released.wait_while_for(&mut all, is_copied, CANCEL_TIMEOUT);
     }
 }
 
 impl Drop for DiskClaim {
     fn drop(&mut self) {
-        let mut all = self.claims.all();
+        let mut all = self.claims.0.claims.lock();
         match self.kind {
             ClaimKind::Clone => drop(all.cloned.remove(&self.vm)),
             ClaimKind::Copy => drop(all.copied.remove(&self.vm)),

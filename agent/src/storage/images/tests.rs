@@ -18,13 +18,13 @@ struct FakeMembers {
 }
 
 impl BlobSource for FakeMembers {
-    async fn fetch(&self, digest: Digest, max: usize) -> Result<Bytes, StorageError> {
+    async fn fetch(&self, digest: Digest, max: usize) -> StorageResult<Bytes> {
         let count = self.fetches.fetch_add(1, Ordering::SeqCst);
         if self.cut_after.is_some_and(|cut| count >= cut) {
             return Err(StorageError::Unavailable("the link is cut".to_owned()));
         }
         tokio::task::yield_now().await;
-        let blob = self.blobs.lock().unwrap().get(&digest).cloned();
+        let blob = self.blobs.lock().get(&digest).cloned();
         let blob = blob.ok_or_else(|| StorageError::Unavailable("not found".to_owned()))?;
         assert!(blob.len() <= max, "asked with too small a bound");
         Ok(blob)
@@ -35,7 +35,7 @@ impl FakeMembers {
     fn put(&self, content: &[u8]) -> Digest {
         let digest = Digest::of(content);
         let stored = zstd::encode_all(content, 3).unwrap();
-        self.blobs.lock().unwrap().insert(digest, stored.into());
+        self.blobs.lock().insert(digest, stored.into());
         digest
     }
 
@@ -60,7 +60,7 @@ impl FakeMembers {
     }
 
     fn replace(&self, digest: Digest, stored: Vec<u8>) {
-        self.blobs.lock().unwrap().insert(digest, stored.into());
+        self.blobs.lock().insert(digest, stored.into());
     }
 
     fn fetches(&self) -> usize {
@@ -94,7 +94,7 @@ async fn image_is_fetched_once_and_matches_import() {
     let fetches = members.fetches();
     store.ensure(&boot, &members).await.unwrap();
     assert_eq!(members.fetches(), fetches, "cached files are not fetched again");
-    assert!(store.download_lock.lock().unwrap().is_empty());
+    assert!(store.download_lock.lock().is_empty());
 }
 
 #[tokio::test]

@@ -81,11 +81,8 @@ impl VmFiles {
     /// # Errors
     /// If the file cannot be read.
     pub fn recorded_definition(&self, vm: VmId) -> io::Result<Option<DefinitionDigest>> {
-        match fs::read(self.of(vm).join(DEFINITION)) {
-            Ok(bytes) => Ok(record::decode(DEFINITION_FORMAT, &bytes).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let bytes = files::optional(fs::read(self.of(vm).join(DEFINITION)))?;
+        Ok(bytes.and_then(|bytes| record::decode(DEFINITION_FORMAT, &bytes).ok()))
     }
 
     /// Returns the digests of the image files used by any VM directory, including VMs outside the
@@ -166,8 +163,5 @@ impl VmFiles {
 }
 
 fn read_or_empty(path: &Path) -> io::Result<String> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        read => read,
-    }
+    Ok(files::optional(fs::read_to_string(path))?.unwrap_or_default())
 }

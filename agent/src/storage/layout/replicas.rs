@@ -13,7 +13,7 @@ use novacron_protocol::vm::{DesiredVm, Firmware};
 use novacron_protocol::{Name, VmId};
 
 use super::{DISK, NVRAM, VmFiles, data_disk_file, disk, resolve_symlink};
-use crate::disk::{DiskCopy, StorageError};
+use crate::disk::{DiskCopy, StorageError, StorageResult};
 use crate::files;
 use crate::files::make_dir;
 use crate::storage::images::ImageStore;
@@ -26,7 +26,7 @@ impl VmFiles {
     pub(crate) fn copied_files(
         &self,
         vm: &DesiredVm,
-    ) -> Result<Vec<(ReplicaFile, PathBuf)>, StorageError> {
+    ) -> StorageResult<Vec<(ReplicaFile, PathBuf)>> {
         self.register_pools(vm)?;
         let mut files = Vec::new();
         if vm.boot_disk().is_some() {
@@ -51,11 +51,11 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> Result<Vec<(ReplicaFile, DiskCopy)>, StorageError> {
+    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
         // Create this directory even if all disks are in pools: a restarted agent must find stale
         // mirror jobs while a pool is unmounted.
         let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
-        make_dir(&own).map_err(|error| disk(&error))?;
+        make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();
         for (file, from) in self.copied_files(vm)? {
             let base = match file.role {
@@ -70,7 +70,7 @@ impl VmFiles {
                 return Err(StorageError::Unavailable(text));
             }
             let dir = self.subdir(OUTGOING, file.pool.as_ref())?.join(vm.id.to_string());
-            make_dir(&dir).map_err(|error| disk(&error))?;
+            make_dir(&dir).map_err(disk)?;
             let to = dir.join(file_name(&file.role));
             copies.push((file, DiskCopy { from, to, base }));
         }
@@ -90,11 +90,7 @@ impl VmFiles {
     }
 
     /// Returns the directory of the VM's replica files in `pool`.
-    pub(crate) fn replica_dir(
-        &self,
-        vm: VmId,
-        pool: Option<&Name>,
-    ) -> Result<PathBuf, StorageError> {
+    pub(crate) fn replica_dir(&self, vm: VmId, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.subdir(REPLICAS, pool)?.join(vm.to_string()))
     }
 
@@ -112,7 +108,7 @@ impl VmFiles {
         vms
     }
 
-    fn subdir(&self, name: &str, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+    fn subdir(&self, name: &str, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.dirs.require_mounted(pool)?.join(name))
     }
 }
