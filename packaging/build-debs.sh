@@ -1,6 +1,6 @@
 #!/bin/bash
-# Builds the three Debian packages into target/debian: novacron, novacron-agent,
-# novacron-controlplane. PROFILE=dev takes what `make build` made, for trying the packaging.
+# Builds the Debian packages novacron, novacron-agent and novacron-controlplane into target/debian.
+# PROFILE=dev packages the debug build, for testing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -13,12 +13,12 @@ if ! command -v cargo-deb >/dev/null; then
         cargo install --quiet --locked cargo-deb
 fi
 
-# Arm machines have pages of 4, 16 or 64 KiB, and the allocator of members serves those up to this power of two.
+# Arm systems use 4, 16 or 64 KiB pages, and jemalloc supports page sizes up to this power of two.
 if [ "$(uname -m)" = aarch64 ]; then
     export JEMALLOC_SYS_WITH_LG_PAGE=16
 fi
 
-cargo build --locked --profile "$PROFILE" \
+cargo build --locked --profile "$PROFILE" --features novacron-controlplane/jemalloc \
     --package novacron-cli --package novacron-agent --package novacron-controlplane
 
 dir=target/$([ "$PROFILE" = dev ] && echo debug || echo "$PROFILE")

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Runs inside the system that test-install.sh boots, as its only job: installs the packages, makes a
-# cluster of one member and one host, and tries what an operator relies on.
+# Runs inside the container that test-install.sh boots: installs the packages, creates a cluster of
+# one member and one host, and tests restarts and removal.
 set -euo pipefail
 
 PACKAGES=/novacron-test/packages
@@ -23,14 +23,14 @@ eventually() {
     local limit=$((SECONDS + $1))
     shift
     until "$@" >/dev/null 2>&1; do
-        [ $SECONDS -lt $limit ] || die "in time: $*"
+        [ $SECONDS -lt $limit ] || die "timed out: $*"
         sleep 0.3
     done
 }
 nc() { novacron --config "$ADMIN" "$@"; }
 restarted() { [ "$(of "$1" NRestarts)" -gt "$2" ]; }
 
-step "the packages install, and start nothing that is not set up"
+step "the packages install, and unconfigured services stay inactive"
 must dpkg -i "$PACKAGES"/*.deb
 for unit in novacron-controlplane novacron-agent; do
     [ "$(systemctl is-enabled $unit)" = enabled ] || die "$unit is not enabled"
@@ -98,7 +98,7 @@ for unit in novacron-agent novacron-controlplane; do
     kill -STOP "$(of "$unit" MainPID)"
     eventually 30 restarted "$unit" "$restarts"
     eventually 30 systemctl is-active --quiet "$unit"
-    # Fed for longer than its limit, it stays.
+    # A healthy daemon must survive longer than the watchdog timeout.
     restarts=$(of "$unit" NRestarts)
     sleep 5
     [ "$(of "$unit" NRestarts)" = "$restarts" ] || die "$unit does not feed its watchdog"
@@ -118,7 +118,7 @@ eventually 30 host_is_connected
 eventually 30 vm_is_running
 same_vms kill
 
-step "a reboot of the daemons goes on where they were, SIGTERM ends them cleanly"
+step "SIGTERM stops the daemons cleanly, and they resume after a start"
 must systemctl stop novacron-agent novacron-controlplane
 for unit in novacron-agent novacron-controlplane; do
     [ "$(of $unit Result)" = success ] || die "$unit ended with $(of $unit Result)"
@@ -129,12 +129,12 @@ eventually 30 vm_is_running
 same_vms stop
 
 rss_mib() { awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$(of "$1" MainPID)/status"; }
-step "the doctor finds nothing; resident: member $(rss_mib novacron-controlplane) MiB, agent $(rss_mib novacron-agent) MiB"
+step "doctor reports no problems; resident: member $(rss_mib novacron-controlplane) MiB, agent $(rss_mib novacron-agent) MiB"
 must nc doctor
 
-step "removal leaves nothing of ours running, VMs and data stay"
+step "removal stops the daemons and keeps VMs and data"
 must dpkg -r novacron novacron-agent novacron-controlplane
-if pgrep -x 'novacron.*' >/dev/null; then die "something still runs: $(pgrep -ax 'novacron.*')"; fi
+if pgrep -x 'novacron.*' >/dev/null; then die "still running: $(pgrep -ax 'novacron.*')"; fi
 must test ! -e /usr/bin/novacron-agent
 same_vms removal
 must test -s /var/lib/novacron/controlplane/identity.pem
@@ -142,7 +142,7 @@ must dpkg -P novacron novacron-agent novacron-controlplane
 must test ! -e /etc/novacron/agent.toml
 [ -z "$(systemctl list-unit-files --no-legend 'novacron-[ac]*')" ] || die "unit files are left"
 
-# So that the container need not wait for guests that nobody shuts down.
+# Force the guests off, so that the container shuts down promptly.
 if [ -n "$qemu" ]; then virsh list --name | while read -r vm; do [ -z "$vm" ] || virsh destroy "$vm"; done; fi
 
 echo PASSED

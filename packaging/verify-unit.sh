@@ -1,11 +1,10 @@
 #!/bin/bash
-# Verifies the systemd units named as arguments, and holds each to a ceiling of exposure.
+# Verifies the systemd units given as arguments and checks their exposure against THRESHOLD.
 #
-# The units name programs that a checkout has not installed, so they are judged in a scratch root
-# with stand-ins at those paths.
+# The units refer to installed binaries, so they are checked in a scratch root with stubs.
 set -euo pipefail
 
-# On systemd's scale of 0 (locked away) to 10 (plain root). Measured 2026: see packaging/.
+# Maximum exposure, from 0 (fully sandboxed) to 10 (plain root).
 THRESHOLD=${THRESHOLD:-2.5}
 
 [ $# -gt 0 ] || { echo "check-units: no units to check" >&2; exit 1; }
