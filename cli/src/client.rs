@@ -34,6 +34,9 @@ use crate::output;
 pub(crate) use error::{ClientError, EndpointError};
 pub(crate) use response::{JsonResponse, RawResponse};
 
+/// Result of a request that returns JSON.
+pub(crate) type JsonResult<T> = Result<JsonResponse<T>, ClientError>;
+
 /// Calls the API of one cluster.
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -172,11 +175,10 @@ impl Client {
         }
     }
 
-    /// Returns a client that tries `endpoint` first.
-    pub(crate) fn preferring(&self, endpoint: &Endpoint) -> Self {
+    /// Makes later requests try `endpoint` first.
+    pub(crate) fn prefer(&self, endpoint: &Endpoint) {
         let at = self.endpoints.iter().position(|known| known == endpoint).unwrap_or(0);
-        let endpoints = self.endpoints.clone();
-        Self { endpoints, preferred: at.into(), reached: true.into(), ..self.only(endpoint) }
+        self.preferred.store(at, Ordering::Relaxed);
     }
 
     /// Endpoints in the order in which the next call tries them.
@@ -186,18 +188,12 @@ impl Client {
         (0..self.endpoints.len()).map(turn).collect()
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(
-        &self,
-        target: &str,
-    ) -> Result<JsonResponse<T>, ClientError> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> JsonResult<T> {
         self.execute(&ApiRequest::get(target))?.json()
     }
 
     /// Fetches all pages of a list. `target` may include a query.
-    pub(crate) fn list<T: DeserializeOwned>(
-        &self,
-        target: &str,
-    ) -> Result<JsonResponse<Vec<T>>, ClientError> {
+    pub(crate) fn list<T: DeserializeOwned>(&self, target: &str) -> JsonResult<Vec<T>> {
         let mut values = Vec::new();
         let mut views = Vec::new();
         let mut page_token: Option<String> = None;
@@ -227,15 +223,12 @@ impl Client {
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<JsonResponse<T>, ClientError> {
+    ) -> JsonResult<T> {
         self.execute(&ApiRequest::post_json(target, body))?.json()
     }
 
     /// Sends an idempotent POST without a body.
-    pub(crate) fn post_empty<T: DeserializeOwned>(
-        &self,
-        target: &str,
-    ) -> Result<JsonResponse<T>, ClientError> {
+    pub(crate) fn post_empty<T: DeserializeOwned>(&self, target: &str) -> JsonResult<T> {
         self.execute(&ApiRequest::post_empty(target))?.json()
     }
 
@@ -244,7 +237,7 @@ impl Client {
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<JsonResponse<T>, ClientError> {
+    ) -> JsonResult<T> {
         self.execute(&ApiRequest::put_json(target, body))?.json()
     }
 
@@ -253,7 +246,7 @@ impl Client {
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<JsonResponse<T>, ClientError> {
+    ) -> JsonResult<T> {
         self.execute(&ApiRequest::post(target, RequestBody::Json(to_json(body))))?.json()
     }
 
@@ -393,28 +386,26 @@ impl Client {
             (true, false) => "?consistency=stale",
             (true, true) => "&consistency=stale",
         };
-        let mut built = http::Request::builder()
+        let mut builder = http::Request::builder()
             .method(request.method.clone())
             .uri(format!("{endpoint}{}{}{consistency}", api::PREFIX, request.target))
             .header("authorization", &self.authorization)
             .header("accept", request.accept);
         if let Some(key) = &request.idempotency_key {
-            built = built.header(api::IDEMPOTENCY_KEY_HEADER, key);
+            builder = builder.header(api::IDEMPOTENCY_KEY_HEADER, key);
         }
         if let Some(etag) = request.etag {
-            built = built.header("if-match", format!("\"{etag}\""));
+            builder = builder.header("if-match", format!("\"{etag}\""));
         }
-        match &request.payload {
-            RequestBody::None => self.agent.run(self.with_timeouts(request, built.body(())?)),
-            RequestBody::Json(bytes) | RequestBody::Zstd(bytes) => {
-                let media_type = match request.payload {
-                    RequestBody::Zstd(_) => "application/zstd",
-                    _ => "application/json",
-                };
-                let built = built.header("content-type", media_type).body(bytes)?;
-                self.agent.run(self.with_timeouts(request, built))
+        let (media_type, bytes) = match &request.payload {
+            RequestBody::None => {
+                return self.agent.run(self.with_timeouts(request, builder.body(())?));
             }
-        }
+            RequestBody::Json(bytes) => ("application/json", bytes),
+            RequestBody::Zstd(bytes) => ("application/zstd", bytes),
+        };
+        let built = builder.header("content-type", media_type).body(bytes)?;
+        self.agent.run(self.with_timeouts(request, built))
     }
 
     /// Applies the request's response timeout.

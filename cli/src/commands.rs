@@ -20,7 +20,7 @@ use clap_complete::Shell;
 use novacron_protocol::api::local::LocalRequest;
 
 use crate::commands::vm::local;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::{GlobalOptions, Invocation};
 
 /// Manage fleets of virtual machines
@@ -108,7 +108,7 @@ enum Command {
 }
 
 impl CommandLine {
-    pub(crate) fn run(self) -> Result<(), CliError> {
+    pub(crate) fn run(self) -> CliResult {
         let invocation = Invocation::new(self.options);
         match invocation.local() {
             Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
@@ -119,7 +119,7 @@ impl CommandLine {
 
 impl Command {
     /// Translates the command into requests for the local agent's admin socket.
-    fn local_requests(&self) -> Result<Vec<LocalRequest>, CliError> {
+    fn local_requests(&self) -> CliResult<Vec<LocalRequest>> {
         let requests = match self {
             Self::Vm(command) => command.local_requests(),
             _ => None,
@@ -132,7 +132,7 @@ impl Command {
         })
     }
 
-    fn run(self, invocation: &Invocation) -> Result<(), CliError> {
+    fn run(self, invocation: &Invocation) -> CliResult {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
             Self::Volume(command) => volume::run(invocation, command),
@@ -159,7 +159,7 @@ impl Command {
     }
 }
 
-fn completions(invocation: &Invocation, shell: Shell) -> Result<(), CliError> {
+fn completions(invocation: &Invocation, shell: Shell) -> CliResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut CommandLine::command(), "novacron", &mut script);
     invocation.output.bytes(&script)

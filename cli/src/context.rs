@@ -9,7 +9,6 @@ use std::env;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::UserId;
@@ -18,7 +17,7 @@ use ureq::http::Uri;
 use ureq::tls::Certificate;
 use uuid::Uuid;
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 
 /// Everything needed to call the API.
 #[derive(Debug, Clone)]
@@ -49,12 +48,12 @@ struct ContextFile {
 
 impl Context {
     /// Loads the file at `path`. Non-empty `endpoints` override those in the file.
-    pub(crate) fn load(path: &Path, endpoints: &[Endpoint]) -> Result<Self, CliError> {
+    pub(crate) fn load(path: &Path, endpoints: &[Endpoint]) -> CliResult<Self> {
         let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
         Self::parse(path, &text, endpoints)
     }
 
-    fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> Result<Self, CliError> {
+    fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> CliResult<Self> {
         let refuse = |why: String| {
             CliError::new(format!("{} is not a context file: {why}", path.display())).hint(
                 "it needs the keys endpoints, token and ca_pem, as in the admin.toml that \
@@ -83,19 +82,6 @@ pub(crate) fn default_path() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
     Some(base.join("novacron/config.toml"))
-}
-
-/// The permission bits of `path`, and whether only its owner can use it.
-pub(crate) fn permissions(path: &Path) -> io::Result<(u32, Privacy)> {
-    let mode = fs::metadata(path)?.permissions().mode() & 0o777;
-    Ok((mode, if mode & 0o077 == 0 { Privacy::OwnerOnly } else { Privacy::Shared }))
-}
-
-/// Whether users other than the owner can access a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Privacy {
-    OwnerOnly,
-    Shared,
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> CliError {
@@ -183,7 +169,7 @@ mod tests {
         )
     }
 
-    fn parse(text: &str, endpoints: &[Endpoint]) -> Result<Context, CliError> {
+    fn parse(text: &str, endpoints: &[Endpoint]) -> CliResult<Context> {
         Context::parse(Path::new("admin.toml"), text, endpoints)
     }
 

@@ -3,6 +3,9 @@
 use std::io;
 use std::path::Path;
 
+/// Result of a command or one of its steps.
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
+
 /// The error type of all commands.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}")]

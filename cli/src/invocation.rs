@@ -1,5 +1,6 @@
 //! State shared by all commands: global options, output and API client construction.
 
+use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use novacron_protocol::Timestamp;
 use crate::client::Client;
 use crate::clock;
 use crate::context::{self, Context, Endpoint};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::output::{Output, OutputFormat};
 
 /// Path of the agent's admin socket in packaged installations.
@@ -71,12 +72,19 @@ pub(crate) struct Invocation {
     /// Wall-clock time at startup, used to compute ages.
     pub(crate) now: Timestamp,
     started: Instant,
+    client: OnceCell<Client>,
 }
 
 impl Invocation {
     pub(crate) fn new(options: GlobalOptions) -> Self {
         let output = Output::to_stdout(options.output);
-        Self { options, output, now: clock::wall(), started: Instant::now() }
+        Self {
+            options,
+            output,
+            now: clock::wall(),
+            started: Instant::now(),
+            client: OnceCell::new(),
+        }
     }
 
     /// Formats the time since startup, such as `3.2 s`.
@@ -90,18 +98,27 @@ impl Invocation {
     }
 
     /// Returns the configured or default path of the context file.
-    pub(crate) fn context_path(&self) -> Result<PathBuf, CliError> {
+    pub(crate) fn context_path(&self) -> CliResult<PathBuf> {
         self.options.config.clone().or_else(context::default_path).ok_or_else(|| {
             CliError::new("cannot locate the context file: HOME is not set")
                 .hint("name it with --config or NOVACRON_CONFIG")
         })
     }
 
-    pub(crate) fn context(&self) -> Result<Context, CliError> {
+    pub(crate) fn context(&self) -> CliResult<Context> {
         Context::load(&self.context_path()?, &self.options.endpoints)
     }
 
-    pub(crate) fn client(&self) -> Result<Client, CliError> {
+    /// Returns the shared API client, loading the context file on first use.
+    pub(crate) fn client(&self) -> CliResult<&Client> {
+        match self.client.get() {
+            Some(client) => Ok(client),
+            None => self.new_client().map(|client| self.client.get_or_init(|| client)),
+        }
+    }
+
+    /// Creates a separate client, for commands that need their own retry timeout.
+    pub(crate) fn new_client(&self) -> CliResult<Client> {
         Ok(Client::new(&self.context()?).with_stale_reads(self.options.stale))
     }
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 
 /// Desired state of one resource. Serializes as the body of a create or update request.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub(crate) struct Manifest {
 
 /// Reads the manifests in a file, or in the TOML and YAML files below a directory, in path order.
 /// Hidden files and directories are skipped.
-pub(crate) fn load(path: &Path) -> Result<Vec<Manifest>, CliError> {
+pub(crate) fn load(path: &Path) -> CliResult<Vec<Manifest>> {
     if !path.is_dir() {
         return read_documents(path);
     }
@@ -46,7 +46,7 @@ pub(crate) fn load(path: &Path) -> Result<Vec<Manifest>, CliError> {
 }
 
 /// Parses all documents of a `.yaml` or `.yml` file, or any other file as one TOML document.
-pub(crate) fn read_documents<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, CliError> {
+pub(crate) fn read_documents<T: DeserializeOwned>(path: &Path) -> CliResult<Vec<T>> {
     let text = fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))?;
     let documents = if has_extension(path, &["yaml", "yml"]) {
         // YAML 1.1 would read spec values such as `off` as booleans.

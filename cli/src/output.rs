@@ -13,7 +13,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::Value;
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use table::{Colour, Fields, Table, Tone};
 
 /// Value of `--output`.
@@ -50,8 +50,8 @@ impl Output {
     pub(crate) fn show(
         &self,
         value: &Value,
-        render: impl FnOnce() -> Result<String, CliError>,
-    ) -> Result<(), CliError> {
+        render: impl FnOnce() -> CliResult<String>,
+    ) -> CliResult {
         match self.format {
             OutputFormat::Table => self.text(&render()?),
             OutputFormat::Json => self.text(&format!("{value:#}\n")),
@@ -59,12 +59,13 @@ impl Output {
         }
     }
 
+    /// Prints `value` as JSON or YAML, or `text` in table format.
+    pub(crate) fn print(&self, value: &Value, text: String) -> CliResult {
+        self.show(value, || Ok(text))
+    }
+
     /// Prints one item of a stream: a JSON line, a YAML document or the result of `render`.
-    pub(crate) fn item(
-        &self,
-        value: &Value,
-        render: impl FnOnce() -> String,
-    ) -> Result<(), CliError> {
+    pub(crate) fn item(&self, value: &Value, render: impl FnOnce() -> String) -> CliResult {
         match self.format {
             OutputFormat::Table => self.text(&render()),
             OutputFormat::Json => self.text(&format!("{value}\n")),
@@ -73,11 +74,11 @@ impl Output {
     }
 
     /// Prints text and flushes, so that streamed output appears immediately.
-    pub(crate) fn text(&self, text: &str) -> Result<(), CliError> {
+    pub(crate) fn text(&self, text: &str) -> CliResult {
         self.bytes(text.as_bytes())
     }
 
-    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn bytes(&self, bytes: &[u8]) -> CliResult {
         match &self.sink {
             Sink::Stdout => {
                 let mut stdout = io::stdout().lock();

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::{Client, JsonResponse, encode};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 
 /// The API view of a kind that has its own subcommand.
 pub(crate) trait ResourceView: DeserializeOwned {
@@ -65,7 +65,7 @@ const PREFIX_LEN_MIN: usize = 4;
 pub(crate) fn find<T: ResourceView>(
     client: &Client,
     reference: &str,
-) -> Result<JsonResponse<T>, CliError> {
+) -> CliResult<JsonResponse<T>> {
     find_in(client, T::KIND, T::PLURAL, reference)
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn find_in<T: DeserializeOwned>(
     kind: &str,
     plural: &str,
     reference: &str,
-) -> Result<JsonResponse<T>, CliError> {
+) -> CliResult<JsonResponse<T>> {
     let get = |reference: &str| client.get(&format!("/{plural}/{}", encode(reference)));
     let may_be_id = reference.len() >= PREFIX_LEN_MIN
         && reference.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
@@ -102,8 +102,14 @@ pub(crate) fn find_in<T: DeserializeOwned>(
     }
 }
 
+/// Pairs each item with its abbreviated ID.
+pub(crate) fn with_short_ids<T, I: ToString>(items: &[T], id: fn(&T) -> I) -> Vec<(&T, String)> {
+    let ids: Vec<String> = items.iter().map(|item| id(item).to_string()).collect();
+    items.iter().zip(short_ids(&ids)).collect()
+}
+
 /// Abbreviates `ids` to the shortest common length that keeps them distinct.
-pub(crate) fn short_ids(ids: &[String]) -> Vec<String> {
+fn short_ids(ids: &[String]) -> Vec<String> {
     let mut sorted: Vec<&String> = ids.iter().collect();
     sorted.sort_unstable();
     sorted.dedup();
@@ -121,7 +127,7 @@ mod tests {
     use super::*;
     use crate::client::fake::{FakeAuthority, FakeResponse};
 
-    fn resolve(reference: &str) -> Result<String, CliError> {
+    fn resolve(reference: &str) -> CliResult<String> {
         let pools = [("0192ab00-1", "web1"), ("0192ab00-2", "web2"), ("ff0012", "0192")]
             .map(|(id, name)| json!({ "id": id, "name": name }));
         let authority = FakeAuthority::new();

@@ -6,7 +6,7 @@ use novacron_protocol::api::operation::{OperationStatus, OperationView};
 use serde_json::Value;
 
 use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
@@ -31,16 +31,15 @@ const POLL_WAIT: Duration = Duration::from_secs(2);
 /// Waits for `operation` unless detached, then prints it. `done` renders the success message.
 pub(crate) fn wait_or_detach(
     invocation: &Invocation,
-    client: &Client,
     operation: JsonResponse<OperationView>,
     detach: Detach,
-    done: impl FnOnce(&OperationView) -> Result<String, CliError>,
-) -> Result<(), CliError> {
+    done: impl FnOnce(&OperationView) -> CliResult<String>,
+) -> CliResult {
     if detach.detach {
         let id = operation.view.meta.id;
         return invocation.output.show(&operation.value, || Ok(format!("{id}\n")));
     }
-    let ended = until_end(client, operation)?;
+    let ended = until_end(invocation.client()?, operation)?;
     finish(invocation, &ended, done)
 }
 
@@ -48,15 +47,15 @@ pub(crate) fn wait_or_detach(
 pub(crate) fn finish(
     invocation: &Invocation,
     ended: &JsonResponse<OperationView>,
-    done: impl FnOnce(&OperationView) -> Result<String, CliError>,
-) -> Result<(), CliError> {
+    done: impl FnOnce(&OperationView) -> CliResult<String>,
+) -> CliResult {
     let result = ensure_done(&ended.view);
     let render = || if result.is_ok() { done(&ended.view) } else { Ok(String::new()) };
     invocation.output.show(&ended.value, render).and(result)
 }
 
 /// Converts a failed or cancelled operation into an error with a hint.
-pub(crate) fn ensure_done(view: &OperationView) -> Result<(), CliError> {
+pub(crate) fn ensure_done(view: &OperationView) -> CliResult {
     let reason = view.reason.as_deref().unwrap_or("no reason is given");
     let ending = match view.status {
         OperationStatus::Done => return Ok(()),
@@ -79,7 +78,7 @@ pub(crate) fn ensure_done(view: &OperationView) -> Result<(), CliError> {
 pub(crate) fn until_end(
     client: &Client,
     mut operation: JsonResponse<OperationView>,
-) -> Result<JsonResponse<OperationView>, CliError> {
+) -> CliResult<JsonResponse<OperationView>> {
     let id = operation.view.meta.id;
     let _hint = InterruptHint::set(format!(
         "operation {id} is still running; use `novacron operation wait {id}` or `novacron \
@@ -98,9 +97,7 @@ pub(crate) fn until_end(
 }
 
 /// Returns the operation that a request started, or `None` if it has no operation to wait for.
-pub(crate) fn started_by(
-    response: &RawResponse,
-) -> Result<Option<JsonResponse<OperationView>>, CliError> {
+pub(crate) fn started_by(response: &RawResponse) -> CliResult<Option<JsonResponse<OperationView>>> {
     #[derive(serde::Deserialize)]
     struct Accepted {
         operation: Option<OperationView>,

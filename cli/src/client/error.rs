@@ -75,9 +75,7 @@ impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let failure = match &error {
             ClientError::Rejected(problem) => from_problem(problem),
-            ClientError::Unreachable { .. } | ClientError::Malformed { .. } => {
-                Self::new(error.to_string())
-            }
+            _ => Self::new(error.to_string()),
         };
         match error.hint() {
             Some(hint) => failure.hint(hint),

@@ -14,7 +14,7 @@ use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::Value;
 
 use super::{ApiRequest, Client, ClientError, EndpointError};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 /// Longest line of a stream; an event is under 4 KiB.
@@ -51,8 +51,8 @@ pub(crate) fn follow(
     client: &Client,
     filter: &str,
     mut cursor: EventCursor,
-    mut each: impl FnMut(&Value, &EventView) -> Result<(), CliError>,
-) -> Result<(), CliError> {
+    mut each: impl FnMut(&Value, &EventView) -> CliResult,
+) -> CliResult {
     loop {
         let before = cursor;
         let path = format!("/events?after={}{filter}", cursor.after);
@@ -79,7 +79,7 @@ pub(crate) fn follow(
 }
 
 /// Skips events that the cluster no longer retains, and notifies the user.
-fn skip(problem: &Problem, cursor: EventCursor) -> Result<EventCursor, CliError> {
+fn skip(problem: &Problem, cursor: EventCursor) -> CliResult<EventCursor> {
     let rejection = || CliError::from(ClientError::Rejected(Box::new(problem.clone())));
     let index = problem.resume_after.filter(|index| *index > cursor.after).ok_or_else(rejection)?;
     output::note(&format!(
@@ -93,8 +93,8 @@ fn skip(problem: &Problem, cursor: EventCursor) -> Result<EventCursor, CliError>
 fn read_stream(
     reader: impl Read,
     cursor: &mut EventCursor,
-    each: &mut impl FnMut(&Value, &EventView) -> Result<(), CliError>,
-) -> Result<std::io::Error, CliError> {
+    each: &mut impl FnMut(&Value, &EventView) -> CliResult,
+) -> CliResult<std::io::Error> {
     let mut lines = LineReader { reader: BufReader::new(reader) };
     let mut block = SseEvent::default();
     loop {

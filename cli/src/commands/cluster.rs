@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::client::{Client, ClientError, JsonResponse};
 use crate::context::{self, Endpoint};
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Tone};
 use crate::output::{self, age};
@@ -61,7 +61,7 @@ pub(crate) enum ClusterCommand {
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> CliResult {
     match command {
         ClusterCommand::Status => run_status(invocation),
         ClusterCommand::Endpoints { save } => run_endpoints(invocation, save),
@@ -77,7 +77,7 @@ pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> Result<()
     }
 }
 
-fn run_endpoints(invocation: &Invocation, save: bool) -> Result<(), CliError> {
+fn run_endpoints(invocation: &Invocation, save: bool) -> CliResult {
     let members = invocation.client()?.list::<MemberView>("/members")?;
     let endpoints = endpoints(&members.view);
     let list: String = endpoints.iter().map(|endpoint| format!("{endpoint}\n")).collect();
@@ -98,8 +98,8 @@ pub(crate) fn endpoints(members: &[MemberView]) -> Vec<Endpoint> {
     settled.map(|member| Endpoint::of(member.api_address)).collect()
 }
 
-fn run_status(invocation: &Invocation) -> Result<(), CliError> {
-    let client = invocation.client()?.with_retry_timeout(Duration::ZERO);
+fn run_status(invocation: &Invocation) -> CliResult {
+    let client = invocation.new_client()?.with_retry_timeout(Duration::ZERO);
     let (cluster, members) = match view(&client, "") {
         // Fall back to a stale read, because status matters most when there is no leader.
         Err(error) if error.is(ProblemCode::Unavailable) => {
@@ -108,11 +108,8 @@ fn run_status(invocation: &Invocation) -> Result<(), CliError> {
         }
         response => response?,
     };
-    let value = {
-        let mut value = cluster.value;
-        value["members"] = members.value;
-        value
-    };
+    let mut value = cluster.value;
+    value["members"] = members.value;
     invocation.output.show(&value, || Ok(status(invocation, &cluster.view, &members.view)))
 }
 

@@ -5,7 +5,7 @@ use novacron_protocol::api::UtcTime;
 
 use super::CommandLine;
 use crate::client::fake::{FakeAuthority, FakeMember};
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::Sink;
 use crate::output::table::Colour;
@@ -29,7 +29,7 @@ pub(crate) fn run(
     authority: &FakeAuthority,
     members: &[&FakeMember],
     line: &str,
-) -> (String, Result<(), CliError>) {
+) -> (String, CliResult) {
     let dir = tempfile::tempdir().unwrap();
     let config = authority.write_context(dir.path());
     let mut words = vec!["novacron".to_owned(), "--config".to_owned(), config];

@@ -11,7 +11,7 @@ use novacron_protocol::host::Connectivity;
 use super::metrics;
 use super::resource;
 use crate::client::JsonResponse;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -104,59 +104,47 @@ pub(crate) enum HostCommand {
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
     let client = invocation.client()?;
+    let path = |host: &str, suffix: &str| -> CliResult<String> {
+        Ok(format!("/hosts/{}/{suffix}", resolve::find::<HostView>(client, host)?.view.meta.id))
+    };
+    let report = |host: JsonResponse<HostView>, state: &str| {
+        invocation.output.print(&host.value, format!("{} is {state}\n", host.view.meta.name))
+    };
     match command {
-        HostCommand::List => resource::list(invocation, &client, "", list),
-        HostCommand::Show { host } => resource::show(invocation, &client, &host, show),
+        HostCommand::List => resource::list(invocation, "", list),
+        HostCommand::Show { host } => resource::show(invocation, &host, show),
         HostCommand::Cordon { host, reason } => {
-            let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/cordon", host.view.meta.id);
-            let host: JsonResponse<HostView> = client.post(&target, &CordonHost { reason })?;
-            let render = || Ok(format!("{} is cordoned\n", host.view.meta.name));
-            invocation.output.show(&host.value, render)
+            report(client.post(&path(&host, "cordon")?, &CordonHost { reason })?, "cordoned")
         }
         HostCommand::Uncordon { host } | HostCommand::Maintenance { host, end: true, .. } => {
-            let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/uncordon", host.view.meta.id);
-            let host: JsonResponse<HostView> = client.post_empty(&target)?;
-            invocation
-                .output
-                .show(&host.value, || Ok(format!("{} is uncordoned\n", host.view.meta.name)))
+            report(client.post_empty(&path(&host, "uncordon")?)?, "uncordoned")
         }
-        HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &client, &host),
+        HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &host),
         HostCommand::Drain { host, reason, options, .. } => {
-            drain::drain(invocation, &client, &host, reason, &options)
+            drain::drain(invocation, &host, reason, &options)
         }
         HostCommand::Maintenance { host, options, .. } => {
-            drain::drain(invocation, &client, &host, "maintenance".to_owned(), &options)
+            drain::drain(invocation, &host, "maintenance".to_owned(), &options)
         }
         HostCommand::ConfirmDown { host, all } => {
-            let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/confirm-down", host.view.meta.id);
             let vms = if all { LostVms::All } else { LostVms::Protected };
-            let host: JsonResponse<HostView> = client.post(&target, &ConfirmDown { vms })?;
+            let host = client.post(&path(&host, "confirm-down")?, &ConfirmDown { vms })?;
             let which = if all { "all its VMs" } else { "its HA VMs" };
-            let name = &host.view.meta.name;
-            let render = || Ok(format!("{name} is down; {which} start elsewhere\n"));
-            invocation.output.show(&host.value, render)
+            report(host, &format!("down; {which} start elsewhere"))
         }
         HostCommand::Remove { host, lost } => {
-            let host = resolve::find::<HostView>(&client, &host)?;
+            let host = resolve::find::<HostView>(client, &host)?;
             let query = if lost { "?lost=true" } else { "" };
             client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;
-            invocation
-                .output
-                .show(&host.value, || Ok(format!("{} is removed\n", host.view.meta.name)))
+            report(host, "removed")
         }
         HostCommand::Domains { host } => {
-            let host = resolve::find::<HostView>(&client, &host)?.view;
-            let domains: JsonResponse<Vec<DomainView>> =
-                client.get(&format!("/hosts/{}/domains", host.meta.id))?;
-            let render = || Ok(self::domains(invocation, &domains.view));
-            invocation.output.show(&domains.value, render)
+            let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;
+            invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))
         }
-        HostCommand::Metrics { host } => metrics::host(invocation, &client, &host),
+        HostCommand::Metrics { host } => metrics::host(invocation, &host),
     }
 }
 
@@ -182,8 +170,7 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
     let mut table = Table::new(&[
         "NAME", "STATE", ">SINCE", "CORDON", ">VMS", ">CPUS", ">MEMORY", ">DISK", "ID",
     ]);
-    let ids: Vec<String> = hosts.iter().map(|host| host.meta.id.to_string()).collect();
-    for (host, id) in hosts.iter().zip(resolve::short_ids(&ids)) {
+    for (host, id) in resolve::with_short_ids(hosts, |host| host.meta.id) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
         table.row(vec![
             Cell::new(&host.meta.name),
@@ -216,7 +203,7 @@ fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
             Cell::new(domain.state),
             Cell::new(domain.cpus),
             Cell::new(domain.memory),
-            Cell::or_dash(Some(disks.join(", ")).filter(|disks| !disks.is_empty())),
+            Cell::or_dash(Some(disks.join(", "))),
             match domain.blockers.is_empty() {
                 true => Cell::toned("none", Tone::Good),
                 false => Cell::toned(domain.blockers.join("; "), Tone::Warn),
@@ -247,7 +234,7 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         .push("capacity", Cell::or_dash(host.capacity.as_ref().map(amounts)))
         .push("allocated", Cell::new(amounts(&host.allocated)))
         .push("free", Cell::new(amounts(&host.free)))
-        .push("pools", Cell::or_dash(Some(pools.join(", ")).filter(|pools| !pools.is_empty())))
+        .push("pools", Cell::or_dash(Some(pools.join(", "))))
         .push("joined", Cell::new(host.meta.created_at));
     if let Some(cpu) = &host.cpu {
         fields.push("CPU", Cell::new(format!("{}, {} threads", cpu.architecture, cpu.threads)));

@@ -16,7 +16,7 @@ use novacron_protocol::{ByteCount, Name};
 use self::import::{PreparedImage, SourceFile, SourceRole, UploadError};
 use super::resource;
 use crate::client::{ApiRequest, Client, ClientError, JsonResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
@@ -76,15 +76,12 @@ pub(crate) struct ImportArgs {
     detach: Detach,
 }
 
-pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> Result<(), CliError> {
-    let client = invocation.client()?;
+pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
     match command {
-        ImageCommand::Import(import) => self::import(invocation, &client, import),
-        ImageCommand::List => resource::list(invocation, &client, "", list),
-        ImageCommand::Show { image } => resource::show(invocation, &client, &image, show),
-        ImageCommand::Delete { image } => {
-            resource::delete::<ImageView>(invocation, &client, &image)
-        }
+        ImageCommand::Import(import) => self::import(invocation, import),
+        ImageCommand::List => resource::list(invocation, "", list),
+        ImageCommand::Show { image } => resource::show(invocation, &image, show),
+        ImageCommand::Delete { image } => resource::delete::<ImageView>(invocation, &image),
     }
 }
 
@@ -103,7 +100,8 @@ impl ImportArgs {
     }
 }
 
-fn import(invocation: &Invocation, client: &Client, import: ImportArgs) -> Result<(), CliError> {
+fn import(invocation: &Invocation, import: ImportArgs) -> CliResult {
+    let client = invocation.client()?;
     let _hint = InterruptHint::set("repeat the command to resume the import");
     let prepared = {
         let progress = Progress::start();
@@ -115,26 +113,21 @@ fn import(invocation: &Invocation, client: &Client, import: ImportArgs) -> Resul
     };
     let request = CreateImage::new(import.name, ImageSpec { manifest: prepared.id.0 });
     if let Some(image) = existing(client, &prepared, &request.name)? {
-        return resume(invocation, client, &image, import.detach);
+        return resume(invocation, &image, import.detach);
     }
-    let (client, accepted) = send(client, &prepared, &request)?;
+    let accepted = send(client, &prepared, &request)?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, &client, operation, import.detach, |_| {
+    wait::wait_or_detach(invocation, operation, import.detach, |_| {
         let took = invocation.took();
         Ok(format!("imported image {}, {} ({took})\n", request.name, prepared.size()))
     })
 }
 
 /// Handles an image that already exists, waiting for its replication if that is still running.
-fn resume(
-    invocation: &Invocation,
-    client: &Client,
-    image: &JsonResponse<ImageView>,
-    detach: Detach,
-) -> Result<(), CliError> {
+fn resume(invocation: &Invocation, image: &JsonResponse<ImageView>, detach: Detach) -> CliResult {
     let name = &image.view.meta.name;
     let message = format!("image {name} is already imported\n");
-    let running = client.list::<OperationView>("/operations?status=running")?;
+    let running = invocation.client()?.list::<OperationView>("/operations?status=running")?;
     let id = image.view.meta.id.to_string();
     let at = running.view.iter().position(|operation| operation.subject.id == id);
     let Some(at) = at.filter(|_| !image.view.safe) else {
@@ -145,11 +138,11 @@ fn resume(
                  run `novacron image delete {name}` and import it again"
             ));
         }
-        return invocation.output.show(&image.value, || Ok(message));
+        return invocation.output.print(&image.value, message);
     };
     let operation =
         JsonResponse { value: running.value[at].clone(), view: running.view[at].clone() };
-    wait::wait_or_detach(invocation, client, operation, detach, |_| Ok(message))
+    wait::wait_or_detach(invocation, operation, detach, |_| Ok(message))
 }
 
 /// Returns the image called `name` if it has the same content. Fails if its content differs.
@@ -157,7 +150,7 @@ fn existing(
     client: &Client,
     prepared: &PreparedImage,
     name: &Name,
-) -> Result<Option<JsonResponse<ImageView>>, CliError> {
+) -> CliResult<Option<JsonResponse<ImageView>>> {
     match client.get::<ImageView>(&format!("/images/{name}")) {
         Ok(image) if image.view.meta.id == prepared.id => Ok(Some(image)),
         Ok(_) => Err(CliError::new(format!("image {name} already exists with different content"))
@@ -177,17 +170,18 @@ fn send(
     client: &Client,
     prepared: &PreparedImage,
     request: &CreateImage,
-) -> Result<(Client, JsonResponse<ImageAccepted>), CliError> {
+) -> CliResult<JsonResponse<ImageAccepted>> {
     let create = ApiRequest::post_json("/images", request)
         .extend_timeout(verification_timeout(prepared.size()));
     let endpoints = client.endpoints();
     let mut last = None;
     for (at, endpoint) in endpoints.iter().enumerate() {
         let is_last = at + 1 == endpoints.len();
+        client.prefer(endpoint);
         let member = client.only(endpoint);
         let member = if is_last { member } else { member.with_retry_timeout(MEMBER_RETRY_TIMEOUT) };
         match send_to(&member, prepared, &create) {
-            Ok(accepted) => return Ok((client.preferring(endpoint), accepted)),
+            Ok(accepted) => return Ok(accepted),
             Err(UploadError::Member(error)) if should_fail_over(&error) => {
                 if let Some(next) = endpoints.get(at + 1) {
                     output::note(&format!("{error}; failing over to {next}"));
@@ -258,8 +252,7 @@ fn role(role: FileRole) -> &'static str {
 
 fn list(invocation: &Invocation, images: &[ImageView]) -> String {
     let mut table = Table::new(&["NAME", ">SIZE", "FILES", "STORED", ">AGE", "ID"]);
-    let ids: Vec<String> = images.iter().map(|image| image.meta.id.to_string()).collect();
-    for (image, id) in images.iter().zip(resolve::short_ids(&ids)) {
+    for (image, id) in resolve::with_short_ids(images, |image| image.meta.id) {
         let files: Vec<&str> = image.files.iter().map(|file| role(file.role)).collect();
         table.row(vec![
             Cell::new(&image.meta.name),

@@ -15,7 +15,7 @@ use novacron_protocol::api::member::{
 
 use super::resource;
 use crate::client::{Client, ClientError, JsonResponse};
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::{self, age, table::Cell, table::Table, table::Tone};
 use crate::resolve;
@@ -59,15 +59,14 @@ pub(crate) enum MemberCommand {
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> Result<(), CliError> {
-    let client = invocation.client()?;
+pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> CliResult {
     match command {
-        MemberCommand::List => resource::list(invocation, &client, "", list),
-        MemberCommand::Health => health::run(invocation, &client),
-        MemberCommand::Add(options) => add::run(invocation, &client, &options),
-        MemberCommand::Remove { member } => remove(invocation, &client, &member),
-        MemberCommand::Transfer { member } => transfer(invocation, &client, member.as_deref()),
-        MemberCommand::Autopilot(options) => autopilot::run(invocation, &client, &options),
+        MemberCommand::List => resource::list(invocation, "", list),
+        MemberCommand::Health => health::run(invocation),
+        MemberCommand::Add(options) => add::run(invocation, &options),
+        MemberCommand::Remove { member } => remove(invocation, &member),
+        MemberCommand::Transfer { member } => transfer(invocation, member.as_deref()),
+        MemberCommand::Autopilot(options) => autopilot::run(invocation, &options),
     }
 }
 
@@ -109,7 +108,8 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
     format!("{table}{}", advice::paragraph(&advice::on_members(members)))
 }
 
-fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), CliError> {
+fn remove(invocation: &Invocation, member: &str) -> CliResult {
+    let client = invocation.client()?;
     let member = resolve::find::<MemberView>(client, member)?;
     let (id, name) = (member.view.meta.id, &member.view.meta.name);
     client.delete(&format!("/members/{id}"))?;
@@ -120,11 +120,11 @@ fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), 
              without it; see `novacron member health`\n"
         ),
     };
-    invocation.output.show(&member.value, || Ok(text))
+    invocation.output.print(&member.value, text)
 }
 
 /// Polls until the member is removed. Returns false on timeout.
-fn has_left(client: &Client, member: &MemberView) -> Result<bool, CliError> {
+fn has_left(client: &Client, member: &MemberView) -> CliResult<bool> {
     let started = Instant::now();
     while started.elapsed() < REMOVAL_TIMEOUT {
         match client.get::<MemberView>(&format!("/members/{}", member.meta.id)) {
@@ -137,7 +137,8 @@ fn has_left(client: &Client, member: &MemberView) -> Result<bool, CliError> {
     Ok(false)
 }
 
-fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Result<(), CliError> {
+fn transfer(invocation: &Invocation, to: Option<&str>) -> CliResult {
+    let client = invocation.client()?;
     let to = to.map(|to| resolve::find::<MemberView>(client, to)).transpose()?;
     let request = TransferLeadership { to: to.map(|to| to.view.meta.id) };
     let done: JsonResponse<LeadershipTransferred> = client.post("/cluster/leadership", &request)?;
@@ -152,5 +153,5 @@ fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Resul
     if from.id != to.id {
         output::note("the previous leader can be elected again in a later election");
     }
-    invocation.output.show(&done.value, || Ok(text))
+    invocation.output.print(&done.value, text)
 }

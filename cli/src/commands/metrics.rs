@@ -7,8 +7,7 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView, VmPoint};
 use novacron_protocol::api::vm::VmView;
 
-use crate::client::{Client, JsonResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::sparkline::sparkline;
@@ -18,28 +17,22 @@ use crate::resolve;
 /// Number of bars in a sparkline: one per two minutes.
 const SPARKLINE_WIDTH: usize = 30;
 
-pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Result<(), CliError> {
-    let host = resolve::find::<HostView>(client, host)?;
-    let target = format!("/hosts/{}/metrics", host.view.meta.id);
-    let metrics: JsonResponse<HostMetricsView> = client.get(&target)?;
-    let name = host.view.meta.name.as_str();
-    invocation.output.show(&metrics.value, || {
-        let samples = &metrics.view.samples;
-        let ats = samples.iter().map(|sample| sample.at);
-        report(invocation, name, ats, samples, host_series)
-    })
+pub(super) fn host(invocation: &Invocation, host: &str) -> CliResult {
+    let client = invocation.client()?;
+    let host = resolve::find::<HostView>(client, host)?.view.meta;
+    let metrics = client.get::<HostMetricsView>(&format!("/hosts/{}/metrics", host.id))?;
+    let (name, samples) = (host.name.as_str(), &metrics.view.samples);
+    let times = samples.iter().map(|sample| sample.at);
+    invocation.output.show(&metrics.value, || report(invocation, name, times, samples, host_series))
 }
 
-pub(super) fn vm(invocation: &Invocation, client: &Client, vm: &str) -> Result<(), CliError> {
-    let vm = resolve::find::<VmView>(client, vm)?;
-    let target = format!("/vms/{}/metrics", vm.view.meta.id);
-    let metrics: JsonResponse<VmMetricsView> = client.get(&target)?;
-    let name = vm.view.meta.name.as_str();
-    invocation.output.show(&metrics.value, || {
-        let samples = &metrics.view.samples;
-        let ats = samples.iter().map(|sample| sample.at);
-        report(invocation, name, ats, samples, vm_series)
-    })
+pub(super) fn vm(invocation: &Invocation, vm: &str) -> CliResult {
+    let client = invocation.client()?;
+    let vm = resolve::find::<VmView>(client, vm)?.view.meta;
+    let metrics = client.get::<VmMetricsView>(&format!("/vms/{}/metrics", vm.id))?;
+    let (name, samples) = (vm.name.as_str(), &metrics.view.samples);
+    let times = samples.iter().map(|sample| sample.at);
+    invocation.output.show(&metrics.value, || report(invocation, name, times, samples, vm_series))
 }
 
 /// Time series of one metric.
@@ -117,7 +110,7 @@ fn report<P>(
     mut ats: impl DoubleEndedIterator<Item = UtcTime>,
     points: &[P],
     all: impl Fn(&[P]) -> Vec<Series>,
-) -> Result<String, CliError> {
+) -> CliResult<String> {
     let newest = ats.next_back();
     let oldest = ats.next().or(newest);
     let (Some(newest), Some(oldest)) = (newest, oldest) else {

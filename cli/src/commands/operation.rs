@@ -5,7 +5,7 @@ use novacron_protocol::api::operation::{OperationStatus, OperationView};
 
 use super::resource;
 use crate::client::JsonResponse;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -36,23 +36,21 @@ pub(crate) enum OperationCommand {
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
         OperationCommand::List { status } => {
             let query = resource::query(status.as_deref().map(|status| ("status", status)));
-            resource::list(invocation, &client, &query, list)
+            resource::list(invocation, &query, list)
         }
-        OperationCommand::Show { operation } => {
-            resource::show(invocation, &client, &operation, show)
-        }
+        OperationCommand::Show { operation } => resource::show(invocation, &operation, show),
         OperationCommand::Wait { operation } => {
-            let operation = resolve::find::<OperationView>(&client, &operation)?;
-            let ended = wait::until_end(&client, operation)?;
+            let operation = resolve::find::<OperationView>(client, &operation)?;
+            let ended = wait::until_end(client, operation)?;
             wait::finish(invocation, &ended, |view| Ok(show(invocation, view)))
         }
         OperationCommand::Cancel { operation } => {
-            let operation = resolve::find::<OperationView>(&client, &operation)?;
+            let operation = resolve::find::<OperationView>(client, &operation)?;
             let target = format!("/operations/{}/cancel", operation.view.meta.id);
             let cancelled: JsonResponse<OperationView> = client.post_empty(&target)?;
             invocation.output.show(&cancelled.value, || Ok(show(invocation, &cancelled.view)))
@@ -76,9 +74,7 @@ fn subject(operation: &OperationView) -> &str {
 
 fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
     let mut table = Table::new(&["ID", "KIND", "SUBJECT", "STATUS", "BY", ">AGE", "REASON"]);
-    let ids: Vec<String> =
-        operations.iter().map(|operation| operation.meta.id.to_string()).collect();
-    for (operation, id) in operations.iter().zip(resolve::short_ids(&ids)) {
+    for (operation, id) in resolve::with_short_ids(operations, |operation| operation.meta.id) {
         table.row(vec![
             Cell::new(id),
             Cell::new(&operation.kind),

@@ -7,7 +7,7 @@ use novacron_protocol::Labels;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 
 use crate::client::{Client, ClientError, JsonResponse, encode};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::output::{age, yaml};
@@ -35,19 +35,18 @@ pub(crate) struct DeleteArgs {
     detach: Detach,
 }
 
-pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> Result<(), CliError> {
+pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
     let client = invocation.client()?;
-    let kinds = kinds(&client)?;
+    let kinds = kinds(client)?;
     let kind = find_kind(&kinds, &args.kind, ResourceVerb::List)?;
     if let Some(name) = &args.name {
-        let resource = resolve::find_in::<AnyResource>(&client, &kind.name, &kind.plural, name)?;
+        let resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
-    let resources = select(&client, kind, &args.label)?;
+    let resources = select(client, kind, &args.label)?;
     invocation.output.show(&resources.value, || {
         let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
-        let ids: Vec<String> = resources.view.iter().map(AnyResource::id).collect();
-        for (resource, id) in resources.view.iter().zip(resolve::short_ids(&ids)) {
+        for (resource, id) in resolve::with_short_ids(&resources.view, AnyResource::id) {
             table.row(vec![
                 Cell::new(&resource.name),
                 Cell::or_dash(Some(&resource.labels)),
@@ -59,15 +58,15 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> Result<(), Cli
     })
 }
 
-pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> Result<(), CliError> {
+pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResult {
     let client = invocation.client()?;
-    let kinds = kinds(&client)?;
+    let kinds = kinds(client)?;
     let KindInfo { name: kind, plural, .. } = find_kind(&kinds, &args.kind, ResourceVerb::Delete)?;
-    let resource = resolve::find_in::<AnyResource>(&client, kind, plural, &args.name)?;
+    let resource = resolve::find_in::<AnyResource>(client, kind, plural, &args.name)?;
     let response = client.delete(&format!("/{plural}/{}", resource.view.id()))?;
     let done = Ok(format!("{kind} {} is deleted\n", resource.view.name));
     match wait::started_by(&response)? {
-        Some(started) => wait::wait_or_detach(invocation, &client, started, args.detach, |_| done),
+        Some(started) => wait::wait_or_detach(invocation, started, args.detach, |_| done),
         None => invocation.output.show(&resource.value, || done),
     }
 }
@@ -75,35 +74,30 @@ pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> Result<(
 /// Prints a kind's collection with its own table layout. `query` is empty or starts with `?`.
 pub(super) fn list<T: ResourceView>(
     invocation: &Invocation,
-    client: &Client,
     query: &str,
     render: fn(&Invocation, &[T]) -> String,
-) -> Result<(), CliError> {
-    let resources = client.list(&format!("/{}{query}", T::PLURAL))?;
+) -> CliResult {
+    let resources = invocation.client()?.list(&format!("/{}{query}", T::PLURAL))?;
     invocation.output.show(&resources.value, || Ok(render(invocation, &resources.view)))
 }
 
 /// Prints one resource with its kind's own layout.
 pub(super) fn show<T: ResourceView>(
     invocation: &Invocation,
-    client: &Client,
     reference: &str,
     render: fn(&Invocation, &T) -> String,
-) -> Result<(), CliError> {
-    let resource = resolve::find(client, reference)?;
+) -> CliResult {
+    let resource = resolve::find(invocation.client()?, reference)?;
     invocation.output.show(&resource.value, || Ok(render(invocation, &resource.view)))
 }
 
 /// Deletes a resource of a kind whose deletion completes immediately.
-pub(super) fn delete<T: ResourceView>(
-    invocation: &Invocation,
-    client: &Client,
-    reference: &str,
-) -> Result<(), CliError> {
+pub(super) fn delete<T: ResourceView>(invocation: &Invocation, reference: &str) -> CliResult {
+    let client = invocation.client()?;
     let JsonResponse { value, view } =
         resolve::find_in::<AnyResource>(client, T::KIND, T::PLURAL, reference)?;
     client.delete(&format!("/{}/{}", T::PLURAL, view.id()))?;
-    invocation.output.show(&value, || Ok(format!("{} {} is deleted\n", T::KIND, view.name)))
+    invocation.output.print(&value, format!("{} {} is deleted\n", T::KIND, view.name))
 }
 
 /// Fetches the cluster's resource kinds. Each comes after the kinds that it refers to.
@@ -116,7 +110,7 @@ pub(super) fn find_kind<'a>(
     kinds: &'a [KindInfo],
     name: &str,
     verb: ResourceVerb,
-) -> Result<&'a KindInfo, CliError> {
+) -> CliResult<&'a KindInfo> {
     let supported = kinds.iter().filter(|kind| kind.verbs.contains(&verb));
     supported.clone().find(|kind| kind.name == name || kind.plural == name).ok_or_else(|| {
         let names: Vec<&str> = supported.map(|kind| kind.name.as_str()).collect();

@@ -11,7 +11,7 @@ use novacron_protocol::wire::join_token::JoinRole;
 
 use super::resource;
 use crate::client::JsonResponse;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table, table::Tone};
 use crate::resolve;
@@ -65,7 +65,7 @@ pub(super) fn ttl(text: &str) -> Result<Millis, String> {
     }
 }
 
-pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
         TokenCommand::Create { role, ttl, uses, host } => {
@@ -73,27 +73,26 @@ pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> Result<(), 
                 JoinRoleArg::Host => JoinRole::Host,
                 JoinRoleArg::Member => JoinRole::Member,
             };
-            let host = host.map(|host| resolve::find::<HostView>(&client, &host)).transpose()?;
+            let host = host.map(|host| resolve::find::<HostView>(client, &host)).transpose()?;
             let host = host.map(|host| host.view.meta.id);
             let request = CreateToken { role, ttl_ms: ttl, uses, host, replaces: None };
             let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
-            invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.text)))
+            invocation.output.print(&created.value, format!("{}\n", created.view.text))
         }
-        TokenCommand::List => resource::list(invocation, &client, "", list),
+        TokenCommand::List => resource::list(invocation, "", list),
         TokenCommand::Revoke { token } => {
-            let token = resolve::find::<TokenView>(&client, &token)?;
+            let token = resolve::find::<TokenView>(client, &token)?;
             client.delete(&format!("/tokens/{}", token.view.meta.id))?;
             invocation
                 .output
-                .show(&token.value, || Ok(format!("token {} is revoked\n", token.view.meta.id)))
+                .print(&token.value, format!("token {} is revoked\n", token.view.meta.id))
         }
     }
 }
 
 fn list(invocation: &Invocation, tokens: &[TokenView]) -> String {
     let mut table = Table::new(&["ID", "ROLE", "STATE", ">USES LEFT", ">EXPIRES", "BY", ">AGE"]);
-    let ids: Vec<String> = tokens.iter().map(|token| token.meta.id.to_string()).collect();
-    for (token, id) in tokens.iter().zip(resolve::short_ids(&ids)) {
+    for (token, id) in resolve::with_short_ids(tokens, |token| token.meta.id) {
         let role = match (token.role, token.host) {
             (JoinRole::Host, Some(_)) => "host (rejoin)",
             (JoinRole::Host, None) => "host",

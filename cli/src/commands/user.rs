@@ -6,7 +6,7 @@ use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserSpec, 
 
 use super::resource;
 use crate::client::JsonResponse;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table};
 use crate::resolve;
@@ -45,8 +45,7 @@ pub(crate) enum UserRoleArg {
     Admin,
 }
 
-pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> Result<(), CliError> {
-    let client = invocation.client()?;
+pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> CliResult {
     match command {
         UserCommand::Create { name, role } => {
             let role = match role {
@@ -55,18 +54,17 @@ pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> Result<(), C
                 UserRoleArg::Admin => UserRole::Admin,
             };
             let created: JsonResponse<UserCreated> =
-                client.post("/users", &CreateUser::new(name, UserSpec { role }))?;
-            invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.token)))
+                invocation.client()?.post("/users", &CreateUser::new(name, UserSpec { role }))?;
+            invocation.output.print(&created.value, format!("{}\n", created.view.token))
         }
-        UserCommand::List => resource::list(invocation, &client, "", list),
-        UserCommand::Delete { user } => resource::delete::<UserView>(invocation, &client, &user),
+        UserCommand::List => resource::list(invocation, "", list),
+        UserCommand::Delete { user } => resource::delete::<UserView>(invocation, &user),
     }
 }
 
 fn list(invocation: &Invocation, users: &[UserView]) -> String {
     let mut table = Table::new(&["NAME", "ROLE", ">AGE", "ID"]);
-    let ids: Vec<String> = users.iter().map(|user| user.meta.id.to_string()).collect();
-    for (user, id) in users.iter().zip(resolve::short_ids(&ids)) {
+    for (user, id) in resolve::with_short_ids(users, |user| user.meta.id) {
         table.row(vec![
             Cell::new(&user.meta.name),
             Cell::new(user.spec.role),

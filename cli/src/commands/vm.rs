@@ -31,8 +31,8 @@ pub(super) use view::change_table;
 
 use super::metrics;
 use super::resource::{self, parse_label};
-use crate::client::{Client, JsonResponse, encode};
-use crate::error::CliError;
+use crate::client::{JsonResponse, encode};
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;
 use crate::wait::{self, Detach};
@@ -132,19 +132,9 @@ pub(crate) enum VmCommand {
     Start(VmActionArgs),
     /// Shut down a VM gracefully, forcing it off after a timeout
     #[command(visible_alias = "shutdown")]
-    Stop {
-        /// Name or ID of the VM
-        vm: String,
-        #[command(flatten)]
-        stop: StopArgs,
-    },
+    Stop(StopArgs),
     /// Stop a VM and start it again
-    Restart {
-        /// Name or ID of the VM
-        vm: String,
-        #[command(flatten)]
-        stop: StopArgs,
-    },
+    Restart(StopArgs),
     /// Migrate a VM to another host, live if it is running
     ///
     /// If the migration fails or is cancelled, the VM stays on the source host.
@@ -301,6 +291,8 @@ pub(crate) struct VmFilter {
 
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
+    /// Name or ID of the VM
+    vm: String,
     /// Force the VM off immediately
     #[arg(long, conflicts_with = "within")]
     force: bool,
@@ -319,40 +311,40 @@ pub(crate) struct VmActionArgs {
     detach: Detach,
 }
 
-pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
     let client = invocation.client()?;
     let action = |args: VmActionArgs, verb: &str| {
         let send = |target: &str| client.post_empty(&format!("{target}/{verb}"));
-        change(invocation, &client, &args.vm, args.detach, send)
+        change(invocation, &args.vm, args.detach, send)
+    };
+    let stop = |args: StopArgs, verb: &str| {
+        let send = |target: &str| client.post(&format!("{target}/{verb}"), &args.request());
+        change(invocation, &args.vm, args.detach, send)
     };
     match command {
-        VmCommand::Create(create) => self::create(invocation, &client, *create),
-        VmCommand::Edit(edit) => edit::edit(invocation, &client, &edit),
-        VmCommand::Plan { file } => {
-            edit::apply(invocation, &client, &file, true, Detach::default())
-        }
-        VmCommand::Apply { file, detach } => edit::apply(invocation, &client, &file, false, detach),
-        VmCommand::Resize { vm, sizes, detach } => {
-            edit::resize(invocation, &client, &vm, &sizes, detach)
-        }
+        VmCommand::Create(create) => self::create(invocation, *create),
+        VmCommand::Edit(edit) => edit::edit(invocation, &edit),
+        VmCommand::Plan { file } => edit::apply(invocation, &file, true, Detach::default()),
+        VmCommand::Apply { file, detach } => edit::apply(invocation, &file, false, detach),
+        VmCommand::Resize { vm, sizes, detach } => edit::resize(invocation, &vm, &sizes, detach),
         VmCommand::Clone { vm, name, stopped, detach } => {
-            let vm = resolve::find::<VmView>(&client, &vm)?;
+            let vm = resolve::find::<VmView>(client, &vm)?;
             let request = CloneVm { name: name.clone(), start: start_choice(stopped) };
             let accepted = client.post(&format!("/vms/{}/clone", vm.view.meta.id), &request)?;
-            await_operation(invocation, &client, &name, accepted, detach)
+            await_operation(invocation, &name, accepted, detach)
         }
         VmCommand::Adopt { host, domain, name, detach } => {
-            let host = resolve::find::<HostView>(&client, &host)?.view.meta.id;
+            let host = resolve::find::<HostView>(client, &host)?.view.meta.id;
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
             let accepted: JsonResponse<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
             let name = accepted.view.vm.as_ref().map(|vm| vm.meta.name.clone());
             let name =
                 name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
-            await_operation(invocation, &client, &name, accepted, detach)
+            await_operation(invocation, &name, accepted, detach)
         }
-        VmCommand::List(filter) => resource::list(invocation, &client, &filter.query(), view::list),
+        VmCommand::List(filter) => resource::list(invocation, &filter.query(), view::list),
         VmCommand::Show { vm } => {
-            let mut vm = resolve::find::<VmView>(&client, &vm)?;
+            let mut vm = resolve::find::<VmView>(client, &vm)?;
             let runs = vm.view.state == VmStatus::Running;
             // Guest information is optional, because many guests run no guest agent.
             let guest = runs.then(|| client.get(&format!("/vms/{}/guest", vm.view.meta.id)).ok());
@@ -371,16 +363,10 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
             invocation.output.show(&vm.value, || Ok(view::show(invocation, &vm.view, &guest)))
         }
         VmCommand::Start(args) => action(args, "start"),
-        VmCommand::Stop { vm, stop } => {
-            let change = |target: &str| client.post(&format!("{target}/stop"), &stop.request());
-            self::change(invocation, &client, &vm, stop.detach, change)
-        }
-        VmCommand::Restart { vm, stop } => {
-            let change = |target: &str| client.post(&format!("{target}/restart"), &stop.request());
-            self::change(invocation, &client, &vm, stop.detach, change)
-        }
+        VmCommand::Stop(args) => stop(args, "stop"),
+        VmCommand::Restart(args) => stop(args, "restart"),
         VmCommand::Migrate { vm, to, auto_converge, dry_run: true, .. } => {
-            let vm = resolve::find::<VmView>(&client, &vm)?.view;
+            let vm = resolve::find::<VmView>(client, &vm)?.view;
             let target = format!("/vms/{}/migrate?dry_run=true", vm.meta.id);
             let plan: JsonResponse<MigrationPlan> =
                 client.post(&target, &MigrateVm { to, auto_converge })?;
@@ -390,29 +376,29 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
         VmCommand::Migrate { vm, to, auto_converge, detach, .. } => {
             let request = MigrateVm { to, auto_converge };
             let change = |target: &str| client.post(&format!("{target}/migrate"), &request);
-            self::change(invocation, &client, &vm, detach, change)
+            self::change(invocation, &vm, detach, change)
         }
         VmCommand::Pause(args) => action(args, "pause"),
         VmCommand::Resume(args) => action(args, "resume"),
         VmCommand::Reset(args) => action(args, "reset"),
-        VmCommand::Snapshot(command) => snapshot::run(invocation, &client, command),
-        VmCommand::Disk(command) => disk::run(invocation, &client, command),
+        VmCommand::Snapshot(command) => snapshot::run(invocation, command),
+        VmCommand::Disk(command) => disk::run(invocation, command),
         VmCommand::Delete { vm, keep_disks, detach } => {
             let query = if keep_disks { "?keep_disks=true" } else { "" };
             let change = |target: &str| client.delete(&format!("{target}{query}"))?.json();
-            self::change(invocation, &client, &vm, detach, change)
+            self::change(invocation, &vm, detach, change)
         }
         VmCommand::Explain { vm } => {
-            let vm = resolve::find::<VmView>(&client, &vm)?;
+            let vm = resolve::find::<VmView>(client, &vm)?;
             let target = format!("/vms/{}/explain", vm.view.meta.id);
             let explanation: JsonResponse<PlacementExplanation> = client.get(&target)?;
             let render = || Ok(view::explain(invocation, &vm.view.meta.name, &explanation.view));
             invocation.output.show(&explanation.value, render)
         }
-        VmCommand::Metrics { vm } => metrics::vm(invocation, &client, &vm),
-        VmCommand::Console(console) => console::console(invocation, &client, &console),
-        VmCommand::Vnc { vm, port } => console::vnc(invocation, &client, &vm, port),
-        VmCommand::Screenshot { vm, file } => screenshot::take(invocation, &client, &vm, file),
+        VmCommand::Metrics { vm } => metrics::vm(invocation, &vm),
+        VmCommand::Console(console) => console::console(invocation, &console),
+        VmCommand::Vnc { vm, port } => console::vnc(invocation, &vm, port),
+        VmCommand::Screenshot { vm, file } => screenshot::take(invocation, &vm, file),
     }
 }
 
@@ -421,14 +407,12 @@ impl VmCommand {
     /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {
         let stop =
-            |vm: &String, how: &StopArgs| LocalRequest::Stop { vm: vm.clone(), how: how.request() };
+            |args: &StopArgs| LocalRequest::Stop { vm: args.vm.clone(), how: args.request() };
         Some(match self {
             Self::List(filter) if filter.query().is_empty() => vec![LocalRequest::List],
             Self::Start(args) => vec![LocalRequest::Start { vm: args.vm.clone() }],
-            Self::Stop { vm, stop: how } => vec![stop(vm, how)],
-            Self::Restart { vm, stop: how } => {
-                vec![stop(vm, how), LocalRequest::Start { vm: vm.clone() }]
-            }
+            Self::Stop(args) => vec![stop(args)],
+            Self::Restart(args) => vec![stop(args), LocalRequest::Start { vm: args.vm.clone() }],
             Self::Pause(args) => vec![LocalRequest::Pause { vm: args.vm.clone() }],
             Self::Resume(args) => vec![LocalRequest::Resume { vm: args.vm.clone() }],
             Self::Reset(args) => vec![LocalRequest::Reset { vm: args.vm.clone() }],
@@ -454,35 +438,35 @@ impl StopArgs {
     }
 }
 
-fn create(invocation: &Invocation, client: &Client, create: CreateVmArgs) -> Result<(), CliError> {
+fn create(invocation: &Invocation, create: CreateVmArgs) -> CliResult {
     let mut file = create.file.as_deref().map_or(Ok(SpecFile::default()), SpecFile::read)?;
     create.add_to(&mut file)?;
     let Some(name) = create.name.or(file.name.take()) else {
         return Err(CliError::new("the VM needs a name")
             .hint("pass it as an argument, or set `name` in the file"));
     };
-    complete_spec(client, &mut file.spec)?;
+    complete_spec(invocation.client()?, &mut file.spec)?;
     let start = start_choice(create.stopped);
     let request = json!({ "name": name, "spec": file.spec, "start": start });
-    post(invocation, client, &name, &request, create.dry_run, create.detach)
+    post(invocation, &name, &request, create.dry_run, create.detach)
 }
 
 /// Sends the request to create a VM and prints the result.
 fn post(
     invocation: &Invocation,
-    client: &Client,
     name: &Name,
     request: &Value,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), CliError> {
+) -> CliResult {
+    let client = invocation.client()?;
     if dry_run {
         let run: JsonResponse<VmDryRun> = client.post("/vms?dry_run=true", request)?;
         let render = || Ok(view::dry_run(invocation, name, &run.view));
         return invocation.output.show(&run.value, render);
     }
     let accepted: JsonResponse<VmAccepted> = client.post("/vms", request)?;
-    await_operation(invocation, client, name, accepted, detach)
+    await_operation(invocation, name, accepted, detach)
 }
 
 const fn start_choice(stopped: bool) -> StartChoice {
@@ -491,7 +475,7 @@ const fn start_choice(stopped: bool) -> StartChoice {
 
 impl CreateVmArgs {
     /// Overrides fields of `file` with the command-line options.
-    fn add_to(&self, file: &mut SpecFile) -> Result<(), CliError> {
+    fn add_to(&self, file: &mut SpecFile) -> CliResult {
         let spec = &mut file.spec;
         let mut set = |field: &str, value: Option<Value>| {
             spec.extend(value.map(|value| (field.to_owned(), value)));
@@ -517,7 +501,7 @@ impl CreateVmArgs {
             return Err(CliError::new("cloud_init must be a table"));
         };
         if !self.ssh_keys.is_empty() {
-            let keys: Result<Vec<String>, CliError> =
+            let keys: CliResult<Vec<String>> =
                 self.ssh_keys.iter().map(|path| read_text(path)).collect();
             let lines = keys?.concat();
             let lines = lines.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -539,32 +523,31 @@ impl CreateVmArgs {
     }
 }
 
-fn read_text(path: &Path) -> Result<String, CliError> {
+fn read_text(path: &Path) -> CliResult<String> {
     std::fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))
 }
 
 /// Resolves a VM, sends a request for it and waits for the resulting operation.
 fn change(
     invocation: &Invocation,
-    client: &Client,
     vm: &str,
     detach: Detach,
-    send: impl FnOnce(&str) -> Result<JsonResponse<VmAccepted>, crate::client::ClientError>,
-) -> Result<(), CliError> {
-    let vm = resolve::find::<VmView>(client, vm)?;
+    send: impl FnOnce(&str) -> crate::client::JsonResult<VmAccepted>,
+) -> CliResult {
+    let vm = resolve::find::<VmView>(invocation.client()?, vm)?;
     let accepted = send(&format!("/vms/{}", vm.view.meta.id))?;
-    await_operation(invocation, client, &vm.view.meta.name, accepted, detach)
+    await_operation(invocation, &vm.view.meta.name, accepted, detach)
 }
 
 fn await_operation(
     invocation: &Invocation,
-    client: &Client,
     name: &Name,
     accepted: JsonResponse<VmAccepted>,
     detach: Detach,
-) -> Result<(), CliError> {
+) -> CliResult {
+    let client = invocation.client()?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, client, operation, detach, |operation| {
+    wait::wait_or_detach(invocation, operation, detach, |operation| {
         let took = invocation.took();
         match client.get::<VmView>(&format!("/vms/{}", encode(&operation.subject.id))) {
             Ok(vm) => Ok(format!("{} ({took})\n", view::state_summary(&vm.view))),

@@ -6,7 +6,7 @@ use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, Vol
 use novacron_protocol::{ByteCount, Name};
 
 use super::resource;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
@@ -50,27 +50,27 @@ pub(crate) enum VolumeCommand {
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult {
     let client = invocation.client()?;
     let (volume, outcome) = match command {
         VolumeCommand::List { host } => {
             let query = resource::query(host.as_deref().map(|host| ("host", host)));
-            return resource::list(invocation, &client, &query, list);
+            return resource::list(invocation, &query, list);
         }
         VolumeCommand::Create { name, size, host, pool } => {
-            let host = resolve::find::<HostView>(&client, &host)?.view.meta.id.to_string();
+            let host = resolve::find::<HostView>(client, &host)?.view.meta.id.to_string();
             let request = CreateVolume::new(name, VolumeSpec { size, host, pool });
             (client.post("/volumes", &request)?, "is created")
         }
         VolumeCommand::Resize { volume, size } => {
             let target = format!(
                 "/volumes/{}/resize",
-                resolve::find::<VolumeView>(&client, &volume)?.view.id
+                resolve::find::<VolumeView>(client, &volume)?.view.id
             );
             (client.post(&target, &ResizeVolume { size })?, "is resized")
         }
         VolumeCommand::Delete { volume } => {
-            let volume = resolve::find::<VolumeView>(&client, &volume)?;
+            let volume = resolve::find::<VolumeView>(client, &volume)?;
             client.delete(&format!("/volumes/{}", volume.view.id))?;
             (volume, "is deleted")
         }

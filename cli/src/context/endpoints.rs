@@ -9,7 +9,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::{Endpoint, unreadable};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 
 /// The `endpoints` value and its position in the file.
 #[derive(Deserialize)]
@@ -18,7 +18,7 @@ struct EndpointList {
 }
 
 /// Appends missing `endpoints` to the file, keeping the user's order. Returns those added.
-pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> Result<Vec<Endpoint>, CliError> {
+pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> CliResult<Vec<Endpoint>> {
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
     let (changed, added) = added_to(&text, endpoints)
         .map_err(|why| CliError::new(format!("{} is not a context file: {why}", path.display())))?;

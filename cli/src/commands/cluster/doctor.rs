@@ -4,6 +4,7 @@
 
 mod checks;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use novacron_protocol::Timestamp;
@@ -19,8 +20,8 @@ use serde_json::Value;
 
 use crate::client::{ApiRequest, Client, ClientError};
 use crate::clock;
-use crate::context::{self, Context, Endpoint, Privacy};
-use crate::error::CliError;
+use crate::context::{Context, Endpoint};
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use checks::{DoctorReport, Finding};
 
@@ -40,7 +41,7 @@ enum ProbeResult {
     Unreachable,
 }
 
-pub(crate) fn run(invocation: &Invocation) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation) -> CliResult {
     let mut report = DoctorReport::default();
     examine(invocation, &mut report);
     invocation.output.show(&report.to_value(), || Ok(report.render(invocation.output.colour)))?;
@@ -105,28 +106,16 @@ fn list_stale<T: serde::de::DeserializeOwned>(
 }
 
 fn examine_context(invocation: &Invocation, report: &mut DoctorReport) -> Option<Context> {
-    let failed = |failure: CliError| Finding::failure("context", failure);
-    let path = match invocation.context_path() {
-        Ok(path) => path,
-        Err(failure) => {
-            report.push(failed(failure));
-            return None;
-        }
-    };
-    let context = match invocation.context() {
-        Ok(context) => context,
-        Err(failure) => {
-            report.push(failed(failure));
-            return None;
-        }
-    };
+    let loaded = invocation.context_path().and_then(|path| Ok((path, invocation.context()?)));
+    let (path, context) =
+        loaded.map_err(|error| report.push(Finding::failure("context", error))).ok()?;
     let shown = path.display();
-    report.push(match context::permissions(&path) {
-        Ok((_, Privacy::OwnerOnly)) => {
+    report.push(match path.metadata().map(|metadata| metadata.mode() & 0o777) {
+        Ok(mode) if mode & 0o077 == 0 => {
             let count = context.endpoints.len();
             Finding::ok("context", format!("{shown} is private and lists {count} endpoint(s)"))
         }
-        Ok((mode, Privacy::Shared)) => Finding::warn(
+        Ok(mode) => Finding::warn(
             "context",
             format!("{shown} has mode {mode:04o}: others can read the token"),
             format!("chmod 600 {shown}"),

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::api::dwcp::{DwcpSession, DwcpStatus};
 use novacron_protocol::{Bitrate, ByteCount};
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
@@ -20,7 +20,7 @@ pub(crate) enum DwcpCommand {
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, command: DwcpCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: DwcpCommand) -> CliResult {
     let DwcpCommand::Status { peer } = command;
     let response = invocation.client()?.get::<DwcpStatus>("/dwcp/status")?;
     match peer {

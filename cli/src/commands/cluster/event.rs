@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::client::events::{EventCursor, follow};
 use crate::client::{Client, JsonResponse, RETRY_TIMEOUT};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table};
 use crate::sanitize::one_line;
@@ -47,11 +47,11 @@ member without gaps or duplicates.")]
 /// Retry timeout for `--follow`, long enough to restart all members.
 const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> CliResult {
     let EventCommand::List { follow: stay, audit, after, limit } = command;
     let filter = if audit { "&audit=true" } else { "" };
     let retry_timeout = if stay { FOLLOW_RETRY_TIMEOUT } else { RETRY_TIMEOUT };
-    let client = invocation.client()?.with_retry_timeout(retry_timeout);
+    let client = invocation.new_client()?.with_retry_timeout(retry_timeout);
     let first = match after {
         Some(index) => all_after(&client, filter, index)?,
         None => newest(&client, filter, limit)?,
@@ -68,7 +68,7 @@ pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> Result<(), 
 }
 
 /// Fetches the newest `count` events. The API returns whole log entries, so the surplus is trimmed.
-fn newest(client: &Client, filter: &str, count: u32) -> Result<JsonResponse<EventPage>, CliError> {
+fn newest(client: &Client, filter: &str, count: u32) -> CliResult<JsonResponse<EventPage>> {
     let mut page = client.get::<EventPage>(&format!("/events?limit={count}{filter}"))?;
     let more = page.view.items.len().saturating_sub(count as usize);
     page.view.items.drain(..more);
@@ -79,11 +79,7 @@ fn newest(client: &Client, filter: &str, count: u32) -> Result<JsonResponse<Even
 }
 
 /// Fetches all retained events after `index`.
-fn all_after(
-    client: &Client,
-    filter: &str,
-    index: LogIndex,
-) -> Result<JsonResponse<EventPage>, CliError> {
+fn all_after(client: &Client, filter: &str, index: LogIndex) -> CliResult<JsonResponse<EventPage>> {
     let page = |after: LogIndex| {
         let path = format!("/events?after={after}&limit={PAGE_LIMIT_MAX}{filter}");
         client.get::<EventPage>(&path)

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
 use crate::client::JsonResponse;
-use crate::error::CliError;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
 
@@ -24,7 +24,7 @@ pub(crate) enum HaCommand {
     Arm,
 }
 
-pub(crate) fn run(invocation: &Invocation, command: HaCommand) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, command: HaCommand) -> CliResult {
     let client = invocation.client()?;
     let ha: JsonResponse<HaView> = match command {
         HaCommand::Status => client.get("/ha")?,

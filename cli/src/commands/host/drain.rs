@@ -7,7 +7,7 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
 use crate::client::{Client, JsonResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
 use crate::output::table::{Cell, Table, Tone};
@@ -29,7 +29,8 @@ pub(crate) struct DrainOptions {
 }
 
 /// Prints the drain plan without executing it.
-pub(super) fn plan(invocation: &Invocation, client: &Client, host: &str) -> Result<(), CliError> {
+pub(super) fn plan(invocation: &Invocation, host: &str) -> CliResult {
+    let client = invocation.client()?;
     let host = resolve::find::<HostView>(client, host)?.view;
     let plan = fetch_plan(client, &host)?;
     invocation.output.show(&plan.value, || Ok(table(invocation, &host, &plan.view)))
@@ -38,11 +39,11 @@ pub(super) fn plan(invocation: &Invocation, client: &Client, host: &str) -> Resu
 /// Prints the drain plan and executes it.
 pub(super) fn drain(
     invocation: &Invocation,
-    client: &Client,
     host: &str,
     reason: String,
     options: &DrainOptions,
-) -> Result<(), CliError> {
+) -> CliResult {
+    let client = invocation.client()?;
     let host = resolve::find::<HostView>(client, host)?.view;
     let (name, plan) = (&host.meta.name, fetch_plan(client, &host)?.view);
     if !options.partial {
@@ -55,7 +56,7 @@ pub(super) fn drain(
     let accepted: JsonResponse<DrainAccepted> =
         client.post(&format!("/hosts/{}/drain", host.meta.id), &request)?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, client, operation, options.detach, |_| {
+    wait::wait_or_detach(invocation, operation, options.detach, |_| {
         let (took, remaining_volumes) = (invocation.took(), remaining_volumes(&host, &plan));
         Ok(format!(
             "{name} is drained and stays cordoned until `novacron host uncordon {name}` \
@@ -64,12 +65,12 @@ pub(super) fn drain(
     })
 }
 
-fn fetch_plan(client: &Client, host: &HostView) -> Result<JsonResponse<DrainPlan>, CliError> {
+fn fetch_plan(client: &Client, host: &HostView) -> CliResult<JsonResponse<DrainPlan>> {
     let target = format!("/hosts/{}/drain?dry_run=true", host.meta.id);
     Ok(client.post(&target, &DrainHost::default())?)
 }
 
-fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), CliError> {
+fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> CliResult {
     let stays = |planned: &&PlannedVm| planned.action == DrainAction::Stays;
     let line = |planned: &PlannedVm| {
         (planned.vm.name.to_string(), planned.reason.clone().unwrap_or_default())

@@ -18,7 +18,7 @@ use novacron_protocol::storage::image::{
 };
 use novacron_protocol::{ByteCount, Digest, ImageId};
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 pub(crate) use upload::{UploadError, upload};
 
 /// A file that becomes part of an image.
@@ -58,7 +58,7 @@ pub(crate) fn prepare(
     sources: Vec<SourceFile>,
     cmdline: String,
     mut on_progress: impl FnMut(&Path, ByteCount),
-) -> Result<PreparedImage, CliError> {
+) -> CliResult<PreparedImage> {
     let mut files = Vec::with_capacity(sources.len());
     for source in &sources {
         files.push(read(source, |bytes| on_progress(&source.path, bytes))?);
@@ -71,10 +71,7 @@ pub(crate) fn prepare(
 }
 
 /// Hashes one file and its chunks.
-fn read(
-    source: &SourceFile,
-    mut on_progress: impl FnMut(ByteCount),
-) -> Result<ManifestFile, CliError> {
+fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> CliResult<ManifestFile> {
     let mut file = open(&source.path)?;
     let (role, virtual_size) = format::inspect(source, &mut file)?;
     let mut whole = blake3::Hasher::new();
@@ -118,7 +115,7 @@ fn next_chunk(reader: &mut impl Read) -> std::io::Result<Vec<u8>> {
     Ok(chunk)
 }
 
-fn open(path: &Path) -> Result<File, CliError> {
+fn open(path: &Path) -> CliResult<File> {
     let file = File::open(path).map_err(|error| CliError::unreadable(path, &error))?;
     let kind = file.metadata().map_err(|error| CliError::unreadable(path, &error))?.file_type();
     if !kind.is_file() {

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::advice;
 use crate::client::{Client, JsonResponse};
 use crate::commands::token::ttl;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
@@ -34,15 +34,11 @@ pub(crate) struct AddMemberArgs {
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn run(
-    invocation: &Invocation,
-    client: &Client,
-    options: &AddMemberArgs,
-) -> Result<(), CliError> {
+pub(super) fn run(invocation: &Invocation, options: &AddMemberArgs) -> CliResult {
+    let client = invocation.client()?;
     let members = client.list::<MemberView>("/members")?.view;
-    let old = options.replace.as_deref();
-    let old = old.map(|old| resolve::find::<MemberView>(client, old)).transpose()?;
-    let old = old.map(|old| old.view);
+    let old = options.replace.as_ref().map(|old| resolve::find::<MemberView>(client, old));
+    let old = old.transpose()?.map(|old| old.view);
     let request = CreateToken {
         role: JoinRole::Member,
         ttl_ms: options.ttl,
@@ -88,7 +84,7 @@ fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> S
 }
 
 /// Waits until a member with an ID above `newest` becomes a voter.
-fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), CliError> {
+fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> CliResult {
     let _hint =
         InterruptHint::set("the token remains valid; check progress with `novacron member list`");
     let progress = Progress::start();

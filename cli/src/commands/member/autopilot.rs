@@ -4,8 +4,8 @@ use novacron_protocol::Millis;
 use novacron_protocol::api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use novacron_protocol::types::unit::DurationError;
 
-use crate::client::{Client, JsonResponse};
-use crate::error::CliError;
+use crate::client::JsonResponse;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
 
@@ -27,12 +27,9 @@ fn dead_after(text: &str) -> Result<Millis, String> {
     }
 }
 
-pub(super) fn run(
-    invocation: &Invocation,
-    client: &Client,
-    options: &AutopilotArgs,
-) -> Result<(), CliError> {
+pub(super) fn run(invocation: &Invocation, options: &AutopilotArgs) -> CliResult {
     const PATH: &str = "/cluster/autopilot";
+    let client = invocation.client()?;
     let policy = AutopilotSettings { remove_dead_after_ms: options.remove_dead_after };
     let policy: JsonResponse<AutopilotSettings> =
         match options.off || options.remove_dead_after.is_some() {
@@ -46,5 +43,5 @@ pub(super) fn run(
         ),
         None => "off: unreachable members are reported but not removed\n".to_owned(),
     };
-    invocation.output.show(&policy.value, || Ok(text))
+    invocation.output.print(&policy.value, text)
 }

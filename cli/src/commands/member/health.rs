@@ -3,7 +3,7 @@
 //! A member's lag is the number of log entries between its applied index and the highest commit
 //! index that any member reports.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use novacron_protocol::LogIndex;
 use novacron_protocol::api::cluster::ClusterView;
@@ -11,9 +11,9 @@ use novacron_protocol::api::member::{MemberRole, MemberView};
 use serde_json::{Value, json};
 
 use super::advice;
-use crate::client::{ApiRequest, Client};
+use crate::client::Client;
 use crate::context::Endpoint;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
@@ -25,15 +25,16 @@ const BEHIND_MAX: u64 = 1_000;
 /// Result of probing one member.
 struct MemberProbe {
     member: MemberView,
-    response: Result<(ClusterView, Duration), String>,
+    response: Result<ClusterView, String>,
 }
 
-pub(super) fn run(invocation: &Invocation, client: &Client) -> Result<(), CliError> {
+pub(super) fn run(invocation: &Invocation) -> CliResult {
+    let client = invocation.client()?;
     let members = client.list::<MemberView>("/members?consistency=stale")?.view;
     let probes: Vec<MemberProbe> =
         members.into_iter().map(|member| examine(client, member)).collect();
     let seen = probes.iter().filter_map(|probe| probe.response.as_ref().ok());
-    let committed = seen.map(|(view, _)| view.committed).max().unwrap_or(LogIndex(0));
+    let committed = seen.map(|view| view.committed).max().unwrap_or(LogIndex(0));
     let value = Value::Array(probes.iter().map(|one| one.to_value(committed)).collect());
     let voters = probes.iter().filter(|one| one.member.role == MemberRole::Voter);
     let unreachable = voters.clone().filter(|one| one.response.is_err());
@@ -49,31 +50,25 @@ pub(super) fn run(invocation: &Invocation, client: &Client) -> Result<(), CliErr
 }
 
 fn examine(client: &Client, member: MemberView) -> MemberProbe {
-    let started = Instant::now();
-    let response = format!("https://{}", member.api_address)
-        .parse::<Endpoint>()
-        .and_then(|endpoint| {
-            let client = client.only(&endpoint).with_retry_timeout(RETRY_TIMEOUT);
-            let reply = client.execute(&ApiRequest::get("/cluster?consistency=stale"));
-            reply.and_then(|reply| reply.json()).map_err(|error| error.to_string())
-        })
-        .map(|response| (response.view, started.elapsed()));
+    let client = client.only(&Endpoint::of(member.api_address)).with_retry_timeout(RETRY_TIMEOUT);
+    let response = client.get("/cluster?consistency=stale");
+    let response = response.map(|response| response.view).map_err(|error| error.to_string());
     MemberProbe { member, response }
 }
 
 impl MemberProbe {
     fn behind(&self, committed: LogIndex) -> Option<u64> {
-        let (view, _) = self.response.as_ref().ok()?;
+        let view = self.response.as_ref().ok()?;
         Some(committed.0.saturating_sub(view.applied.0))
     }
 
     fn is_healthy(&self, committed: LogIndex) -> bool {
-        let has_leader = self.response.as_ref().is_ok_and(|(view, _)| view.leader.is_some());
+        let has_leader = self.response.as_ref().is_ok_and(|view| view.leader.is_some());
         has_leader && self.behind(committed).is_some_and(|behind| behind <= BEHIND_MAX)
     }
 
     fn to_value(&self, committed: LogIndex) -> Value {
-        let view = self.response.as_ref().ok().map(|(view, _)| view);
+        let view = self.response.as_ref().ok();
         json!({
             "member": { "id": self.member.meta.id, "name": self.member.meta.name },
             "role": self.member.role,
@@ -93,7 +88,7 @@ fn table(invocation: &Invocation, probes: &[MemberProbe], committed: LogIndex) -
     let mut table =
         Table::new(&[">ID", "NAME", "ROLE", "HEALTH", "FOLLOWS", ">TERM", ">APPLIED", ">BEHIND"]);
     for probe in probes {
-        let view = probe.response.as_ref().ok().map(|(view, _)| view);
+        let view = probe.response.as_ref().ok();
         let leader = view.and_then(|view| view.leader.as_ref());
         let health = match &probe.response {
             Err(_) => Cell::toned("unreachable", Tone::Bad),

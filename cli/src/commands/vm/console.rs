@@ -19,7 +19,7 @@ use signal_hook::iterator::Signals;
 
 use crate::client::socket::{ConsoleSocket, SocketMessage};
 use crate::client::{ApiRequest, Client};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;
 use crate::{output, sanitize};
@@ -62,28 +62,19 @@ fn tail(text: &str) -> Result<ByteCount, String> {
 }
 
 /// Attaches the terminal to a guest's serial console, or prints its recent output.
-pub(super) fn console(
-    invocation: &Invocation,
-    client: &Client,
-    console: &ConsoleArgs,
-) -> Result<(), CliError> {
+pub(super) fn console(invocation: &Invocation, console: &ConsoleArgs) -> CliResult {
+    let client = invocation.client()?;
     let vm = resolve::find::<VmView>(client, &console.vm)?.view;
     let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
     match console.tail {
         None if is_terminal => live(client, &vm),
-        tail => print(invocation, client, &vm, tail.unwrap_or(TAIL_DEFAULT), console.raw),
+        tail => print(invocation, &vm, tail.unwrap_or(TAIL_DEFAULT), console.raw),
     }
 }
 
-fn print(
-    invocation: &Invocation,
-    client: &Client,
-    vm: &VmView,
-    tail: ByteCount,
-    raw: bool,
-) -> Result<(), CliError> {
+fn print(invocation: &Invocation, vm: &VmView, tail: ByteCount, raw: bool) -> CliResult {
     let target = format!("/vms/{}/console?tail_bytes={}", vm.meta.id, tail.0);
-    let reply = client.execute(
+    let reply = invocation.client()?.execute(
         &ApiRequest::get(&target).accept("application/octet-stream, application/problem+json"),
     )?;
     if raw || !io::stdout().is_terminal() {
@@ -92,7 +83,7 @@ fn print(
     invocation.output.text(&sanitize::lines(&String::from_utf8_lossy(&reply.body)))
 }
 
-fn live(client: &Client, vm: &VmView) -> Result<(), CliError> {
+fn live(client: &Client, vm: &VmView) -> CliResult {
     let mut socket = client.connect(&format!("/vms/{}/serial", vm.meta.id))?;
     output::note(&format!(
         "connected to {}; press Enter for a prompt and Ctrl-] to disconnect",
@@ -113,12 +104,8 @@ fn live(client: &Client, vm: &VmView) -> Result<(), CliError> {
 }
 
 /// Serves a guest's VNC display on a loopback port, to one viewer at a time.
-pub(super) fn vnc(
-    invocation: &Invocation,
-    client: &Client,
-    vm: &str,
-    port: u16,
-) -> Result<(), CliError> {
+pub(super) fn vnc(invocation: &Invocation, vm: &str, port: u16) -> CliResult {
+    let client = invocation.client()?;
     let vm = resolve::find::<VmView>(client, vm)?.view;
     let target = format!("/vms/{}/vnc", vm.meta.id);
     // Fail early if the VM has no display.
@@ -143,42 +130,37 @@ pub(super) fn vnc(
     Ok(())
 }
 
-/// The side that closed a console connection.
-enum ClosedBy {
-    Local,
-    /// The member closed the connection, with this reason.
-    Remote(String),
-}
-
-fn end(vm: &VmView, ended: ClosedBy) -> Result<(), CliError> {
-    let ClosedBy::Remote(reason) = ended else { return Ok(()) };
+/// Reports a disconnect by the member, which always has a `reason`, as an error.
+fn end(vm: &VmView, reason: Option<String>) -> CliResult {
+    let Some(reason) = reason else { return Ok(()) };
     let why = if reason.is_empty() { "closed by the member" } else { &reason };
     Err(CliError::new(format!("the console of {} was disconnected: {why}", vm.meta.name))
         .hint(format!("check the VM with `novacron vm show {}`", vm.meta.name)))
 }
 
-/// Copies bytes in both directions until either side closes.
+/// Copies bytes in both directions until either side closes. Returns the member's reason if the
+/// member closed first.
 fn splice(
     mut local: impl Read + AsFd,
     output: &mut impl Write,
     socket: &mut ConsoleSocket,
-) -> Result<ClosedBy, CliError> {
+) -> CliResult<Option<String>> {
     let mut typed = [0; 16 << 10];
     // Read the socket first: `poll` does not report data that was buffered during the handshake.
     let (mut local_ready, mut remote_ready) = (false, true);
     loop {
         if local_ready {
             match local.read(&mut typed) {
-                Ok(0) | Err(_) => return Ok(ClosedBy::Local),
+                Ok(0) | Err(_) => return Ok(None),
                 Ok(len) => socket.send(&typed[..len])?,
             }
         }
         while remote_ready && let Some(message) = socket.try_recv()? {
             match message {
-                SocketMessage::Closed(reason) => return Ok(ClosedBy::Remote(reason)),
+                SocketMessage::Closed(reason) => return Ok(Some(reason)),
                 SocketMessage::Bytes(bytes) => {
                     if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
-                        return Ok(ClosedBy::Local);
+                        return Ok(None);
                     }
                 }
             }
@@ -188,7 +170,7 @@ fn splice(
 }
 
 /// Blocks until either end is readable. Returns the readiness of each.
-fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> Result<(bool, bool), CliError> {
+fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> CliResult<(bool, bool)> {
     let mut fds = [PollFd::new(local, PollFlags::IN), PollFd::new(remote, PollFlags::IN)];
     match poll(&mut fds, None) {
         Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -229,7 +211,7 @@ struct RawMode {
 }
 
 impl RawMode {
-    fn begin() -> Result<Self, CliError> {
+    fn begin() -> CliResult<Self> {
         let refuse =
             |error| CliError::new(format!("cannot switch the terminal to raw mode: {error}"));
         let before = tcgetattr(io::stdin()).map_err(refuse)?;

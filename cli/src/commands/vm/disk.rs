@@ -8,8 +8,8 @@ use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
 use super::edit;
-use crate::client::{Client, JsonResponse};
-use crate::error::CliError;
+use crate::client::JsonResponse;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
@@ -77,11 +77,8 @@ pub(crate) enum DiskCommand {
     },
 }
 
-pub(super) fn run(
-    invocation: &Invocation,
-    client: &Client,
-    command: DiskCommand,
-) -> Result<(), CliError> {
+pub(super) fn run(invocation: &Invocation, command: DiskCommand) -> CliResult {
+    let client = invocation.client()?;
     match command {
         DiskCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
@@ -103,23 +100,23 @@ pub(super) fn run(
                 let text = format!("{} already has a disk `{name}`", vm.view.meta.name);
                 return Err(CliError::new(text).hint("choose another name"));
             }
-            change(invocation, client, &vm, detach, |disks| disks.push(disk))
+            change(invocation, &vm, detach, |disks| disks.push(disk))
         }
         DiskCommand::Remove { vm, name, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let at = disk_index(&vm.view, &name)?;
-            change(invocation, client, &vm, detach, |disks| drop(disks.remove(at)))
+            change(invocation, &vm, detach, |disks| drop(disks.remove(at)))
         }
         DiskCommand::Resize { vm, name, size, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let at = disk_index(&vm.view, &name)?;
-            change(invocation, client, &vm, detach, |disks| disks[at]["size"] = size.0.into())
+            change(invocation, &vm, detach, |disks| disks[at]["size"] = size.0.into())
         }
     }
 }
 
 /// Returns the index of a disk in the VM's spec.
-fn disk_index(vm: &VmView, name: &Name) -> Result<usize, CliError> {
+fn disk_index(vm: &VmView, name: &Name) -> CliResult<usize> {
     vm.spec.disks.iter().position(|disk| disk.name == *name).ok_or_else(|| {
         CliError::new(format!("{} has no disk `{name}`", vm.meta.name))
             .hint(format!("list its disks with `novacron vm disk list {}`", vm.meta.name))
@@ -129,11 +126,10 @@ fn disk_index(vm: &VmView, name: &Name) -> Result<usize, CliError> {
 /// Updates the VM's list of data disks.
 fn change(
     invocation: &Invocation,
-    client: &Client,
     vm: &JsonResponse<VmView>,
     detach: Detach,
     change: impl FnOnce(&mut Vec<Value>),
-) -> Result<(), CliError> {
+) -> CliResult {
     let mut spec: Map<String, Value> = vm.value["spec"].as_object().cloned().unwrap_or_default();
     let disks = spec.entry("disks").or_insert_with(|| json!([]));
     change(
@@ -141,7 +137,7 @@ fn change(
             .as_array_mut()
             .ok_or_else(|| CliError::new("the VM spec in the response has no disk list"))?,
     );
-    edit::replace(invocation, client, vm, spec, false, detach)
+    edit::replace(invocation, vm, spec, false, detach)
 }
 
 fn list(invocation: &Invocation, vm: &VmView) -> String {
@@ -162,8 +158,5 @@ fn list(invocation: &Invocation, vm: &VmView) -> String {
 
 /// Returns the serialized name of an enum variant.
 fn variant_name(value: &impl serde::Serialize) -> String {
-    serde_json::to_value(value)
-        .ok()
-        .and_then(|it| it.as_str().map(str::to_owned))
-        .unwrap_or_default()
+    json!(value).as_str().unwrap_or_default().to_owned()
 }

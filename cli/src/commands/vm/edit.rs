@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::spec_file::{SpecFile, complete_spec};
 use super::view;
 use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::interrupt::IgnoreInterrupt;
 use crate::invocation::Invocation;
 use crate::output;
@@ -57,17 +57,14 @@ pub(crate) struct ResizeArgs {
     disk: Option<ByteCount>,
 }
 
-pub(super) fn edit(
-    invocation: &Invocation,
-    client: &Client,
-    edit: &EditArgs,
-) -> Result<(), CliError> {
+pub(super) fn edit(invocation: &Invocation, edit: &EditArgs) -> CliResult {
+    let client = invocation.client()?;
     let read = resolve::find::<VmView>(client, &edit.vm)?;
     let (mut file, editor_file) = match &edit.file {
         Some(path) => (SpecFile::read(path)?, None),
         None => {
             let editor_file = EditorFile::new(&read.view.meta.name, &read.value["spec"], client)?;
-            if editor_file.edit()? == Edited::No {
+            if !editor_file.edit()? {
                 let render = || Ok(format!("{} is unchanged\n", read.view.meta.name));
                 return invocation.output.show(&read.value, render);
             }
@@ -86,7 +83,7 @@ pub(super) fn edit(
         }
         complete_spec(client, &mut file.spec)?;
         let spec = std::mem::take(&mut file.spec);
-        self::replace(invocation, client, &read, spec, edit.dry_run, edit.detach)
+        self::replace(invocation, &read, spec, edit.dry_run, edit.detach)
     };
     match (replace(), editor_file) {
         (Err(error), Some(editor_file)) => Err(editor_file.keep(error)),
@@ -104,12 +101,11 @@ pub(super) fn edit(
 
 pub(super) fn resize(
     invocation: &Invocation,
-    client: &Client,
     vm: &str,
     sizes: &ResizeArgs,
     detach: Detach,
-) -> Result<(), CliError> {
-    let read = resolve::find::<VmView>(client, vm)?;
+) -> CliResult {
+    let read = resolve::find::<VmView>(invocation.client()?, vm)?;
     let mut spec = read.value["spec"].as_object().cloned().unwrap_or_default();
     let wanted = [
         ("cpus", sizes.cpus.map(Value::from)),
@@ -120,17 +116,17 @@ pub(super) fn resize(
     for (field, value) in wanted {
         spec.extend(value.map(|value| (field.to_owned(), value)));
     }
-    replace(invocation, client, &read, spec, false, detach)
+    replace(invocation, &read, spec, false, detach)
 }
 
 /// Creates or updates the VM described by a file.
 pub(super) fn apply(
     invocation: &Invocation,
-    client: &Client,
     path: &Path,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), CliError> {
+) -> CliResult {
+    let client = invocation.client()?;
     let mut file = SpecFile::read(path)?;
     complete_spec(client, &mut file.spec)?;
     let Some(name) = file.name else {
@@ -138,10 +134,10 @@ pub(super) fn apply(
         return Err(failure.hint("add a line like: name = \"web1\""));
     };
     match client.get::<VmView>(&format!("/vms/{name}")) {
-        Ok(read) => replace(invocation, client, &read, file.spec, dry_run, detach),
+        Ok(read) => replace(invocation, &read, file.spec, dry_run, detach),
         Err(error) if error.is(ProblemCode::NotFound) => {
             let request = json!({ "name": name, "spec": file.spec });
-            super::post(invocation, client, &name, &request, dry_run, detach)
+            super::post(invocation, &name, &request, dry_run, detach)
         }
         Err(error) => Err(error.into()),
     }
@@ -150,12 +146,12 @@ pub(super) fn apply(
 /// Replaces a VM's spec, failing if the spec changed since it was `read`.
 pub(super) fn replace(
     invocation: &Invocation,
-    client: &Client,
     read: &JsonResponse<VmView>,
     spec: Map<String, Value>,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), CliError> {
+) -> CliResult {
+    let client = invocation.client()?;
     let (id, name) = (read.view.meta.id, &read.view.meta.name);
     let plan: JsonResponse<UpdatePlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
     if dry_run || plan.view.changes.is_empty() {
@@ -164,7 +160,7 @@ pub(super) fn replace(
     }
     let accepted: JsonResponse<VmAccepted> = put(client, read, &spec, "")?.json()?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, client, operation, detach, |_| {
+    wait::wait_or_detach(invocation, operation, detach, |_| {
         let vm: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
         let mut text = format!("{} ({})\n", view::state_summary(&vm.view), invocation.took());
         if vm.view.needs_restart {
@@ -180,7 +176,7 @@ fn put(
     read: &JsonResponse<VmView>,
     spec: &Map<String, Value>,
     query: &str,
-) -> Result<RawResponse, CliError> {
+) -> CliResult<RawResponse> {
     let (id, name) = (read.view.meta.id, &read.view.meta.name);
     let mut tries = 0;
     loop {
@@ -193,11 +189,8 @@ fn put(
                 .hint(format!("review the current spec with `novacron vm show {name} -o yaml`")));
         }
         tries += 1;
-        match client.execute(&ApiRequest::replace(
-            &format!("/vms/{id}/spec{query}"),
-            spec,
-            now.view.meta.etag,
-        )) {
+        let target = format!("/vms/{id}/spec{query}");
+        match client.execute(&ApiRequest::replace(&target, spec, now.view.meta.etag)) {
             Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
             reply => return Ok(reply?),
         }
@@ -238,14 +231,8 @@ struct EditorFile {
     before: String,
 }
 
-#[derive(Debug, PartialEq)]
-enum Edited {
-    Yes,
-    No,
-}
-
 impl EditorFile {
-    fn new(name: &Name, spec: &Value, client: &Client) -> Result<Self, CliError> {
+    fn new(name: &Name, spec: &Value, client: &Client) -> CliResult<Self> {
         let before = SpecFile::render(name, spec, client)?;
         let path = env::temp_dir().join(format!("novacron-{name}-{}.toml", Uuid::new_v4()));
         // `create_new` rejects planted symlinks, and mode 0600 protects secrets in the spec.
@@ -255,8 +242,8 @@ impl EditorFile {
         Ok(Self { name: name.clone(), path, before })
     }
 
-    /// Opens the user's editor and waits for it to exit.
-    fn edit(&self) -> Result<Edited, CliError> {
+    /// Runs the user's editor. Returns whether the file was modified.
+    fn edit(&self) -> CliResult<bool> {
         let editor = env::var("VISUAL").or_else(|_| env::var("EDITOR"));
         let editor = editor.unwrap_or_else(|_| "vi".to_owned());
         // Use a shell, because the editor may include arguments, as in `code --wait`.
@@ -271,9 +258,8 @@ impl EditorFile {
         let after = fs::read_to_string(&self.path).unwrap_or_default();
         if after == self.before {
             self.discard();
-            return Ok(Edited::No);
         }
-        Ok(Edited::Yes)
+        Ok(after != self.before)
     }
 
     fn discard(&self) {

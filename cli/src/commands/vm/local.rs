@@ -11,7 +11,7 @@ use novacron_protocol::api::local::{LocalRequest, LocalResponse, LocalVm};
 use novacron_protocol::vm::VmState;
 use serde_json::Value;
 
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 use crate::sanitize;
@@ -22,11 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends `requests` in order and prints the last response. All but the last must be stop requests;
 /// each is awaited until the VM is off.
-pub(crate) fn run(
-    invocation: &Invocation,
-    socket: &Path,
-    requests: &[LocalRequest],
-) -> Result<(), CliError> {
+pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalRequest]) -> CliResult {
     let (last, before) = requests.split_last().expect("every command sends at least one request");
     for request in before {
         match send(socket, request)?.1 {
@@ -53,7 +49,7 @@ pub(crate) fn run(
 }
 
 /// Sends a request and returns the raw and the parsed response.
-fn send(socket: &Path, request: &LocalRequest) -> Result<(Value, LocalResponse), CliError> {
+fn send(socket: &Path, request: &LocalRequest) -> CliResult<(Value, LocalResponse)> {
     let value = round_trip(socket, request).map_err(|error| {
         CliError::new(format!("cannot connect to the agent at {}: {error}", socket.display()))
             .hint("run the command as root on the host, and check that novacron-agent is running")
@@ -64,7 +60,7 @@ fn send(socket: &Path, request: &LocalRequest) -> Result<(Value, LocalResponse),
 }
 
 /// Polls until the VM has stopped or failed.
-fn wait_until_off(socket: &Path, vm: &LocalVm) -> Result<(), CliError> {
+fn wait_until_off(socket: &Path, vm: &LocalVm) -> CliResult {
     loop {
         let (_, LocalResponse::Vms(vms)) = send(socket, &LocalRequest::List)? else {
             return Ok(());

@@ -6,17 +6,13 @@ use std::path::PathBuf;
 
 use novacron_protocol::api::vm::VmView;
 
-use crate::client::{ApiRequest, Client};
-use crate::error::CliError;
+use crate::client::ApiRequest;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;
 
-pub(super) fn take(
-    invocation: &Invocation,
-    client: &Client,
-    vm: &str,
-    file: Option<PathBuf>,
-) -> Result<(), CliError> {
+pub(super) fn take(invocation: &Invocation, vm: &str, file: Option<PathBuf>) -> CliResult {
+    let client = invocation.client()?;
     let vm = resolve::find::<VmView>(client, vm)?;
     let file = file.unwrap_or_else(|| PathBuf::from(format!("{}.png", vm.view.meta.name)));
     let is_standard = file.as_os_str() == "-";

@@ -5,8 +5,8 @@ use novacron_protocol::Name;
 use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmView};
 
 use super::change;
-use crate::client::{Client, JsonResponse};
-use crate::error::CliError;
+use crate::client::JsonResponse;
+use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Table};
@@ -19,47 +19,33 @@ pub(crate) enum SnapshotCommand {
     #[command(after_help = "Examples:
   novacron vm snapshot create web1 before-upgrade
   novacron vm snapshot revert web1 before-upgrade")]
-    Create {
-        /// Name or ID of the VM
-        vm: String,
-        /// Name for the snapshot: lower-case letters, digits and inner hyphens
-        name: Name,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Create(SnapshotArgs),
     /// List a VM's snapshots
     List {
         /// Name or ID of the VM
         vm: String,
     },
     /// Revert a VM to a snapshot, discarding its current state
-    Revert {
-        /// Name or ID of the VM
-        vm: String,
-        /// Name of the snapshot
-        name: Name,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Revert(SnapshotArgs),
     /// Delete a snapshot
-    Delete {
-        /// Name or ID of the VM
-        vm: String,
-        /// Name of the snapshot
-        name: Name,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Delete(SnapshotArgs),
 }
 
-pub(super) fn run(
-    invocation: &Invocation,
-    client: &Client,
-    command: SnapshotCommand,
-) -> Result<(), CliError> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct SnapshotArgs {
+    /// Name or ID of the VM
+    vm: String,
+    /// Name of the snapshot: lower-case letters, digits and inner hyphens
+    name: Name,
+    #[command(flatten)]
+    detach: Detach,
+}
+
+pub(super) fn run(invocation: &Invocation, command: SnapshotCommand) -> CliResult {
+    let client = invocation.client()?;
     match command {
-        SnapshotCommand::Create { vm, name, detach } => {
-            change(invocation, client, &vm, detach, |target| {
+        SnapshotCommand::Create(SnapshotArgs { vm, name, detach }) => {
+            change(invocation, &vm, detach, |target| {
                 client.post(&format!("{target}/snapshots"), &TakeSnapshot { name })
             })
         }
@@ -69,13 +55,13 @@ pub(super) fn run(
                 client.get(&format!("/vms/{}/snapshots", vm.view.meta.id))?;
             invocation.output.show(&snapshots.value, || Ok(list(invocation, &snapshots.view)))
         }
-        SnapshotCommand::Revert { vm, name, detach } => {
-            change(invocation, client, &vm, detach, |target| {
+        SnapshotCommand::Revert(SnapshotArgs { vm, name, detach }) => {
+            change(invocation, &vm, detach, |target| {
                 client.post_empty(&format!("{target}/snapshots/{name}/revert"))
             })
         }
-        SnapshotCommand::Delete { vm, name, detach } => {
-            change(invocation, client, &vm, detach, |target| {
+        SnapshotCommand::Delete(SnapshotArgs { vm, name, detach }) => {
+            change(invocation, &vm, detach, |target| {
                 client.delete(&format!("{target}/snapshots/{name}"))?.json()
             })
         }

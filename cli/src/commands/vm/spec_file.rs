@@ -10,7 +10,7 @@ use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value};
 
 use crate::client::Client;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::{manifest, resolve};
 
 /// A parsed VM spec file.
@@ -30,7 +30,7 @@ const IMAGES: [&str; 2] = ["image", "iso"];
 pub(super) const SIZES: [&str; 4] = ["memory", "memory_max", "disk", "size"];
 
 impl SpecFile {
-    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+    pub(super) fn read(path: &Path) -> CliResult<Self> {
         let [file] = manifest::read_documents(path)?.try_into().map_err(|_| {
             CliError::new(format!("{} must describe exactly one VM", path.display()))
                 .hint("use `novacron apply` for several resources")
@@ -39,7 +39,7 @@ impl SpecFile {
     }
 
     /// Renders a spec from the API as TOML.
-    pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> Result<String, CliError> {
+    pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> CliResult<String> {
         let mut spec = spec.clone();
         for field in IMAGES {
             if let Some(Value::String(id)) = spec.get_mut(field)
@@ -57,10 +57,7 @@ impl SpecFile {
 }
 
 /// Resolves image names to IDs and fills in the default CPU count and memory.
-pub(crate) fn complete_spec(
-    client: &Client,
-    spec: &mut Map<String, Value>,
-) -> Result<(), CliError> {
+pub(crate) fn complete_spec(client: &Client, spec: &mut Map<String, Value>) -> CliResult {
     spec.entry("cpus").or_insert(CPUS.into());
     spec.entry("memory").or_insert(MEMORY.0.into());
     for field in IMAGES {

@@ -66,8 +66,7 @@ fn host(vm: &VmView) -> Option<&Name> {
 pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
     let mut table =
         Table::new(&["NAME", "STATE", "HOST", ">CPUS", ">MEMORY", ">DISK", ">AGE", "ID"]);
-    let ids: Vec<String> = vms.iter().map(|vm| vm.meta.id.to_string()).collect();
-    for (vm, id) in vms.iter().zip(resolve::short_ids(&ids)) {
+    for (vm, id) in resolve::with_short_ids(vms, |vm| vm.meta.id) {
         table.row(vec![
             Cell::new(&vm.meta.name),
             Cell::toned(vm.state, tone(vm.state)),
@@ -122,7 +121,7 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("cpus", Cell::new(with_maximum(vm.spec.cpus, vm.spec.cpus_max)))
         .push("memory", Cell::new(with_maximum(vm.spec.memory, vm.spec.memory_max)))
         .push("disk", Cell::new(vm.spec.disk.map_or(disk.to_owned(), |d| d.to_string())))
-        .push("data disks", Cell::or_dash(Some(disks.join(", ")).filter(|disks| !disks.is_empty())))
+        .push("data disks", Cell::or_dash(Some(disks.join(", "))))
         .push("image", Cell::new(image))
         .push("network", Cell::or_dash(networks(vm)))
         .push("guest", Cell::or_dash(guest_summary(guest)))

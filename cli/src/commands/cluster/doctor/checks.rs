@@ -18,7 +18,7 @@ use crate::output::table::{Colour, Tone};
 use crate::sanitize::one_line;
 
 /// Result of one health check.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub(super) struct Finding {
     check: &'static str,
     grade: Severity,
@@ -26,7 +26,8 @@ pub(super) struct Finding {
     hint: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 enum Severity {
     Ok,
     Warn,
@@ -43,24 +44,6 @@ pub(super) struct DoctorReport {
 const CLOCK_SKEW_MAX_MS: u64 = 5_000;
 /// Maximum number of names listed in one finding.
 const NAMES_MAX: usize = 5;
-
-impl Severity {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warn => "warn",
-            Self::Fail => "fail",
-        }
-    }
-
-    fn tone(self) -> Tone {
-        match self {
-            Self::Ok => Tone::Good,
-            Self::Warn => Tone::Warn,
-            Self::Fail => Tone::Bad,
-        }
-    }
-}
 
 impl Finding {
     pub(super) fn ok(check: &'static str, text: impl Into<String>) -> Self {
@@ -81,7 +64,11 @@ impl Finding {
     }
 
     fn render(&self, colour: Colour) -> String {
-        let grade = self.grade.tone().paint(&format!("{:<4}", self.grade.as_str()), colour);
+        let grade = match self.grade {
+            Severity::Ok => Tone::Good.paint("ok  ", colour),
+            Severity::Warn => Tone::Warn.paint("warn", colour),
+            Severity::Fail => Tone::Bad.paint("fail", colour),
+        };
         let line = format!("{grade}  {:<9} {}\n", self.check, one_line(&self.text));
         match &self.hint {
             Some(hint) => format!("{line}      {:<9} hint: {}\n", "", one_line(hint)),
@@ -104,15 +91,7 @@ impl DoctorReport {
     }
 
     pub(super) fn to_value(&self) -> Value {
-        let value = |finding: &Finding| {
-            json!({
-                "check": finding.check,
-                "grade": finding.grade.as_str(),
-                "text": finding.text,
-                "hint": finding.hint,
-            })
-        };
-        self.findings.iter().map(value).collect()
+        json!(self.findings)
     }
 
     pub(super) fn render(&self, colour: Colour) -> String {

@@ -9,7 +9,7 @@ use novacron_protocol::storage::image::FileRole;
 use novacron_qcow2::{self as qcow2, InvalidDisk};
 
 use super::{SourceFile, SourceRole};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 
 /// Header length that covers all known magic numbers.
 const HEAD_BYTES: usize = 32;
@@ -29,10 +29,7 @@ const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 FROM TO`";
 const UNPACK: &str = "unpack it first; the upload is compressed anyway";
 
 /// Returns the file's role and, for qcow2, its virtual size. Rewinds the file.
-pub(super) fn inspect(
-    source: &SourceFile,
-    file: &mut File,
-) -> Result<(FileRole, ByteCount), CliError> {
+pub(super) fn inspect(source: &SourceFile, file: &mut File) -> CliResult<(FileRole, ByteCount)> {
     match source.role {
         SourceRole::Kernel => return Ok((FileRole::Kernel, ByteCount::ZERO)),
         SourceRole::Initrd => return Ok((FileRole::Initrd, ByteCount::ZERO)),
@@ -93,7 +90,7 @@ mod tests {
         head
     }
 
-    fn inspected(head: &[u8]) -> Result<(FileRole, ByteCount), CliError> {
+    fn inspected(head: &[u8]) -> CliResult<(FileRole, ByteCount)> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk.img");
         fs::write(&path, head).unwrap();

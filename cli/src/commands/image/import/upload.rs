@@ -6,7 +6,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use novacron_protocol::Digest;
@@ -14,7 +13,7 @@ use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, Missing
 use novacron_protocol::limits::CHUNK_BYTES;
 
 use super::{PreparedImage, SourceFile, open};
-use crate::client::{Client, ClientError, JsonResponse};
+use crate::client::{Client, ClientError};
 use crate::error::CliError;
 
 /// Concurrent uploads, so that compression overlaps with transfer.
@@ -34,12 +33,13 @@ pub(crate) struct UploadStats {
 }
 
 /// Failure of an upload.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 pub(crate) enum UploadError {
     /// The member was unreachable or rejected a request.
-    Member(ClientError),
+    Member(#[from] ClientError),
     /// A local error, which failover cannot fix.
-    Local(CliError),
+    Local(#[from] CliError),
 }
 
 /// Position of a chunk in the source files.
@@ -58,7 +58,7 @@ pub(crate) fn upload(
     on_progress: impl Fn(UploadStats, usize) + Sync,
 ) -> Result<UploadStats, UploadError> {
     let locations = locations(prepared);
-    let missing = missing(client, locations.keys().copied())?;
+    let missing = missing_of(client, &Vec::from_iter(locations.keys().copied()))?;
     let blobs = locations.len() + 1;
     let uploaded = UploadStats { blobs, known: locations.len().saturating_sub(missing.len()) };
     on_progress(uploaded, uploaded.known);
@@ -88,23 +88,15 @@ fn locations(prepared: &PreparedImage) -> BTreeMap<Digest, ChunkLocation> {
     locations
 }
 
-fn missing(
-    client: &Client,
-    digests: impl Iterator<Item = Digest>,
-) -> Result<Vec<Digest>, UploadError> {
-    let digests: Vec<Digest> = digests.collect();
-    let mut missing = Vec::new();
-    for batch in digests.chunks(BLOB_QUERY_DIGESTS_MAX) {
-        missing.extend(missing_of(client, batch)?);
-    }
-    Ok(missing)
-}
-
 /// Returns the digests for which the member has no blob.
 fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, UploadError> {
-    let request = MissingBlobs { digests: digests.to_vec() };
-    let response: JsonResponse<MissingBlobsResponse> = client.query("/blobs/missing", &request)?;
-    Ok(response.view.missing)
+    let mut missing = Vec::new();
+    for batch in digests.chunks(BLOB_QUERY_DIGESTS_MAX) {
+        let request = MissingBlobs { digests: batch.to_vec() };
+        missing
+            .extend(client.query::<MissingBlobsResponse>("/blobs/missing", &request)?.view.missing);
+    }
+    Ok(missing)
 }
 
 /// Sends `work` from [`UPLOADS_MAX`] threads, and stops at the first error.
@@ -116,36 +108,21 @@ fn send_chunks(
 ) -> Result<(), UploadError> {
     let next = AtomicUsize::new(0);
     let sent = AtomicUsize::new(0);
-    let first_error = Mutex::new(None);
-    let sender = || {
-        let outcome = open_all(sources).and_then(|files| {
-            while let Some((digest, location)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let path = &sources[location.file].path;
-                send_chunk(client, path, &files[location.file], *digest, *location)?;
-                on_progress(sent.fetch_add(1, Ordering::Relaxed) + 1);
-            }
-            Ok(())
-        });
-        if let Err(error) = outcome {
-            // Empty the queue, so that the other threads stop.
-            next.store(work.len(), Ordering::Relaxed);
-            let mut first = first_error.lock().unwrap_or_else(PoisonError::into_inner);
-            first.get_or_insert(error);
+    let send = || {
+        let files: Vec<File> = sources.iter().map(|it| open(&it.path)).collect::<Result<_, _>>()?;
+        while let Some((digest, location)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let path = &sources[location.file].path;
+            send_chunk(client, path, &files[location.file], *digest, *location)?;
+            on_progress(sent.fetch_add(1, Ordering::Relaxed) + 1);
         }
+        Ok(())
     };
+    // Empty the queue after an error, so that the other threads stop.
+    let worker = || send().inspect_err(|_| next.store(work.len(), Ordering::Relaxed));
     thread::scope(|scope| {
-        for _ in 0..UPLOADS_MAX.min(work.len()) {
-            scope.spawn(sender);
-        }
-    });
-    match first_error.into_inner().unwrap_or_else(PoisonError::into_inner) {
-        None => Ok(()),
-        Some(error) => Err(error),
-    }
-}
-
-fn open_all(sources: &[SourceFile]) -> Result<Vec<File>, UploadError> {
-    sources.iter().map(|source| Ok(open(&source.path)?)).collect()
+        let workers = [worker; UPLOADS_MAX].map(|worker| scope.spawn(worker));
+        workers.into_iter().try_for_each(|worker| worker.join().expect("an upload thread panicked"))
+    })
 }
 
 fn send_chunk(
@@ -173,16 +150,4 @@ fn send_chunk(
 
 fn compressing(error: io::Error) -> CliError {
     CliError::new(format!("cannot compress: {error}"))
-}
-
-impl From<ClientError> for UploadError {
-    fn from(error: ClientError) -> Self {
-        Self::Member(error)
-    }
-}
-
-impl From<CliError> for UploadError {
-    fn from(failure: CliError) -> Self {
-        Self::Local(failure)
-    }
 }
