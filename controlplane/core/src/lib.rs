@@ -12,11 +12,13 @@
 //! Each layer depends only on earlier ones: [`store`], [`resources`], [`command`], [`state`],
 //! [`scheduler`], and then [`apply`] and [`controllers`].
 
+#[macro_use]
+mod rejection;
+
 pub mod apply;
 pub mod command;
 pub mod controllers;
 pub mod outcome;
-mod rejection;
 pub mod resources;
 pub mod scheduler;
 pub mod state;

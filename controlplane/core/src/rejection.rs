@@ -56,10 +56,6 @@ impl Rejection {
         Self::new(RejectionCode::NotFound, format!("there is no {object}"))
     }
 
-    pub(crate) fn conflict(message: impl Into<String>) -> Self {
-        Self::new(RejectionCode::Conflict, message)
-    }
-
     pub(crate) fn invalid(field: &str, message: impl Into<String>) -> Self {
         Self::new(RejectionCode::Invalid, message).on(field)
     }
@@ -68,6 +64,13 @@ impl Rejection {
     pub(crate) fn unsupported(message: &str) -> Self {
         Self::new(RejectionCode::Invalid, message)
     }
+}
+
+/// Builds a [`RejectionCode::Conflict`] rejection from `format!` arguments.
+macro_rules! conflict {
+    ($($format:tt)*) => {
+        $crate::Rejection::new($crate::RejectionCode::Conflict, format!($($format)*))
+    };
 }
 
 /// Rejects an insertion into a collection that already has `max` entries.

@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use novacron_protocol::host::{Connectivity, HostNetworks, PoolCapacity};
-use novacron_protocol::limits::{DESIRED_BYTES_MAX, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
+use novacron_protocol::limits::{
+    DESIRED_BYTES_MAX, DESIRED_VM_OVERHEAD_BYTES, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX,
+};
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
 
@@ -21,56 +23,64 @@ use crate::resources::vm::Vm;
 use crate::state::State;
 
 /// A reason why a host cannot take a VM.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterReason {
+    #[error("its agent is {0}")]
     NotConnected(Connectivity),
+    #[error("it is cordoned: {0}")]
     Cordoned(String),
+    #[error("its agent has not reported an inventory")]
     NoInventory,
-    LabelMissing {
-        key: String,
-        value: String,
-    },
-    Cpus {
-        wanted: VcpuCount,
-        free: VcpuCount,
-    },
-    Memory {
-        wanted: ByteCount,
-        free: ByteCount,
-    },
-    Disk {
-        /// The pool that lacks space, or `None` for the default disk directory.
-        pool: Option<Name>,
-        wanted: ByteCount,
-        free: ByteCount,
-    },
+    #[error("it lacks the label {key}={value}")]
+    LabelMissing { key: String, value: String },
+    #[error("{wanted} CPUs wanted, {free} free")]
+    Cpus { wanted: VcpuCount, free: VcpuCount },
+    #[error("{wanted} memory wanted, {free} free")]
+    Memory { wanted: ByteCount, free: ByteCount },
+    /// `pool` is `None` for the default disk directory.
+    #[error("{wanted} disk wanted{}, {free} free", in_pool(.pool))]
+    Disk { pool: Option<Name>, wanted: ByteCount, free: ByteCount },
+    #[error("it has reached the limit of {VMS_PER_HOST_MAX} VMs")]
     VmLimit,
     /// The VM's entry would make the host's desired set too large for one frame.
-    DesiredSetFull {
-        wanted: ByteCount,
-        free: ByteCount,
-    },
+    #[error("the VM's spec needs {wanted} in the host's desired set, {free} free")]
+    DesiredSetFull { wanted: ByteCount, free: ByteCount },
+    #[error("it has no pool {0}")]
     PoolMissing(Name),
     /// The host lacks a bridge that one of the VM's NICs needs.
+    #[error("it has no bridge {0}")]
     BridgeMissing(LocalName),
+    #[error("its libvirt has no network {0}")]
     NetworkMissing(LocalName),
     /// The host lacks a volume that the VM attaches.
+    #[error("it does not have volume {0}")]
     VolumeMissing(VolumeId),
     /// The VM is already on this host.
+    #[error("the VM is already on this host")]
     CurrentHost,
     /// The host's agent has no address for connections from other hosts.
+    #[error("other hosts cannot reach its agent")]
     NoAddress,
     /// The host has not resynced since a restore.
+    #[error("it has not resynced since the cluster was restored")]
     ResyncPending,
     /// The VM may already run on a host that has not resynced.
+    #[error("the VM may already run on a host that has not resynced since the restore")]
     MayRunAlready,
     /// The host still has an old copy of the VM.
+    #[error("its agent has yet to remove the VM's old copy")]
     Leftover,
     /// The VM must start from its replica, which is on another host.
+    #[error("the VM must start from its replica on another host")]
     ReplicaElsewhere,
     /// The VM must start from a replica, but no complete replica exists.
+    #[error(
+        "the VM's replica is lost; remove `replicate` from its spec to start it with \
+         fresh disks"
+    )]
     ReplicaLost,
     /// The host stores the maximum number of replicas.
+    #[error("it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")]
     ReplicaLimit,
 }
 
@@ -88,12 +98,12 @@ pub struct ScorePart {
 pub enum ScoreAspect {
     /// Share of the host's memory that stays free.
     Memory,
+    /// Share of the host's CPUs that stay free.
     Cpus,
+    /// Share of the host's disk space that stays free.
     Disk,
     /// Anti-affinity between sibling VMs, whose names differ only in a trailing number.
-    Spread {
-        siblings: u32,
-    },
+    Spread { siblings: u32 },
 }
 
 /// How well a host suits a VM; more is better.
@@ -224,11 +234,8 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let scored = state.hosts().filter(is_feasible).map(|host| {
         let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
         let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
-        (
-            could_run,
-            score(vm, host, &host.status.allocated, siblings).permille,
-            Reverse(host.meta.id),
-        )
+        let score = score(vm, host, &host.status.allocated, siblings);
+        (could_run, score.permille, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }
@@ -267,7 +274,7 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
         let reasons = reasons(host);
         let is_other = !reasons.is_empty() && vm.status.host != Some(host.meta.id);
         let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-        is_other.then(|| format!("host {}: {}", host.meta.name, reasons.join("; ")))
+        is_other.then(|| format!("{host}: {}", reasons.join("; ")))
     };
     let rejections: Vec<String> =
         state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
@@ -333,7 +340,7 @@ fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<Filt
 
 fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
     let mut reasons = Vec::new();
-    if host.status.connectivity != Connectivity::Connected {
+    if !host.is_connected() {
         reasons.push(FilterReason::NotConnected(host.status.connectivity));
     }
     if let Some(reason) = &host.spec.cordon {
@@ -364,7 +371,9 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
         reasons.push(FilterReason::VmLimit);
     }
-    let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes);
+    // Leftovers are in the desired set too. Their stripped specs use the frame's remaining margin.
+    let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
+    let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
     if wanted.desired_set_bytes > free {
         reasons.push(FilterReason::DesiredSetFull { wanted: wanted.desired_set_bytes, free });
     }
@@ -440,48 +449,6 @@ impl fmt::Display for ScorePart {
     }
 }
 
-impl fmt::Display for FilterReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotConnected(connectivity) => write!(f, "its agent is {connectivity}"),
-            Self::Cordoned(reason) => write!(f, "it is cordoned: {reason}"),
-            Self::NoInventory => f.write_str("its agent has not reported an inventory"),
-            Self::LabelMissing { key, value } => write!(f, "it lacks the label {key}={value}"),
-            Self::Cpus { wanted, free } => write!(f, "{wanted} CPUs wanted, {free} free"),
-            Self::Memory { wanted, free } => write!(f, "{wanted} memory wanted, {free} free"),
-            Self::Disk { pool: None, wanted, free } => {
-                write!(f, "{wanted} disk wanted, {free} free")
-            }
-            Self::Disk { pool: Some(pool), wanted, free } => {
-                write!(f, "{wanted} disk wanted in pool {pool}, {free} free")
-            }
-            Self::CurrentHost => f.write_str("the VM is already on this host"),
-            Self::NoAddress => f.write_str("other hosts cannot reach its agent"),
-            Self::ResyncPending => {
-                f.write_str("it has not resynced since the cluster was restored")
-            }
-            Self::MayRunAlready => f.write_str(
-                "the VM may already run on a host that has not resynced since the restore",
-            ),
-            Self::VmLimit => write!(f, "it has reached the limit of {VMS_PER_HOST_MAX} VMs"),
-            Self::DesiredSetFull { wanted, free } => {
-                write!(f, "the VM's spec needs {wanted} in the host's desired set, {free} free")
-            }
-            Self::PoolMissing(pool) => write!(f, "it has no pool {pool}"),
-            Self::BridgeMissing(bridge) => write!(f, "it has no bridge {bridge}"),
-            Self::NetworkMissing(network) => write!(f, "its libvirt has no network {network}"),
-            Self::VolumeMissing(volume) => write!(f, "it does not have volume {volume}"),
-            Self::Leftover => f.write_str("its agent has yet to remove the VM's old copy"),
-            Self::ReplicaElsewhere => {
-                f.write_str("the VM must start from its replica on another host")
-            }
-            Self::ReplicaLost => f.write_str(
-                "the VM's replica is lost; remove `replicate` from its spec to start it with \
-                 fresh disks",
-            ),
-            Self::ReplicaLimit => {
-                write!(f, "it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")
-            }
-        }
-    }
+fn in_pool(pool: &Option<Name>) -> String {
+    pool.as_ref().map(|pool| format!(" in pool {pool}")).unwrap_or_default()
 }

@@ -9,7 +9,6 @@ pub mod snapshot;
 use std::collections::BTreeMap;
 
 use imbl::OrdMap;
-use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::DesiredReplica;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
@@ -245,9 +244,14 @@ impl State {
         live.find(|vm| vm.volumes().any(|volume| volume == id))
     }
 
+    /// The host to which `vm` is assigned.
+    pub fn host_of(&self, vm: &Vm) -> Option<&Host> {
+        self.host(vm.status.host?)
+    }
+
     /// The known state of `vm`, given the connectivity of its host.
     pub fn observed(&self, vm: &Vm) -> ObservedState {
-        vm.observed(vm.status.host.and_then(|host| self.host(host)))
+        vm.observed(self.host_of(vm))
     }
 
     /// Whether a VM's migration may throttle the guest's CPUs to converge.
@@ -365,7 +369,7 @@ impl State {
     }
 
     pub(crate) fn is_connected(&self, host: HostId) -> bool {
-        self.host(host).is_some_and(|host| host.status.connectivity == Connectivity::Connected)
+        self.host(host).is_some_and(Host::is_connected)
     }
 
     /// The name of a host for messages, or `?` if it is unknown.

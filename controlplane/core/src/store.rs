@@ -61,7 +61,7 @@ impl<S: Spec> Store<S> {
     ) -> Result<&Object<S>, Rejection> {
         let object = self.require(id)?;
         if expected.is_some_and(|expected| expected != object.meta.generation) {
-            let message = format!("{} {} has changed since you read it", S::NOUN, object.meta.name);
+            let message = format!("{object} has changed since you read it");
             return Err(Rejection::new(RejectionCode::PreconditionFailed, message));
         }
         Ok(object)
@@ -147,7 +147,7 @@ impl<S: Spec> Store<S> {
             return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
         }
         match self.get(*id) {
-            Some(_) => Err(Rejection::conflict(format!("{} id {id} is in use", S::NOUN))),
+            Some(_) => Err(conflict!("{} id {id} is in use", S::NOUN)),
             None => Ok(()),
         }
     }

@@ -61,7 +61,7 @@ impl Transaction<'_> {
                 Connectivity::Connected => EventKind::HostConnected,
                 _ => EventKind::HostDisconnected,
             };
-            let message = format!("host {} is {connectivity}", host.meta.name);
+            let message = format!("{host} is {connectivity}");
             self.update_host(*id, |status| {
                 (status.connectivity, status.connectivity_since) = (*connectivity, now);
                 status.given_up = false;
@@ -103,27 +103,19 @@ impl Transaction<'_> {
                      host is permanently lost"
                 ),
             };
-            let message = format!(
-                "{placed} VM(s) are placed on host {}; delete them first{hint}",
-                host.meta.name
-            );
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("{placed} VM(s) are placed on {host}; delete them first{hint}"));
         }
         if let Some(volumes) = host.describe_volumes() {
-            let message = format!(
-                "cannot remove host {}: it has {volumes}; delete them first, or use --lost if \
-                 the host is permanently lost",
-                host.meta.name
-            );
-            return Err(Rejection::conflict(message));
+            return Err(conflict!(
+                "cannot remove {host}: it has {volumes}; delete them first, or use --lost if \
+                 the host is permanently lost"
+            ));
         }
         if let Some(vm) = only_here {
-            let message = format!(
-                "cannot remove host {}: it holds the only replica of VM {vm}, whose host is \
-                 unreachable. Use --lost if the host is permanently lost",
-                host.meta.name
-            );
-            return Err(Rejection::conflict(message));
+            return Err(conflict!(
+                "cannot remove {host}: it holds the only replica of VM {vm}, whose host is \
+                 unreachable. Use --lost if the host is permanently lost"
+            ));
         }
         self.purge_host(id);
         Ok(Outcome::Done)

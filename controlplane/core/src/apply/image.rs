@@ -25,11 +25,10 @@ impl Lifecycle for ImageSpec {
         let id = image.meta.id;
         let uses = |vm: &&Vm| [vm.spec.image, vm.spec.iso].contains(&Some(id));
         if let Some(vm) = tx.vms().filter(|vm| vm.status.target != TargetState::Absent).find(uses) {
-            let message = format!("VM {} uses image {}", vm.meta.name, image.meta.name);
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("{vm} uses {image}"));
         }
         let cancelled = OperationStatus::Cancelled { reason: "the image was deleted".to_owned() };
-        tx.end_operations_of(OperationSubject::Image(id), &cancelled);
+        tx.end_operation_on(OperationSubject::Image(id), cancelled);
         Ok(tx.delete(image))
     }
 }
@@ -45,8 +44,7 @@ impl Transaction<'_> {
         match self.image(id) {
             Some(image) if image.meta.name == new.name => {}
             Some(image) if self.image_by_name(&new.name).is_none() => {
-                let message = format!("the same content is imported as image {}", image.meta.name);
-                return Err(Rejection::conflict(message));
+                return Err(conflict!("the same content is imported as {image}"));
             }
             _ => self.resources.images.check_new(&manifest)?,
         }
@@ -69,7 +67,7 @@ impl Transaction<'_> {
     /// Ends the import once a majority of the voters hold the image.
     pub(crate) fn finish_import_if_safe(&mut self, id: ImageId) {
         if self.image(id).is_some_and(|image| self.is_image_safe(image)) {
-            self.end_operations_of(OperationSubject::Image(id), &OperationStatus::Done);
+            self.end_operation_on(OperationSubject::Image(id), OperationStatus::Done);
         }
     }
 }

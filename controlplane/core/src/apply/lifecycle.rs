@@ -65,7 +65,7 @@ impl Transaction<'_> {
     /// Removes an object and emits `<kind>.deleted`.
     pub(crate) fn delete<S: Kind>(&mut self, object: &Object<S>) -> Outcome {
         S::store_mut(&mut self.resources).remove(object.meta.id);
-        let message = format!("{} {} deleted", S::NOUN, object.meta.name);
+        let message = format!("{object} deleted");
         self.emit(EventKind::Deleted(S::KIND), S::resource_id(object.meta.id), message);
         Outcome::Done
     }
@@ -83,7 +83,7 @@ impl Transaction<'_> {
         check_supported::<S>()?;
         let old = self.store::<S>().require_unchanged(new.id, expected)?.clone();
         if old.meta.name != new.name || old.meta.project != new.project {
-            let message = format!("cannot rename or move {} {}", S::NOUN, old.meta.name);
+            let message = format!("cannot rename or move {old}");
             return Err(Rejection::invalid("name", message));
         }
         S::update(self, &old, new)

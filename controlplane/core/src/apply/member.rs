@@ -78,15 +78,15 @@ impl Transaction<'_> {
         match member.status.role {
             MemberRole::Leaving => return Ok(Outcome::Done),
             MemberRole::Voter if remaining.all == 0 => {
-                return Err(Rejection::conflict("the last voter cannot be removed"));
+                return Err(conflict!("the last voter cannot be removed"));
             }
             MemberRole::Voter if !remaining.has_quorum() => {
-                let message = format!(
+                return Err(conflict!(
                     "cannot remove member {name}: only {} of {} remaining voters are \
                      reachable, which is no quorum",
-                    remaining.reachable, remaining.all
-                );
-                return Err(Rejection::conflict(message));
+                    remaining.reachable,
+                    remaining.all
+                ));
             }
             // The member is not in the Raft group yet, so no configuration change is needed.
             MemberRole::Joining => {
@@ -124,7 +124,7 @@ impl Transaction<'_> {
                 Some(_) => (EventKind::MemberUnreachable, "is unreachable"),
                 None => (EventKind::MemberReachable, "is reachable again"),
             };
-            let message = format!("member {} {change}", member.meta.name);
+            let message = format!("{member} {change}");
             self.update_member(*id, |status| status.unreachable_since = *since);
             self.emit(kind, ResourceId::Member(*id), message);
         }
@@ -164,13 +164,14 @@ impl Transaction<'_> {
         let member = self.resources.members.require(id)?;
         let (name, role) = (&member.meta.name, member.status.role);
         if role != MemberRole::Voter {
-            return Err(Rejection::conflict(format!(
+            return Err(conflict!(
                 "cannot transfer leadership to member {name}: its role is {role}"
-            )));
+            ));
         }
         if member.status.unreachable_since.is_some() {
-            let message = format!("cannot transfer leadership to member {name}: it is unreachable");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!(
+                "cannot transfer leadership to member {name}: it is unreachable"
+            ));
         }
         let message = format!("leadership transfer to member {name} requested");
         self.emit(EventKind::LeadershipTransfer, ResourceId::Member(id), message);
@@ -183,12 +184,12 @@ impl Transaction<'_> {
             // The configuration change that adds or removes this member is still pending.
             (MemberRole::Joining, None) | (MemberRole::Leaving, Some(_)) => {}
             (_, None) => {
-                let message = format!("member {} left", member.meta.name);
+                let message = format!("{member} left");
                 self.purge_member(id);
                 self.emit(EventKind::MemberRemoved, ResourceId::Member(id), message);
             }
             (old, Some(new)) if old != new => {
-                let message = format!("member {} is a {new} now", member.meta.name);
+                let message = format!("{member} is a {new} now");
                 self.update_member(id, |status| status.role = new);
                 self.emit(EventKind::MemberRoleChanged, ResourceId::Member(id), message);
             }

@@ -35,10 +35,10 @@ impl Transaction<'_> {
             check_limit(self.open_operation_count(), OPERATIONS_OPEN_MAX, "open operations")?;
         }
         if self.operation(id).is_some() {
-            return Err(Rejection::conflict(format!("operation {id} already exists")));
+            return Err(conflict!("operation {id} already exists"));
         }
         let reason = format!("superseded by {kind} {id}");
-        self.end_operations_of(subject, &OperationStatus::Cancelled { reason });
+        self.end_operation_on(subject, OperationStatus::Cancelled { reason });
         let previous_target = match subject {
             OperationSubject::Vm(vm) => self.vm(vm).map(|vm| vm.status.target),
             OperationSubject::Image(_) | OperationSubject::Host(_) => None,
@@ -49,13 +49,9 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    pub(crate) fn end_operations_of(
-        &mut self,
-        subject: OperationSubject,
-        status: &OperationStatus,
-    ) {
+    pub(crate) fn end_operation_on(&mut self, subject: OperationSubject, status: OperationStatus) {
         if let Some(operation) = self.open_operation_on(subject) {
-            self.end_operation(operation.meta.id, status.clone());
+            self.end_operation(operation.meta.id, status);
         }
     }
 
@@ -93,44 +89,38 @@ impl Transaction<'_> {
     pub(crate) fn cancel_operation(&mut self, id: OperationId) -> ApplyResult {
         let operation = self.resources.operations.require(id)?;
         if !operation.is_open() {
-            let message = format!("the operation has ended: {}", operation.status.state);
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("the operation has ended: {}", operation.status.state));
         }
-        if let (true, OperationSubject::Vm(vm)) =
-            (operation.spec.kind.is_migration(), operation.spec.subject)
-        {
+        let OperationSpec { kind, subject, previous_target, .. } = operation.spec;
+        let reason = format!("cancelled by {}", self.actor);
+        if let (OperationKind::MigrateVm, OperationSubject::Vm(vm)) = (kind, subject) {
             if !self.vm(vm).is_some_and(Vm::is_transferring) {
-                return Err(Rejection::conflict(
+                return Err(conflict!(
                     "cannot cancel the migration: the switchover has happened; migrate the VM \
                      back instead",
                 ));
             }
-            self.stop_drain_for(vm, &format!("had its migration cancelled by {}", self.actor));
+            self.stop_drain_for(vm, &format!("had its migration {reason}"));
             self.cancel_migration(vm);
-            let reason = format!("cancelled by {}", self.actor);
             self.end_operation(id, OperationStatus::Cancelled { reason });
             return Ok(Outcome::Done);
         }
-        if let OperationSubject::Host(host) = operation.spec.subject {
-            let reason = format!("cancelled by {}", self.actor);
+        if let OperationSubject::Host(host) = subject {
             self.cancel_drain(host, reason);
             return Ok(Outcome::Done);
         }
-        let (vm, target, stop_mode) =
-            match (operation.spec.kind, operation.spec.subject, operation.spec.previous_target) {
-                (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
-                    (vm, TargetState::Absent, StopMode::Force)
-                }
-                (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
-                    (vm, before, StopMode::Graceful)
-                }
-                (kind, ..) => {
-                    let message = format!("{kind} cannot be cancelled; wait for it to finish");
-                    return Err(Rejection::conflict(message));
-                }
-            };
+        let (vm, target, stop_mode) = match (kind, subject, previous_target) {
+            (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
+                (vm, TargetState::Absent, StopMode::Force)
+            }
+            (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
+                (vm, before, StopMode::Graceful)
+            }
+            _ => {
+                return Err(conflict!("{kind} cannot be cancelled; wait for it to finish"));
+            }
+        };
         self.update_vm(vm, |status| status.action = None);
-        let reason = format!("cancelled by {}", self.actor);
         self.end_operation(id, OperationStatus::Cancelled { reason });
         self.retarget(vm, target, stop_mode);
         Ok(Outcome::Done)
@@ -201,7 +191,7 @@ impl State {
                 None => return "the VM is gone".to_owned(),
             },
         };
-        let Some(host) = vm.status.host.and_then(|host| self.host(host)) else {
+        let Some(host) = self.host_of(vm) else {
             return match scheduler::is_possible(self, vm) {
                 true => "a host is being chosen".to_owned(),
                 false => {
@@ -211,25 +201,25 @@ impl State {
         };
         if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
             let to = self.host_name(Some(migration.peer));
-            return format!("the VM is migrating from host {} to host {to}", host.meta.name);
+            return format!("the VM is migrating from {host} to host {to}");
         }
         match self.observed(vm) {
             ObservedState::Unknown { .. } => {
-                format!("host {} is {}", host.meta.name, host.status.connectivity)
+                format!("{host} is {}", host.status.connectivity)
             }
             ObservedState::Known { state: VmState::Preparing, reason, .. }
                 if vm.source().is_some() && reason.is_empty() =>
             {
-                format!("its disks are being copied on host {}", host.meta.name)
+                format!("its disks are being copied on {host}")
             }
             ObservedState::Known { state, reason, .. } if reason.is_empty() => {
-                format!("the VM is {state} on host {}", host.meta.name)
+                format!("the VM is {state} on {host}")
             }
             ObservedState::Known { state, reason, .. } => {
-                format!("the VM is {state} on host {}: {reason}", host.meta.name)
+                format!("the VM is {state} on {host}: {reason}")
             }
             ObservedState::Absent => {
-                format!("host {} has not reported the VM yet", host.meta.name)
+                format!("{host} has not reported the VM yet")
             }
         }
     }

@@ -20,7 +20,7 @@ impl Lifecycle for TokenSpec {
             }
             (Some(id), _) => {
                 let host = tx.require_host(id).map_err(|rejection| rejection.on("host"))?;
-                format!("host {} to rejoin", host.meta.name)
+                format!("{host} to rejoin")
             }
             (None, Some(id)) => {
                 let member = tx.member(id).filter(|_| spec.role == JoinRole::Member);

@@ -32,8 +32,7 @@ impl Lifecycle for UserSpec {
 fn check_not_last_admin(state: &State, user: &User, change: &str) -> Result<(), Rejection> {
     let is_admin = |user: &&User| user.spec.role == Role::Admin;
     if is_admin(&user) && state.users().filter(is_admin).count() == 1 {
-        let message = format!("the last admin cannot be {change}; create another admin first");
-        return Err(Rejection::conflict(message));
+        return Err(conflict!("the last admin cannot be {change}; create another admin first"));
     }
     Ok(())
 }

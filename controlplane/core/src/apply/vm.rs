@@ -58,12 +58,12 @@ impl Transaction<'_> {
             StartPolicy::LeaveStopped => TargetState::Stopped,
         };
         let status = StoredVmStatus { boot, iso, target, ..StoredVmStatus::default() };
-        Ok(Vm { status, ..self.new_object(manifest) })
+        Ok(Vm { status, ..self.new_object(manifest) }.measured())
     }
 
     /// Stores a new, unplaced VM.
     pub(crate) fn insert_vm(&mut self, vm: Vm) {
-        let (id, message) = (vm.meta.id, format!("VM {} accepted", vm.meta.name));
+        let (id, message) = (vm.meta.id, format!("{vm} accepted"));
         self.put(vm);
         self.emit(EventKind::Created(ResourceKind::Vm), ResourceId::Vm(id), message);
     }
@@ -76,17 +76,15 @@ impl Transaction<'_> {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
-        if let Some(reason) =
-            action::rejection(action, vm.status.target, vm.display_status(&self.observed(vm)))
-        {
-            return Err(Rejection::conflict(format!("VM {} {reason}", vm.meta.name)));
+        let status = vm.display_status(&self.observed(vm));
+        if let Some(reason) = action::rejection(action, vm.status.target, status) {
+            return Err(conflict!("{vm} {reason}"));
         }
         if matches!(action, VmAction::Delete { .. }) {
             self.check_not_cloned(vm)?;
         }
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
-            let message = format!("cannot snapshot VM {}: it has no disk", vm.meta.name);
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("cannot snapshot {vm}: it has no disk"));
         }
         let (name, intent) = (vm.meta.name.clone(), ActionIntent::of(action, vm));
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;
@@ -121,7 +119,7 @@ impl Transaction<'_> {
     pub(crate) fn place(&mut self, id: VmId, host_id: HostId) -> ApplyResult {
         let vm = self.resources.vms.require(id)?;
         if vm.status.host.is_some() {
-            return Err(Rejection::conflict(format!("VM {} is placed already", vm.meta.name)));
+            return Err(conflict!("{vm} is placed already"));
         }
         let host = self.require_host(host_id)?;
         let reasons = scheduler::reasons_against(self, vm, host);
@@ -131,7 +129,7 @@ impl Transaction<'_> {
             false => reasons,
         };
         check_feasible(host, &reasons)?;
-        let mut message = format!("VM {} placed on host {}", vm.meta.name, host.meta.name);
+        let mut message = format!("{vm} placed on {host}");
         if let Some(replica_time) = self.assign_host(id, host_id) {
             message = format!("{message} from its replica of {replica_time}");
         }
@@ -164,9 +162,8 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let vm = self.vm(id).filter(|vm| vm.status.host == Some(host_id));
         let vm = vm.ok_or_else(|| Rejection::not_found(format!("VM {id} on host {host_id}")))?;
-        let message =
-            format!("VM {} was set to {} by a local override", vm.meta.name, request.target);
-        if request.revision == vm.status.revision && vm.status.target != TargetState::Absent {
+        let message = format!("{vm} was set to {} by a local override", request.target);
+        if vm.accepts_override(request) {
             self.emit(EventKind::VmOverridden, ResourceId::Vm(id), message);
             self.retarget(id, request.target, request.stop_mode);
         } else if request.target != vm.status.target {
@@ -178,7 +175,7 @@ impl Transaction<'_> {
 
     pub(crate) fn record_console(&mut self, id: VmId, port: ConsoleKind) -> ApplyResult {
         let vm = self.resources.vms.require(id)?;
-        let message = format!("the {port} of VM {} was opened", vm.meta.name);
+        let message = format!("the {port} of {vm} was opened");
         self.emit(EventKind::VmConsoleOpened, ResourceId::Vm(id), message);
         Ok(Outcome::Done)
     }
@@ -210,8 +207,8 @@ impl Transaction<'_> {
         if let Some(host_id) = vm.status.host {
             self.leave_host(host_id, vm.usage());
         }
-        self.end_operations_of(OperationSubject::Vm(id), &OperationStatus::Done);
-        let message = format!("VM {} deleted", vm.meta.name);
+        self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Done);
+        let message = format!("{vm} deleted");
         self.emit(EventKind::Deleted(ResourceKind::Vm), ResourceId::Vm(id), message);
     }
 }
@@ -222,6 +219,6 @@ fn check_feasible(host: &Host, reasons: &[FilterReason]) -> Result<(), Rejection
         return Ok(());
     }
     let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-    let message = format!("host {} cannot take the VM: {}", host.meta.name, reasons.join("; "));
+    let message = format!("{host} cannot take the VM: {}", reasons.join("; "));
     Err(Rejection::new(RejectionCode::Infeasible, message))
 }

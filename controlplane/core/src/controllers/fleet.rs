@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, TargetState, lease};
+use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
@@ -35,7 +35,7 @@ const PLACEMENTS_PER_ROUND: usize = 256;
 const EXPIRIES_PER_COMMAND: usize = 1_000;
 
 /// Agent messages received during the current leadership, and the controllers that use them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FleetController {
     liveness: HostLiveness,
     leases: LeaseIssuer,
@@ -64,17 +64,11 @@ impl FleetController {
     pub fn new(now: Duration, host_timeout: Duration) -> Self {
         Self {
             liveness: HostLiveness::new(now, host_timeout),
-            leases: LeaseIssuer::default(),
+
             last_contact: now,
             contact_since: now,
             reconciled_at: now,
-            inventories: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            adopted: BTreeSet::new(),
-            unsettled: BTreeSet::new(),
-            replicas: BTreeMap::new(),
-            new_replica_reports: BTreeSet::new(),
-            replica_placer: ReplicaPlacer::default(),
+            ..Self::default()
         }
     }
 
@@ -187,14 +181,9 @@ impl FleetController {
         for host in known.hosts() {
             let moves = moves.remove(&host.meta.id).unwrap_or_default();
             if !moves.is_empty() || self.leases.is_suspended(host.meta.id) {
-                let generation = host.status.generation;
-                commands
-                    .push(HostCommand::FailOver { host: host.meta.id, generation, moves }.into());
-            }
-        }
-        for command in &commands {
-            if let Command::Host(HostCommand::FailOver { host, generation, .. }) = command {
-                self.leases.suspend(*host, *generation);
+                let (host, generation) = (host.meta.id, host.status.generation);
+                self.leases.suspend(host, generation);
+                commands.push(HostCommand::FailOver { host, generation, moves }.into());
             }
         }
         commands
@@ -232,38 +221,25 @@ impl FleetController {
     }
 
     fn new_inventories(&self, state: &State) -> Vec<Command> {
-        let differs = |host: &HostId, inventory: &HostInventory| {
-            state
-                .host(*host)
-                .is_some_and(|known| known.status.inventory.as_ref() != Some(inventory))
-        };
-        self.inventories
-            .iter()
-            .filter(|(host, inventory)| differs(host, inventory))
-            .map(|(host, inventory)| {
-                HostCommand::SetInventory { host: *host, inventory: inventory.clone() }.into()
-            })
-            .collect()
+        let changed = self.inventories.iter().filter_map(|(&host, inventory)| {
+            let differs = state.host(host)?.status.inventory.as_ref() != Some(inventory);
+            differs.then(|| HostCommand::SetInventory { host, inventory: inventory.clone() }.into())
+        });
+        changed.collect()
     }
 
     /// Proposes the local overrides that agents have reported.
     fn new_overrides(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
-        for (host, report) in &self.reports {
-            for (id, order) in &report.overrides {
-                let Some(vm) = state.vm(*id).filter(|vm| vm.status.host == Some(*host)) else {
+        for (&host, report) in &self.reports {
+            for &(id, request) in &report.overrides {
+                let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;
                 };
                 // A current override is proposed until applied; a superseded one only once, for the
                 // audit log.
-                let is_new = self.adopted.insert((*id, order.revision));
-                if is_new
-                    || (order.revision == vm.status.revision
-                        && vm.status.target != TargetState::Absent)
-                {
-                    commands.push(
-                        VmCommand::AdoptOverride { host: *host, vm: *id, request: *order }.into(),
-                    );
+                if self.adopted.insert((id, request.revision)) || vm.accepts_override(&request) {
+                    commands.push(VmCommand::AdoptOverride { host, vm: id, request }.into());
                 }
             }
         }
@@ -273,31 +249,23 @@ impl FleetController {
 
     fn new_observations(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
-        let mut settled = Vec::new();
-        for id in &self.unsettled {
+        self.unsettled.retain(|id| {
             // Skip hosts that await resync: reports on unknown VMs would be proposed forever.
             let host = state.host(*id).filter(|host| !host.status.needs_resync);
-            let (Some(report), Some(host)) = (self.reports.get(id), host) else { continue };
+            let (Some(report), Some(host)) = (self.reports.get(id), host) else { return true };
             let updates: Vec<ObservedVm> =
                 report.vms.iter().filter(|seen| is_update(state, *id, seen)).cloned().collect();
-            if updates.is_empty()
-                && report.generation.min(host.status.generation) <= host.status.accepted
-            {
-                settled.push(*id);
-                continue;
-            }
-            let mut chunks: Vec<Vec<ObservedVm>> =
-                updates.chunks(OBSERVATIONS_PER_COMMAND).map(<[ObservedVm]>::to_vec).collect();
-            if chunks.is_empty() {
-                chunks.push(Vec::new());
-            }
             let generation = report.generation;
-            let observe = |vms| HostCommand::Observe { host: *id, generation, vms }.into();
-            commands.extend(chunks.into_iter().map(observe));
-        }
-        for id in settled {
-            self.unsettled.remove(&id);
-        }
+            let observe = |vms: &[_]| {
+                HostCommand::Observe { host: *id, generation, vms: vms.to_vec() }.into()
+            };
+            let has_newer_set = generation.min(host.status.generation) > host.status.accepted;
+            if updates.is_empty() && has_newer_set {
+                commands.push(observe(&[]));
+            }
+            commands.extend(updates.chunks(OBSERVATIONS_PER_COMMAND).map(observe));
+            has_newer_set || !updates.is_empty()
+        });
         commands
     }
 }
@@ -374,20 +342,12 @@ fn drains(state: &State, at: Timestamp) -> Vec<Command> {
         match drain::next(state, host, drain) {
             DrainStep::Wait => {}
             DrainStep::Done | DrainStep::Stuck(_) => {
-                commands.push(HostCommand::EndDrain { host: host.meta.id }.into())
+                commands.push(HostCommand::EndDrain { host: host.meta.id }.into());
             }
-            DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(id, to)| {
-                let operation = drain::operation_id(host.meta.id, state.vm(id)?, at);
-                Some(
-                    VmCommand::Migrate {
-                        vm: id,
-                        to: Some(to),
-                        operation,
-                        expected: None,
-                        auto_converge: true,
-                    }
-                    .into(),
-                )
+            DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(vm, to)| {
+                let operation = drain::operation_id(host.meta.id, state.vm(vm)?, at);
+                let (to, expected) = (Some(to), None);
+                Some(VmCommand::Migrate { vm, to, auto_converge: true, operation, expected }.into())
             })),
         }
     }

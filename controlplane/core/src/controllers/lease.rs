@@ -13,7 +13,6 @@
 
 use std::collections::BTreeMap;
 
-use novacron_protocol::host::Connectivity;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::wire::agent::Heartbeat;
@@ -75,10 +74,8 @@ impl LeaseIssuer {
         let beats = self.confirming.take().unwrap_or_default();
         let is_eligible = |(id, beat): &(HostId, PendingHeartbeat)| {
             // A host must be recorded as connected first, because until then its VMs may fail over.
-            let is_known = |host: &Host| {
-                beat.generation >= host.status.fence
-                    && host.status.connectivity == Connectivity::Connected
-            };
+            let is_known =
+                |host: &Host| beat.generation >= host.status.fence && host.is_connected();
             let known = state.host(*id).is_some_and(is_known);
             known && !self.suspended.contains_key(id)
         };

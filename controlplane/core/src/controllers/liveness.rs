@@ -12,7 +12,7 @@ use novacron_protocol::host::Connectivity;
 use crate::state::State;
 
 /// Tracks the last message from each host. `now` is monotonic time.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct HostLiveness {
     timeout: Duration,
     /// Start of this member's leadership.
@@ -49,8 +49,7 @@ impl HostLiveness {
 
     /// The earliest time at which a connected host can time out.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let connected =
-            state.hosts().filter(|host| host.status.connectivity == Connectivity::Connected);
+        let connected = state.hosts().filter(|host| host.is_connected());
         connected.map(|host| self.last_seen(host.meta.id) + self.timeout).min()
     }
 

@@ -38,9 +38,7 @@ impl ReplicaPlacer {
             return Vec::new();
         }
         self.next_scan = now + SCAN_INTERVAL;
-        let unfit = |host: &&Host| {
-            host.status.connectivity != Connectivity::Connected || host.spec.cordon.is_some()
-        };
+        let unfit = |host: &&Host| !host.is_connected() || host.spec.cordon.is_some();
         let since = plan.hosts().filter(unfit);
         self.since = since
             .map(|host| (host.meta.id, self.since.get(&host.meta.id).copied().unwrap_or(now)))
@@ -79,7 +77,7 @@ impl ReplicaPlacer {
         let is_off = host.status.connectivity == Connectivity::Down;
         let is_late =
             self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
-        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
+        let address = host.address();
         let has_moved = address.is_some_and(|address| address != replica.address);
         is_off || is_late || has_moved || replica.disk < vm.usage().disk
     }
@@ -90,8 +88,8 @@ impl State {
     pub fn why_no_newer_replica(&self, vm: &Vm) -> Option<String> {
         let replicas = &vm.status.replicas;
         let name = |id: HostId| self.host(id).map_or("?", |host| host.meta.name.as_str());
-        let own = vm.status.host.and_then(|host| self.host(host));
-        let is_lost = |host: &&Host| host.status.connectivity != Connectivity::Connected;
+        let own = self.host_of(vm);
+        let is_lost = |host: &&Host| !host.is_connected();
         let Some(current) = replicas.current() else {
             return Some(match own {
                 None => "the VM has no host yet".to_owned(),
@@ -105,9 +103,9 @@ impl State {
         };
         match (own.filter(is_lost), replicas.complete()) {
             (Some(host), None) => Some(format!(
-                "host {} is {} and has the only copy of the VM's disks; `novacron host \
+                "{host} is {} and has the only copy of the VM's disks; `novacron host \
                  confirm-down {} --all` restarts the VM with fresh disks",
-                host.meta.name, host.status.connectivity, host.meta.name
+                host.status.connectivity, host.meta.name
             )),
             _ if !replicas.last_error.is_empty() => Some(replicas.last_error.clone()),
             (_, None) => Some("the initial transfer is in progress".to_owned()),

@@ -107,6 +107,15 @@ pub struct ResourceUsage {
 }
 
 impl Host {
+    pub fn is_connected(&self) -> bool {
+        self.status.connectivity == Connectivity::Connected
+    }
+
+    /// The address at which other hosts reach this host's agent.
+    pub fn address(&self) -> Option<std::net::SocketAddr> {
+        self.status.inventory.as_ref()?.address
+    }
+
     pub fn capacity(&self) -> HostCapacity {
         self.status.inventory.as_ref().map(|inventory| inventory.capacity).unwrap_or_default()
     }

@@ -13,8 +13,8 @@ use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, DiskRetention, MacAddress, ObservedVm, OneShotAction, OneShotKind,
-    StopMode, TargetState, VmSpec, VmState,
+    DesiredVm, DiskOrigin, DiskRetention, LocalOverride, MacAddress, ObservedVm, OneShotAction,
+    OneShotKind, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::{ByteCount, Generation, HostId, Name, Timestamp, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,9 @@ pub struct StoredVmStatus {
     pub boot: Option<ImageBoot>,
     /// The image in the CD-ROM drive.
     pub iso: Option<ImageBoot>,
+    /// Upper bound on the size of the VM's entry in a desired set. It is stored because measuring
+    /// encodes the spec, and the scheduler needs it for every candidate host.
+    pub entry_bytes: ByteCount,
     /// The power state that the agent must reach.
     pub target: TargetState,
     pub stop_mode: StopMode,
@@ -118,6 +121,7 @@ impl Default for StoredVmStatus {
         Self {
             boot: None,
             iso: None,
+            entry_bytes: ByteCount::ZERO,
             target: TargetState::Stopped,
             stop_mode: StopMode::Graceful,
             restarts: 0,
@@ -192,7 +196,7 @@ impl Vm {
     /// The VM's known state, given its assigned `host`.
     pub fn observed(&self, host: Option<&Host>) -> ObservedState {
         if let Some(host) = host.filter(|host| host.status.connectivity == Connectivity::Down) {
-            let (state, reason) = (VmState::Stopped, format!("host {} is down", host.meta.name));
+            let (state, reason) = (VmState::Stopped, format!("{host} is down"));
             return ObservedState::Known { state, at: host.status.connectivity_since, reason };
         }
         let disconnected =
@@ -226,6 +230,11 @@ impl Vm {
                 VmState::Failed => VmStatus::Failed,
             },
         }
+    }
+
+    /// Whether a local override is still current: the VM has not changed since, or been deleted.
+    pub(crate) fn accepts_override(&self, request: &LocalOverride) -> bool {
+        request.revision == self.status.revision && self.status.target != TargetState::Absent
     }
 
     /// Whether the agent reported the VM as failed.
@@ -301,16 +310,24 @@ impl Vm {
     /// counts until the guest releases it.
     pub fn usage(&self) -> ResourceUsage {
         let spec = &self.spec;
-        let images =
-            self.status.boot.iter().chain(&self.status.iso).map(ImageBoot::encoded_len_max);
-        let encoded = DESIRED_VM_OVERHEAD_BYTES + spec.encoded_len_max() + images.sum::<usize>();
+
         ResourceUsage {
             vms: 1,
             cpus: spec.cpus.max(spec.cpus_max.unwrap_or_default()),
             memory: spec.memory_limit().max(self.status.held_memory),
-            desired_set_bytes: ByteCount(encoded as u64),
+            desired_set_bytes: self.status.entry_bytes,
             ..self.disk_usage()
         }
+    }
+
+    /// Recomputes [`StoredVmStatus::entry_bytes`] after the spec or the images were set.
+    #[must_use]
+    pub(crate) fn measured(mut self) -> Self {
+        let images = self.status.boot.iter().chain(&self.status.iso);
+        let images: usize = images.map(ImageBoot::encoded_len_max).sum();
+        let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images;
+        self.status.entry_bytes = ByteCount(bytes as u64);
+        self
     }
 
     /// The disk space reserved for the VM.

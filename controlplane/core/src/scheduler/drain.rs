@@ -10,7 +10,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use novacron_protocol::host::Connectivity;
 use novacron_protocol::{Digest, HostId, OperationId, Timestamp, VmId};
 use uuid::Builder;
 
@@ -70,19 +69,14 @@ pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a V
             cloned.contains(&vm.meta.id).then(|| DrainAction::Wait("it is being cloned".to_owned()))
         };
         let action = blocker(state, vm, host).or_else(waits).unwrap_or_else(|| {
-            scheduler::choose_move(&planned, vm).map_or_else(
-                || {
-                    DrainAction::Blocked(format!(
-                        "no host can take it: {}",
-                        scheduler::why_no_destination(&planned, vm)
-                    ))
-                },
-                DrainAction::Migrate,
-            )
-        });
-        if let DrainAction::Migrate(to) = action {
+            let Some(to) = scheduler::choose_move(&planned, vm) else {
+                let reasons = scheduler::why_no_destination(&planned, vm);
+                return DrainAction::Blocked(format!("no host can take it: {reasons}"));
+            };
             planned.assume_placed(vm.meta.id, to);
-        }
+            DrainAction::Migrate(to)
+        });
+
         (vm, action)
     })
 }
@@ -208,11 +202,8 @@ fn blocker(state: &State, vm: &Vm, host: &Host) -> Option<DrainAction> {
             (false, _) => "it has migrated, and its old copy is being removed",
         });
     }
-    if host.status.connectivity != Connectivity::Connected {
-        return Some(DrainAction::Wait(format!(
-            "host {} is {}",
-            host.meta.name, host.status.connectivity
-        )));
+    if !host.is_connected() {
+        return Some(DrainAction::Wait(format!("{host} is {}", host.status.connectivity)));
     }
     if let Some(open) = state.open_operation_of(vm.meta.id) {
         return Some(DrainAction::Wait(format!("{} is in progress", open.spec.kind)));

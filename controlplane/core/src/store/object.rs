@@ -64,6 +64,13 @@ pub struct Object<S: Spec> {
     pub status: S::Status,
 }
 
+/// Names the object in messages, as in `VM db-1`.
+impl<S: Spec> fmt::Display for Object<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", S::NOUN, self.meta.name)
+    }
+}
+
 /// The fields that resources of all kinds have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata<Id> {

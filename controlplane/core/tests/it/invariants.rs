@@ -233,23 +233,6 @@ fn check_lists(state: &State) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    #[test]
-    fn every_history_keeps_the_invariants(steps in prop::collection::vec(test_step(), 1..120)) {
-        let mut lab = Fixture::new();
-        for n in 1..=HOSTS {
-            lab.add_host(n, 6, 4);
-            lab.offer_pools(n, &[("fast", 500, 1)]);
-        }
-        let mut previous_sets = BTreeMap::new();
-        for (step, test_step) in steps.iter().enumerate() {
-            play(&mut lab, step, test_step);
-            check(&lab.state, &mut previous_sets);
-            check_lists(&lab.state);
-        }
-        let restored = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
-        prop_assert_eq!(&restored, &lab.state, "a snapshot round trip preserves the state and its indexes");
-        prop_assert_eq!(restored.digest(), lab.state.digest());
-    }
 
     #[test]
     fn choose_agrees_with_explain_and_with_brute_force(
@@ -283,5 +266,38 @@ proptest! {
         if let Some(id) = chosen {
             lab.apply(VmCommand::Place { vm: vm(1), host: id }).unwrap();
         }
+    }
+}
+
+fn check_random_histories(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(
+        steps in prop::collection::vec(test_step(), 1..120)
+    )| {
+        let mut lab = Fixture::new();
+        for n in 1..=HOSTS {
+            lab.add_host(n, 6, 4);
+            lab.offer_pools(n, &[("fast", 500, 1)]);
+        }
+        let mut previous_sets = BTreeMap::new();
+        for (step, test_step) in steps.iter().enumerate() {
+            play(&mut lab, step, test_step);
+            check(&lab.state, &mut previous_sets);
+            check_lists(&lab.state);
+        }
+        let restored = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
+        prop_assert_eq!(&restored, &lab.state, "a snapshot round trip preserves the state and its indexes");
+        prop_assert_eq!(restored.digest(), lab.state.digest());
+    });
+}
+
+#[test]
+fn every_history_keeps_the_invariants() {
+    check_random_histories(32);
+}
+
+mod long {
+    #[test]
+    fn every_history_keeps_the_invariants() {
+        super::check_random_histories(1000);
     }
 }

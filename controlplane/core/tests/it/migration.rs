@@ -463,35 +463,6 @@ fn machine() -> Machine {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
-
-    #[test]
-    fn never_two_copies_run_nothing_written_is_lost_and_in_the_end_one_runs(
-        is_protected in any::<bool>(),
-        events in prop::collection::vec(event(), 1..200),
-    ) {
-        let mut world = World::with(if is_protected { HaPolicy::Restart } else { HaPolicy::None });
-        for event in events {
-            world.play(event);
-        }
-        let state = &world.lab.state;
-        let restored = State::from_snapshot(&state.to_snapshot().unwrap()).unwrap();
-        prop_assert_eq!(&restored, state, "the indexes match a rebuild");
-        world.settle();
-        let known = world.lab.state.vm(vm(VM)).unwrap();
-        prop_assert!(known.status.migration.is_none(), "{:?}", known.status.migration);
-        let target = known.status.target;
-        let at = usize::from(known.status.host == Some(host(2)));
-        prop_assert_eq!(world.running()[at], target == TargetState::Running);
-        prop_assert!(!world.running()[1 - at]);
-        prop_assert!(world.machines[1 - at].copy.disk.is_none(), "a copy was left behind");
-        prop_assert_eq!(world.lab.state.open_operations().count(), 0);
-        let allocated = [1, 2].map(|n| world.lab.state.host(host(n)).unwrap().status.allocated.vms);
-        prop_assert_eq!(allocated.iter().sum::<u32>(), 1);
-    }
-}
-
 /// In this history, the first attempt to remove the files fails.
 #[test]
 fn a_copy_is_not_reported_as_gone_before_its_files_are() {
@@ -687,5 +658,43 @@ fn auto_converge_follows_the_request() {
         lab.apply(VmCommand::Migrate { vm, to, auto_converge, operation, expected }).unwrap();
         assert_eq!(lab.state.auto_converges(vm), auto_converge);
         lab.apply(OperationCommand::Cancel { operation }).unwrap();
+    }
+}
+
+fn check_random_histories(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(
+        is_protected in any::<bool>(),
+        events in prop::collection::vec(event(), 1..200)
+    )| {
+        let mut world = World::with(if is_protected { HaPolicy::Restart } else { HaPolicy::None });
+        for event in events {
+            world.play(event);
+        }
+        let state = &world.lab.state;
+        let restored = State::from_snapshot(&state.to_snapshot().unwrap()).unwrap();
+        prop_assert_eq!(&restored, state, "the indexes match a rebuild");
+        world.settle();
+        let known = world.lab.state.vm(vm(VM)).unwrap();
+        prop_assert!(known.status.migration.is_none(), "{:?}", known.status.migration);
+        let target = known.status.target;
+        let at = usize::from(known.status.host == Some(host(2)));
+        prop_assert_eq!(world.running()[at], target == TargetState::Running);
+        prop_assert!(!world.running()[1 - at]);
+        prop_assert!(world.machines[1 - at].copy.disk.is_none(), "a copy was left behind");
+        prop_assert_eq!(world.lab.state.open_operations().count(), 0);
+        let allocated = [1, 2].map(|n| world.lab.state.host(host(n)).unwrap().status.allocated.vms);
+        prop_assert_eq!(allocated.iter().sum::<u32>(), 1);
+    });
+}
+
+#[test]
+fn at_most_one_copy_runs_and_no_write_is_lost() {
+    check_random_histories(48);
+}
+
+mod long {
+    #[test]
+    fn at_most_one_copy_runs_and_no_write_is_lost() {
+        super::check_random_histories(2000);
     }
 }

@@ -352,16 +352,36 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
     };
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+#[test]
+fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    lab.run_vm(1, "web", 1);
+    let old = lab.state.desired_set(host(1)).unwrap();
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let (generation, moves) = (old.generation, vec![(vm(1), Some(host(2)))]);
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
 
-    /// After all hosts have resynced, in any order, each gets the same VMs as before the loss.
-    #[test]
-    fn resync_reproduces_every_desired_set(
+    let mut lab = restored(&lab.state);
+    resync(&mut lab, 1, &old);
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+    let desired = lab.state.desired_set(host(1)).unwrap().vms;
+    assert_eq!(
+        desired.iter().map(|it| (it.id, it.target)).collect::<Vec<_>>(),
+        [(vm(1), TargetState::Absent)]
+    );
+}
+
+/// After all hosts have resynced, in any order, each gets the same VMs as before the loss.
+fn check_random_histories(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(
         moves in prop::collection::vec(test_step(), 1..60),
         backup_at in any::<prop::sample::Index>(),
-        order in Just([1, 2, 3_u128]).prop_shuffle(),
-    ) {
+        order in Just([1, 2, 3_u128]).prop_shuffle()
+    )| {
         let mut lab = Fixture::new();
         for n in 1..=HOSTS {
             lab.add_host(n, 12, 12);
@@ -391,33 +411,23 @@ proptest! {
             let known = after.state.host(host(n)).unwrap();
             let used = after.state.usage_of(known.meta.id);
             prop_assert_eq!(&known.status.allocated, &used);
+            prop_assert_eq!(used, lab.state.usage_of(host(n)));
         }
         let names: BTreeSet<_> = after.state.vms().map(|vm| vm.meta.name.clone()).collect();
         prop_assert_eq!(names.len(), after.state.vms().count(), "no name is there twice");
         let again = State::from_snapshot(&after.state.to_snapshot().unwrap()).unwrap();
         prop_assert_eq!(&again, &after.state, "derived maps included");
-    }
+    });
 }
 
 #[test]
-fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
-    let mut lab = Fixture::new();
-    lab.add_host(1, 8, 8);
-    lab.add_host(2, 8, 8);
-    lab.run_vm(1, "web", 1);
-    let old = lab.state.desired_set(host(1)).unwrap();
-    let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
-    let (generation, moves) = (old.generation, vec![(vm(1), Some(host(2)))]);
-    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
-    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+fn resync_reproduces_every_desired_set() {
+    check_random_histories(64);
+}
 
-    let mut lab = restored(&lab.state);
-    resync(&mut lab, 1, &old);
-    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
-    let desired = lab.state.desired_set(host(1)).unwrap().vms;
-    assert_eq!(
-        desired.iter().map(|it| (it.id, it.target)).collect::<Vec<_>>(),
-        [(vm(1), TargetState::Absent)]
-    );
+mod long {
+    #[test]
+    fn resync_reproduces_every_desired_set() {
+        super::check_random_histories(1000);
+    }
 }

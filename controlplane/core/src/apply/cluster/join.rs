@@ -96,9 +96,10 @@ impl Transaction<'_> {
             }
             _ if member.spec.addresses == addresses => {}
             _ => {
-                let message =
-                    format!("member {id} is already a voter at {}", member.spec.addresses.cluster);
-                return Err(Rejection::conflict(message));
+                return Err(conflict!(
+                    "member {id} is already a voter at {}",
+                    member.spec.addresses.cluster
+                ));
             }
         }
         Ok(())
@@ -137,11 +138,10 @@ impl Transaction<'_> {
     fn rejoin_host(&mut self, join: &Redemption, id: HostId) -> ApplyResult {
         let clock = self.clock;
         let host = self.require_host(id)?;
-        let message =
-            format!("host {} rejoined; its earlier certificates are revoked", host.meta.name);
+        let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
-        let returned = self.rejoined.iter().filter(|(_, at)| clock - **at < CERTIFICATE_TTL_MAX);
-        self.rejoined = returned.map(|(host, at)| (*host, *at)).collect();
+        let recent = self.rejoined.iter().filter(|(_, at)| clock - **at < CERTIFICATE_TTL_MAX);
+        self.rejoined = recent.map(|(host, at)| (*host, *at)).collect();
         self.rejoined.insert(id, clock);
         self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))

@@ -1,10 +1,9 @@
 //! Starts, cancels and finishes host drains.
 
-use novacron_protocol::host::Connectivity;
 use novacron_protocol::{HostId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
-use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::Drain;
@@ -24,13 +23,11 @@ impl Transaction<'_> {
         let name = &host.meta.name;
         if let Some(drain) = &host.status.drain {
             let open = drain.operation;
-            let message = format!("host {name} is already being drained by operation {open}");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("host {name} is already being drained by operation {open}"));
         }
-        if host.status.connectivity != Connectivity::Connected {
+        if !host.is_connected() {
             let state = host.status.connectivity;
-            let message = format!("cannot drain host {name}: it is {state}");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("cannot drain host {name}: it is {state}"));
         }
         self.begin_operation(operation, OperationKind::DrainHost, OperationSubject::Host(id))?;
         self.set_cordon(id, Some(reason))?;
@@ -80,7 +77,7 @@ impl Transaction<'_> {
     /// migration that was superseded by another request does not count as failed.
     pub(crate) fn stop_drain_for(&mut self, id: VmId, cause: &str) {
         let Some(vm) = self.vm(id).filter(|vm| vm.is_transferring()) else { return };
-        let failure = format!("VM {} {cause}", vm.meta.name);
+        let failure = format!("{vm} {cause}");
         let Some(host) = vm.status.host else { return };
         self.update_host(host, |status| {
             if let Some(drain) = &mut status.drain {

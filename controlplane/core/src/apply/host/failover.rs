@@ -12,7 +12,7 @@ use novacron_protocol::vm::{
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;
-use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationStatus, OperationSubject};
@@ -30,8 +30,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let host = self.require_host(from)?;
         if host.status.generation != generation {
-            let message = format!("the desired set of host {} has changed", host.meta.name);
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("the desired set of {host} has changed"));
         }
         self.touch_host(from);
         if !self.is_connected(from) {
@@ -100,7 +99,7 @@ impl Transaction<'_> {
         if !matches!(action, None | Some(OneShotKind::LiveUpdate { .. } | OneShotKind::Resume)) {
             let reason = "the host was lost together with the VM's disks".to_owned();
             let failed = OperationStatus::Failed { reason };
-            self.end_operations_of(OperationSubject::Vm(id), &failed);
+            self.end_operation_on(OperationSubject::Vm(id), failed);
         }
         if leftover.retention == DiskRetention::DetachedOnly {
             // Attached volumes and detached disks exist only on this host.

@@ -29,10 +29,7 @@ impl Transaction<'_> {
             FailoverScope::Protected => "its protected VMs",
             FailoverScope::All => "all its VMs",
         };
-        let message = format!(
-            "host {} confirmed down by {}: {which} may fail over",
-            host.meta.name, self.actor
-        );
+        let message = format!("{host} confirmed down by {}: {which} may fail over", self.actor);
         self.put(host);
         self.emit(EventKind::HostDown, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
@@ -50,23 +47,20 @@ impl Transaction<'_> {
         if is_disconnected
             && clock - host.status.connectivity_since < Millis::from(lease::EXPIRED_AFTER)
         {
-            let message = format!("host {name} may still run VMs; try again in half a minute");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("host {name} may still run VMs; try again in half a minute"));
         }
         if let Some(vm) =
             self.vms_on(id).find(|vm| vm.status.host == Some(id) && self.may_be_elsewhere(vm))
         {
-            let message = format!(
-                "VM {} was migrating from host {name} to an unreachable host that may be \
-                 running it; reconnect one of the two hosts first",
-                vm.meta.name
-            );
-            return Err(Rejection::conflict(message));
+            return Err(conflict!(
+                "{vm} was migrating from host {name} to an unreachable host that may be \
+                 running it; reconnect one of the two hosts first"
+            ));
         }
         let vms: Vec<(VmId, bool)> =
             self.vms_on(id).map(|vm| (vm.meta.id, vm.status.host == Some(id))).collect();
-        for (vm_id, lived_here) in vms {
-            if !lived_here {
+        for (vm_id, is_assigned) in vms {
+            if !is_assigned {
                 self.finish_migration(vm_id);
                 self.purge_if_deleted(vm_id);
                 continue;
@@ -89,7 +83,7 @@ impl Transaction<'_> {
             return;
         };
         std::mem::swap(own, &mut migration.peer);
-        let home = *own;
+        let source = *own;
         // Writes made on the destination are lost, so an operator must decide to start the VM.
         if vm.status.target != TargetState::Absent {
             vm.status.target = TargetState::Stopped;
@@ -101,17 +95,17 @@ impl Transaction<'_> {
         self.put(vm);
         self.finish_migration(id);
         self.touch(id);
-        self.change_replicas(id, |replicas| replicas.remove(home));
+        self.change_replicas(id, |replicas| replicas.remove(source));
         self.touch_replica_hosts(id);
         self.update_vm(id, |status| status.lease_generation = status.revision);
-        let home = self.host_name(Some(home));
+        let source = self.host_name(Some(source));
         let reason = format!(
-            "VM {name} returned to host {home} with its disks as of the migration: host \
+            "VM {name} returned to host {source} with its disks as of the migration: host \
              {lost} is lost"
         );
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), reason.clone());
         if self.vm(id).is_some_and(|vm| vm.status.target != TargetState::Absent) {
-            self.end_operations_of(OperationSubject::Vm(id), &OperationStatus::Failed { reason });
+            self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Failed { reason });
         }
     }
 
@@ -126,7 +120,7 @@ impl Transaction<'_> {
         // A replicated VM without a complete replica must not restart automatically with empty
         // disks.
         let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
-        let mut message = format!("VM {} lost its disk with host {name}", vm.meta.name);
+        let mut message = format!("{vm} lost its disk with host {name}");
         if vm.spec.ha != HaPolicy::Restart || has_lost_all {
             self.update_vm(id, |status| status.target = TargetState::Stopped);
         }
@@ -192,10 +186,7 @@ impl Transaction<'_> {
     fn unreachable_host(&self, id: HostId) -> Result<&Host, Rejection> {
         let host = self.require_host(id)?;
         match host.status.connectivity {
-            Connectivity::Connected => {
-                let message = format!("host {} is connected, so it is not down", host.meta.name);
-                Err(Rejection::conflict(message))
-            }
+            Connectivity::Connected => Err(conflict!("{host} is connected, so it is not down")),
             _ => Ok(host),
         }
     }

@@ -30,7 +30,7 @@ impl Transaction<'_> {
     /// that one of the lost members admitted it.
     pub(crate) fn adopt_host(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         if self.last_restore.is_none() || self.revoked.contains_key(&Peer::Host(id)) {
-            return Err(Rejection::conflict(format!("host {id} does not belong to this cluster")));
+            return Err(conflict!("host {id} does not belong to this cluster"));
         }
         if self.host(id).is_some() {
             return Ok(Outcome::Host(id));
@@ -119,8 +119,7 @@ impl Transaction<'_> {
         self.touch_host(host_id);
         let host = self.require_host(host_id)?;
         let message = format!(
-            "host {} resynced: it has {} VM(s); {} in the backup no longer exist",
-            host.meta.name,
+            "{host} resynced: it has {} VM(s); {} in the backup no longer exist",
             held.len(),
             gone.len()
         );
@@ -134,7 +133,7 @@ impl Transaction<'_> {
     fn check_needs_resync(&self, host: HostId) -> Result<(), Rejection> {
         match self.require_host(host)?.status.needs_resync {
             true => Ok(()),
-            false => Err(Rejection::conflict(format!("host {host} has already resynced"))),
+            false => Err(conflict!("host {host} has already resynced")),
         }
     }
 
@@ -215,6 +214,7 @@ impl Transaction<'_> {
                 vm.status.held_memory = old.status.held_memory;
             }
         }
+        let vm = vm.measured();
         let change = match before {
             None => "re-registered: it was created",
             Some(_) => "updated from its host: it changed",

@@ -23,7 +23,7 @@ impl Transaction<'_> {
         // The domain already runs here, so the host may be cordoned but must have the capacity.
         let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
         check_feasible(host, &reasons)?;
-        let message = format!("VM {} adopted on host {}", vm.meta.name, host.meta.name);
+        let message = format!("{vm} adopted on {host}");
         let (id, host, operation) = (new.id, host.meta.id, new.operation);
         self.begin_operation(operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;
         self.insert_vm(vm);

@@ -25,12 +25,11 @@ impl Transaction<'_> {
         let source = self.resources.vms.require_unchanged(source, expected)?;
         let status = source.display_status(&self.observed(source));
         if let Some(why) = action::copy_rejection(source.status.target, status) {
-            return Err(Rejection::conflict(format!("VM {} {why}", source.meta.name)));
+            return Err(conflict!("{source} {why}"));
         }
         self.check_not_migrating(source)?;
-        let Some(host) = source.status.host.and_then(|host| self.host(host)) else {
-            let message = format!("cannot clone VM {}: it has no host", source.meta.name);
-            return Err(Rejection::conflict(message));
+        let Some(host) = self.host_of(source) else {
+            return Err(conflict!("cannot clone {source}: it has no host"));
         };
         let boot_media = (source.status.boot.clone(), source.status.iso.clone());
         let (id, operation) = (new.id, new.operation);
@@ -49,10 +48,7 @@ impl Transaction<'_> {
             rejection.message.push_str("; a clone is created on the host of its source");
             return Err(rejection);
         }
-        let message = format!(
-            "VM {} placed on host {} as a clone of {}",
-            vm.meta.name, host.meta.name, source.meta.name
-        );
+        let message = format!("{vm} placed on {host} as a clone of {}", source.meta.name);
         let host = host.meta.id;
         self.begin_operation(operation, OperationKind::CloneVm, OperationSubject::Vm(id))?;
         self.insert_vm(vm);
@@ -76,10 +72,10 @@ impl Transaction<'_> {
         };
         match source.status.host.and_then(|host| self.vms_on(host).find(needs)) {
             None => Ok(()),
-            Some(clone) => Err(Rejection::conflict(format!(
-                "VM {} is being cloned; wait for clone {} to finish, or delete the clone",
-                source.meta.name, clone.meta.name
-            ))),
+            Some(clone) => Err(conflict!(
+                "{source} is being cloned; wait for clone {} to finish, or delete the clone",
+                clone.meta.name
+            )),
         }
     }
 

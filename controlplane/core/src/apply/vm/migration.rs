@@ -1,7 +1,7 @@
 //! Starts migrations and advances them through their phases.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{StopMode, TargetState, VmState};
+use novacron_protocol::vm::{ObservedVm, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -28,9 +28,9 @@ impl Transaction<'_> {
         let (usage, name, attempt) = (vm.usage(), vm.meta.name.clone(), vm.status.attempts + 1);
         let from = self.host_name(vm.status.host);
         let host = self.require_host(to)?;
-        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
-        let address = address.ok_or_else(|| Rejection::conflict("the host has no address"))?;
-        let message = format!("VM {name} is migrating from host {from} to host {}", host.meta.name);
+        let address = host.address();
+        let address = address.ok_or_else(|| conflict!("the host has no address"))?;
+        let message = format!("VM {name} is migrating from host {from} to {host}");
         let (revision, phase) = (host.status.generation, Phase::Transferring);
         let migration = Migration { attempt, peer: to, revision, address, phase, auto_converge };
         self.begin_operation(operation, OperationKind::MigrateVm, OperationSubject::Vm(id))?;
@@ -66,7 +66,7 @@ impl Transaction<'_> {
                 }
                 _ => format!("VM {name} is migrating"),
             };
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("{message}"));
         }
         Ok(())
     }
@@ -79,23 +79,20 @@ impl Transaction<'_> {
         if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) =
             vm.readiness(&self.observed(vm))
         {
-            let message = format!("VM {name} cannot migrate: {reason}");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("VM {name} cannot migrate: {reason}"));
         }
         if let Some(open) = self.open_operation_of(vm.meta.id) {
-            let message =
-                format!("{} of VM {name} is in progress; cancel it or wait", open.spec.kind);
-            return Err(Rejection::conflict(message));
+            return Err(conflict!(
+                "{} of VM {name} is in progress; cancel it or wait",
+                open.spec.kind
+            ));
         }
         if self.is_being_cloned(vm) {
-            return Err(Rejection::conflict(format!(
-                "VM {name} cannot migrate: it is being cloned"
-            )));
+            return Err(conflict!("VM {name} cannot migrate: it is being cloned"));
         }
-        let host = vm.status.host.and_then(|host| self.host(host));
+        let host = self.host_of(vm);
         if host.is_some_and(|host| host.status.connectivity == Connectivity::Down) {
-            let message = format!("VM {name} cannot migrate: its host is down");
-            return Err(Rejection::conflict(message));
+            return Err(conflict!("VM {name} cannot migrate: its host is down"));
         }
         Ok(())
     }
@@ -111,13 +108,12 @@ impl Transaction<'_> {
             }
             let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
             let reasons = reasons.join("; ");
-            let message =
-                format!("host {} cannot take VM {}: {reasons}", host.meta.name, vm.meta.name);
+            let message = format!("{host} cannot take {vm}: {reasons}");
             return Err(infeasible(message));
         }
         scheduler::choose_move(self, vm).ok_or_else(|| {
             let reasons = scheduler::why_no_destination(self, vm);
-            infeasible(format!("no host can take VM {}: {reasons}", vm.meta.name))
+            infeasible(format!("no host can take {vm}: {reasons}"))
         })
     }
 
@@ -138,7 +134,7 @@ impl Transaction<'_> {
                 let reason = format!("migration aborted: {reason}");
                 if self.open_operation_of(id).is_some_and(|it| it.spec.kind.is_migration()) {
                     let failed = OperationStatus::Failed { reason };
-                    self.end_operations_of(OperationSubject::Vm(id), &failed);
+                    self.end_operation_on(OperationSubject::Vm(id), failed);
                 }
                 self.start_cleanup(id);
             }
@@ -162,7 +158,6 @@ impl Transaction<'_> {
 
     /// Makes the migration destination the VM's host.
     fn switch_over(&mut self, id: VmId) {
-        let clock = self.clock;
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let (Some(from), Some(mut migration)) = (vm.status.host, vm.status.migration.take()) else {
             return;
@@ -181,17 +176,9 @@ impl Transaction<'_> {
         // Revisions are per host. A pending hardware change must stay newer than the definition on
         // the destination.
         vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
-        vm.status.seen = Some(VmReport {
-            state,
-            revision: none,
-            restarts: vm.status.restarts,
-            reason: String::new(),
-            at: clock,
-            actions: vm.status.actions,
-            action_failure: String::new(),
-            defined: none,
-            has_snapshots: false,
-        });
+        let (restarts, actions) = (vm.status.restarts, vm.status.actions);
+        let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };
+        vm.status.seen = Some(VmReport::new(&assumed, self.clock));
         let (name, own) = (vm.meta.name.clone(), migration.peer);
         self.put(vm);
         migration.peer = from;

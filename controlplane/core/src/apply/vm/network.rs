@@ -21,8 +21,7 @@ impl Transaction<'_> {
             let Some(address) = nic.mac.filter(is_new) else { continue };
             let mut users = self.resources.vms.with_key(&VmKey::MacAddress(address));
             if let Some(other) = users.find(|vm| vm.meta.id != id) {
-                let message =
-                    format!("VM {} already has a NIC with address {address}", other.meta.name);
+                let message = format!("{other} already has a NIC with address {address}");
                 return Err(Rejection::invalid(&format!("networks/{at}/mac"), message));
             }
         }

@@ -8,7 +8,7 @@ use novacron_protocol::{HostId, VmId};
 
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
-use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::vm::Vm;
@@ -21,17 +21,16 @@ impl Transaction<'_> {
         let vm = self.resources.vms.require(id)?;
         if vm.spec.replicate.is_none() || vm.status.host.is_none() || vm.status.migration.is_some()
         {
-            return Err(Rejection::conflict(format!(
-                "cannot place a replica of VM {}: it is unreplicated, unplaced or migrating",
-                vm.meta.name
-            )));
+            return Err(conflict!(
+                "cannot place a replica of {vm}: it is unreplicated, unplaced or migrating"
+            ));
         }
         let host = self.require_host(host_id)?;
         check_feasible(host, &scheduler::reasons_against_replica(self, vm, host))?;
-        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
-        let address = address.ok_or_else(|| Rejection::conflict("the host has no address"))?;
+        let address = host.address();
+        let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
-        let message = format!("replica of VM {} placed on host {}", vm.meta.name, host.meta.name);
+        let message = format!("replica of {vm} placed on {host}");
         let disk = vm.usage().disk;
         self.change_replicas(id, |replicas| {
             replicas.direct_to(Replica { host: host_id, address, at: None, disk });
@@ -109,8 +108,7 @@ impl Transaction<'_> {
     /// Whether `replica_host` may have the only surviving copy of the disks of `vm`.
     pub(crate) fn is_only_in_replica(&self, vm: &Vm, replica_host: HostId) -> bool {
         let is_reachable = vm.status.host.is_some_and(|host| self.is_connected(host));
-        !is_reachable
-            && vm.status.replicas.complete().is_some_and(|whole| whole.host == replica_host)
+        !is_reachable && vm.status.replicas.complete().is_some_and(|it| it.host == replica_host)
     }
 
     /// Drops all replicas on a host that is being removed.

@@ -59,7 +59,7 @@ impl Transaction<'_> {
             && report.action_failure.is_empty();
         let differs = |seen: &VmReport| seen.state != report.state || seen.reason != report.reason;
         if vm.status.seen.as_ref().is_none_or(differs) {
-            let mut message = format!("VM {} is {}", vm.meta.name, report.state);
+            let mut message = format!("{vm} is {}", report.state);
             if !report.reason.is_empty() {
                 message = format!("{message}: {}", report.reason);
             }
@@ -82,7 +82,7 @@ impl Transaction<'_> {
             self.start_cleanup(report.id);
         }
         if let Some(result) = result {
-            self.end_operations_of(OperationSubject::Vm(report.id), &result);
+            self.end_operation_on(OperationSubject::Vm(report.id), result);
         }
         self.observe_disk_origin(report.id, report.state);
         if target == TargetState::Absent && report.state == VmState::Absent && phase.is_none() {

@@ -45,8 +45,7 @@ impl Transaction<'_> {
         }
         let iso = spec.iso.map(|id| image(id, "iso")).transpose()?;
         if let Some(iso) = iso.filter(|iso| iso.spec.boot.file(FileRole::RawDisk).is_none()) {
-            let message =
-                format!("image {} cannot be used as a CD-ROM: it has no raw disk", iso.meta.name);
+            let message = format!("{iso} cannot be used as a CD-ROM: it has no raw disk");
             return Err(Rejection::invalid("iso", message));
         }
         let pools = spec
@@ -72,7 +71,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
         if let Some(reason) = action::edit_rejection(vm.status.target) {
-            return Err(Rejection::conflict(format!("VM {} {reason}", vm.meta.name)));
+            return Err(conflict!("{vm} {reason}"));
         }
         self.check_not_migrating(vm)?;
         let (boot, iso) = self.check_spec(spec)?;
@@ -88,20 +87,21 @@ impl Transaction<'_> {
         let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
         changed.meta.labels = spec.labels.clone();
         (changed.status.boot, changed.status.iso) = (boot, iso);
+        changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
         changed.status.action = self.live_update(vm, spec, effect);
         changed.status.actions += u32::from(changed.status.action.is_some());
         check_no_data_loss(vm, &changed)?;
         let before = vm.usage();
         let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
-        if let Some(host) = vm.status.host.and_then(|host| self.host(host)) {
+        if let Some(host) = self.host_of(vm) {
             check_feasible(host, &scheduler::reasons_against_resize(&changed, host, &before))?;
             if changed.spec.memory_limit() < before.memory {
                 changed.status.held_memory = before.memory;
             }
         }
         self.begin_operation(operation, OperationKind::EditVm, OperationSubject::Vm(id))?;
-        let message = format!("VM {}: {} accepted", changed.meta.name, OperationKind::EditVm);
+        let message = format!("{changed}: {} accepted", OperationKind::EditVm);
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         if let Some(host) = changed.status.host {
             self.release(host, &before);
@@ -135,7 +135,7 @@ impl Transaction<'_> {
     ) -> Option<OneShotKind> {
         // Each edit retries the release of detached disks.
         let is_releasing = !vm.status.detached.is_empty();
-        let is_adjusted = match vm.display_status(&self.observed(vm)) {
+        let is_needed = match vm.display_status(&self.observed(vm)) {
             VmStatus::Running | VmStatus::Paused => {
                 effect >= Some(ChangeEffect::Live) || is_releasing
             }
@@ -144,7 +144,7 @@ impl Transaction<'_> {
             _ => false,
         };
         let complete = effect == Some(ChangeEffect::Live) && !vm.needs_restart();
-        is_adjusted.then_some(OneShotKind::LiveUpdate { complete })
+        is_needed.then_some(OneShotKind::LiveUpdate { complete })
     }
 
     /// Drops a VM's replicas. A VM that was waiting to start from one gets fresh disks instead.
@@ -173,17 +173,15 @@ impl Transaction<'_> {
         let may_detach = vm.status.origin == DiskOrigin::Replica && vm.has_failed();
         let changes = !attached.is_empty() || !(detached.is_empty() || may_detach);
         if vm.status.origin != DiskOrigin::Image && changes {
-            let message = format!("the disks of VM {} are still being copied", vm.meta.name);
-            return Err(Rejection::conflict(message).on("disks"));
+            return Err(conflict!("the disks of {vm} are still being copied").on("disks"));
         }
         let is_held = |name: &&Name| vm.status.detached.iter().any(|(held, _)| held == *name);
         if let Some(name) = attached.iter().find(is_held) {
-            let message = format!(
-                "VM {} has not released its previous disk {name} yet; use another name or \
-                 restart the VM",
-                vm.meta.name
-            );
-            return Err(Rejection::conflict(message).on("disks"));
+            return Err(conflict!(
+                "{vm} has not released its previous disk {name} yet; use another name or \
+                 restart the VM"
+            )
+            .on("disks"));
         }
         Ok(())
     }

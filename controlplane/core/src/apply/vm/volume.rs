@@ -34,10 +34,7 @@ impl Transaction<'_> {
                 return reject("volume", format!("volume {name} is being deleted"));
             }
             if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != id) {
-                return reject(
-                    "volume",
-                    format!("VM {} has claimed volume {name}", user.meta.name),
-                );
+                return reject("volume", format!("{user} has claimed volume {name}"));
             }
             if host.is_some_and(|host| host != volume_host.meta.id) {
                 let (there, here) = (&volume_host.meta.name, self.host_name(host));
@@ -69,8 +66,8 @@ impl Transaction<'_> {
         if let Some(volume) = deleted {
             if let Some(user) = self.volume_user(volume) {
                 let name = self.volume(volume).map_or("", |(_, volume)| volume.name.as_str());
-                let message = format!("VM {} has claimed volume {name}", user.meta.name);
-                return Err(Rejection::conflict(format!("{message}; detach it first")));
+                let message = format!("{user} has claimed volume {name}");
+                return Err(conflict!("{message}; detach it first"));
             }
             let host = self.require_host(id)?;
             if host.volume(volume).is_some() && !host.status.deleted.contains(&volume) {
