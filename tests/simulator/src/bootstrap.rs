@@ -16,7 +16,7 @@ use novacron_protocol::{
 };
 use uuid::Uuid;
 
-use crate::release;
+use crate::env::release;
 
 const SECRET: Digest = Digest([1; 32]);
 

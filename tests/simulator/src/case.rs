@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::faults::{self, Fault, FaultKind};
-use crate::rng::SimRng;
+use crate::env::faults::{self, Fault, FaultKind};
+use crate::env::rng::SimRng;
 
 /// Fault-free period at the start, in which the cluster forms.
 const WARM_UP: Duration = Duration::from_secs(3);

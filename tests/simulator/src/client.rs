@@ -15,8 +15,8 @@ use self::fleet::FleetWorkload;
 use self::names::NameWorkload;
 use crate::case::TestCase;
 use crate::checks::{RegisterOp, RequestRecord};
-use crate::release;
-use crate::rng::SimRng;
+use crate::env::release;
+use crate::env::rng::SimRng;
 
 /// A request to a member.
 #[derive(Debug, Clone)]

@@ -1,6 +1,10 @@
-//! The simulated environment: clocks, disks and the network.
+//! The simulated environment: clocks, disks, the network, releases, faults and tracing.
 
 pub mod clock;
 pub mod disk;
+pub mod faults;
 pub mod network;
+pub mod release;
+pub mod rng;
 pub mod sessions;
+pub mod trace;

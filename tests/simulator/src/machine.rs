@@ -19,7 +19,7 @@ use self::fencer::Fencer;
 use self::hypervisor::Hypervisor;
 use self::reporter::Reporter;
 use crate::bootstrap;
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 #[derive(Debug)]
 pub struct Machine {

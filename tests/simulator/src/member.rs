@@ -25,7 +25,7 @@ use crate::checks::recorder::{LogWrite, LogWrites, Recorder};
 use crate::client::ClientReply;
 use crate::env::clock::Clock;
 use crate::env::disk::SimDisk;
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 /// A member's machine, which outlives its process.
 #[derive(Debug)]

@@ -17,11 +17,11 @@ use crate::case::TestCase;
 use crate::checks::{Checks, Invariant, Violation};
 use crate::client::{Client, ClientReply, Send};
 use crate::env::network::{Network, Node};
+use crate::env::rng::SimRng;
 use crate::env::sessions::{SessionKey, Sessions};
+use crate::env::trace::TraceLog;
 use crate::machine::{AgentWork, Machine};
 use crate::member::{Caller, Member};
-use crate::rng::SimRng;
-use crate::trace::TraceLog;
 use crate::world::queue::EventQueue;
 
 /// All simulated nodes and checks of one test case.

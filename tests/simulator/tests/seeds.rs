@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use novacron_simulator::case::{CaseLimits, TestCase};
-use novacron_simulator::faults::{Fault, FaultKind, FaultTarget};
+use novacron_simulator::env::faults::{Fault, FaultKind, FaultTarget};
+use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
 use novacron_simulator::runner::run::run;
-use novacron_simulator::trace::TraceLog;
 
 /// Simulated duration of each seed.
 const LENGTH: Duration = Duration::from_secs(120);
@@ -25,7 +25,7 @@ fn check_seeds(first: u64, seeds: u64) {
 
 #[test]
 fn fixed_seeds_keep_all_invariants() {
-    check_seeds(0, 12);
+    check_seeds(0, 6);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use novacron_protocol::{ByteCount, OperationId, VcpuCount, VmId};
 use super::{ClientIntent, ClientReply};
 use crate::bootstrap;
 use crate::case::TestCase;
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 /// Maximum number of VMs per client.
 const VMS_MAX: usize = 5;

@@ -11,7 +11,7 @@ use novacron_protocol::{Digest, Name, UserId};
 
 use super::{ClientIntent, ClientReply};
 use crate::checks::{RegisterOp, RegisterResult};
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 /// Number of names in use at a time. Names rotate, which keeps each history short.
 const NAMES: u64 = 3;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use novacron_controlplane::raft::{Disk, DiskFile, SECTOR_BYTES};
 
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 /// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
 use super::calls::DriverResponse;
-use crate::release;
+use crate::env::release;
 
 /// These timeouts match the production defaults.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
@@ -197,9 +197,11 @@ impl LeaderTerm {
         output: &mut LeaderOutput,
     ) {
         for AgentSession { machine, host, session } in connected {
-            let Some(set) = state.desired_set(*host) else { continue };
-            let latest = (*session, set.generation);
-            if self.sent_sets.insert(*host, latest) != Some(latest) {
+            let Some(known) = state.host(*host) else { continue };
+            let latest = (*session, known.status.generation);
+            if self.sent_sets.insert(*host, latest) != Some(latest)
+                && let Some(set) = state.desired_set(*host)
+            {
                 output
                     .messages
                     .push((*machine, ToAgent::Desired(SignedDesiredSet::unsigned(&set))));

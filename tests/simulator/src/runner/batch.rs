@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 
 use crate::case::{CaseLimits, TestCase};
+use crate::env::trace::TraceLog;
 use crate::runner::run::{Failure, run};
-use crate::trace::TraceLog;
 use crate::world::RunSummary;
 
 /// A test case with its result.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::case::TestCase;
 use crate::checks::{Invariant, Violation};
-use crate::trace::TraceLog;
+use crate::env::trace::TraceLog;
 use crate::world::{RunSummary, World};
 
 /// An invariant violation and its simulation time.

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::case::TestCase;
 use crate::checks::Invariant;
+use crate::env::trace::TraceLog;
 use crate::runner::run::{Failure, run};
-use crate::trace::TraceLog;
 
 /// Searches for up to `budget` for a smaller case that violates the same invariant.
 pub fn shrink(case: &TestCase, failure: &Failure, budget: Duration) -> TestCase {

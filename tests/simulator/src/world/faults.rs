@@ -7,9 +7,9 @@ use novacron_protocol::version::SUPPORTED;
 use super::{Event, World};
 use crate::checks::Violation;
 use crate::env::disk::SurvivingWrites;
+use crate::env::faults::{FaultKind, FaultTarget};
 use crate::env::network::NetworkConditions;
-use crate::faults::{FaultKind, FaultTarget};
-use crate::release;
+use crate::env::release;
 
 impl World {
     pub(super) fn begin_fault(&mut self, number: usize) -> Result<(), Violation> {

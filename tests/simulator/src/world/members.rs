@@ -15,12 +15,12 @@ use crate::case::TestCase;
 use crate::checks::{Invariant, Violation};
 use crate::client::ClientReply;
 use crate::env::disk::SurvivingWrites;
+use crate::env::faults::FaultKind;
 use crate::env::network::Node;
-use crate::faults::FaultKind;
+use crate::env::rng::SimRng;
 use crate::member::{
     Admission, AgentSession, LeaderOutput, Member, MemberProcess, MemberTurn, Peers,
 };
-use crate::rng::SimRng;
 
 /// Delay between a message's arrival and the next driver iteration, which batches messages.
 const REACTION: Duration = Duration::from_micros(40);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::env::disk::SurvivingWrites;
-use crate::rng::SimRng;
+use crate::env::rng::SimRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
