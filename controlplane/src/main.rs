@@ -33,6 +33,10 @@ const REMOVED: u8 = 77;
 #[derive(Debug, Parser)]
 #[command(name = "novacron-controlplane", version, propagate_version = true)]
 struct Arguments {
+    /// Read this configuration file; `controlplane.d/*.toml` beside it and NOVACRON_* variables
+    /// override it
+    #[arg(long, global = true, default_value = "/etc/novacron/controlplane.toml")]
+    config: PathBuf,
     #[command(subcommand)]
     command: MemberCommand,
 }
@@ -41,16 +45,12 @@ struct Arguments {
 enum MemberCommand {
     /// Create a cluster with this machine as its first member, and print the admin token
     Init {
-        #[command(flatten)]
-        source: ConfigSource,
         /// Set the name of the cluster
         #[arg(long, default_value = "novacron")]
         cluster_name: Name,
     },
     /// Join an existing cluster as an additional member
     Join {
-        #[command(flatten)]
-        source: ConfigSource,
         /// Use this join token, from `novacron token create --role member`
         #[arg(env = "NOVACRON_TOKEN", hide_env_values = true)]
         token: String,
@@ -59,8 +59,6 @@ enum MemberCommand {
     ///
     /// Stop the member first. Without --accept-data-loss-in, only the recovery plan is printed.
     Recover {
-        #[command(flatten)]
-        source: ConfigSource,
         /// Confirm the recovery by giving the cluster's name
         #[arg(long, value_name = "CLUSTER")]
         accept_data_loss_in: Option<Name>,
@@ -70,8 +68,6 @@ enum MemberCommand {
     /// Stop all remaining members of the old control plane first. Hosts reconnect automatically if
     /// this member has the address of a former member. VMs are not affected.
     Restore {
-        #[command(flatten)]
-        source: ConfigSource,
         /// Read this backup from `novacron cluster backup`, or `-` for standard input
         backup: PathBuf,
         /// Decrypt with this key file instead of prompting for a passphrase
@@ -83,10 +79,7 @@ enum MemberCommand {
         to_index: Option<LogIndex>,
     },
     /// Run the member
-    Run {
-        #[command(flatten)]
-        source: ConfigSource,
-    },
+    Run,
     /// Inspect the configuration
     Config {
         #[command(subcommand)]
@@ -97,23 +90,12 @@ enum MemberCommand {
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
     /// Validate the configuration
-    Check {
-        #[command(flatten)]
-        source: ConfigSource,
-    },
-}
-
-#[derive(Debug, clap::Args)]
-struct ConfigSource {
-    /// Read this configuration file; `controlplane.d/*.toml` beside it and NOVACRON_* variables
-    /// override it
-    #[arg(long, default_value = "/etc/novacron/controlplane.toml")]
-    config: PathBuf,
+    Check,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match execute(arguments.command) {
+    match execute(&arguments.config, arguments.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -126,27 +108,27 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(command: MemberCommand) -> anyhow::Result<()> {
+fn execute(config_path: &Path, command: MemberCommand) -> anyhow::Result<()> {
     match command {
-        MemberCommand::Init { source, cluster_name } => init(&source, cluster_name),
-        MemberCommand::Join { source, token } => join(&source, &token),
-        MemberCommand::Recover { source, accept_data_loss_in } => {
-            recover(&source, accept_data_loss_in.as_ref())
+        MemberCommand::Init { cluster_name } => init(config_path, cluster_name),
+        MemberCommand::Join { token } => join(config_path, &token),
+        MemberCommand::Recover { accept_data_loss_in } => {
+            recover(config_path, accept_data_loss_in.as_ref())
         }
-        MemberCommand::Restore { source, backup, key_file, to_index } => {
-            restore(&source, &backup, key_file.as_deref(), to_index)
+        MemberCommand::Restore { backup, key_file, to_index } => {
+            restore(config_path, &backup, key_file.as_deref(), to_index)
         }
-        MemberCommand::Run { source } => run(&source),
-        MemberCommand::Config { command: ConfigCommand::Check { source } } => {
-            let config = Config::load(&source.config)?;
-            println!("{} is valid: {:?}", source.config.display(), config.addresses()?);
+        MemberCommand::Run => run(config_path),
+        MemberCommand::Config { command: ConfigCommand::Check } => {
+            let config = Config::load(config_path)?;
+            println!("{} is valid: {:?}", config_path.display(), config.addresses()?);
             Ok(())
         }
     }
 }
 
-fn init(source: &ConfigSource, name: Name) -> anyhow::Result<()> {
-    let config = load(source)?;
+fn init(config_path: &Path, name: Name) -> anyhow::Result<()> {
+    let config = load(config_path)?;
     let created =
         bootstrap::init(&config, name, &Clock::start()).context("cannot create the cluster")?;
     println!("cluster  {}", created.cluster);
@@ -154,21 +136,21 @@ fn init(source: &ConfigSource, name: Name) -> anyhow::Result<()> {
     println!("context  {}", created.context.display());
     println!();
     println!("The token is shown only now; the context file holds it for `novacron --config`.");
-    print_next_steps(source);
+    print_next_steps(config_path);
     Ok(())
 }
 
-fn join(source: &ConfigSource, token: &str) -> anyhow::Result<()> {
-    let config = load(source)?;
+fn join(config_path: &Path, token: &str) -> anyhow::Result<()> {
+    let config = load(config_path)?;
     let token: JoinToken = token.parse()?;
     let member = runtime()?.block_on(bootstrap::join(&config, &token)).context("cannot join")?;
     println!("member   {member}");
-    print_next_steps(source);
+    print_next_steps(config_path);
     Ok(())
 }
 
-fn recover(source: &ConfigSource, confirmed: Option<&Name>) -> anyhow::Result<()> {
-    let config = load(source)?;
+fn recover(config_path: &Path, confirmed: Option<&Name>) -> anyhow::Result<()> {
+    let config = load(config_path)?;
     let recovery = runtime()?.block_on(QuorumRecovery::examine(&config, &Clock::start()));
     let recovery = recovery.context("cannot recover the cluster")?;
     let plan = recovery.plan().clone();
@@ -177,7 +159,7 @@ fn recover(source: &ConfigSource, confirmed: Option<&Name>) -> anyhow::Result<()
         println!("No changes were made. To proceed, run:");
         println!(
             "  {PROGRAM} recover --config {} --accept-data-loss-in {}",
-            source.config.display(),
+            config_path.display(),
             plan.cluster
         );
         return Ok(());
@@ -185,19 +167,17 @@ fn recover(source: &ConfigSource, confirmed: Option<&Name>) -> anyhow::Result<()
     recovery.execute(&config, confirmed).context("cannot recover the cluster")?;
     println!("{} is the only voter of {} now. Next:", plan.member, plan.cluster);
     println!("  systemctl start novacron-controlplane");
-    println!(
-        "  novacron member add        # for each additional member, until there are three voters"
-    );
+    println!("  novacron member add        # for each new member, until there are three");
     Ok(())
 }
 
 fn restore(
-    source: &ConfigSource,
+    config_path: &Path,
     backup: &Path,
     key_file: Option<&Path>,
     to: Option<LogIndex>,
 ) -> anyhow::Result<()> {
-    let config = load(source)?;
+    let config = load(config_path)?;
     let input: Box<dyn Read> = match backup.as_os_str() == "-" {
         true => Box::new(std::io::stdin()),
         false => Box::new(
@@ -222,13 +202,13 @@ fn restore(
         "NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that remain; their logs are obsolete."
     );
     println!("Users, hosts and tokens that were removed after the backup have been restored too.");
-    print_next_steps(source);
+    print_next_steps(config_path);
     Ok(())
 }
 
-fn run(source: &ConfigSource) -> anyhow::Result<()> {
+fn run(config_path: &Path) -> anyhow::Result<()> {
     log::start();
-    let config = load(source)?;
+    let config = load(config_path)?;
     let result = runtime()?.block_on(run::run(config));
     if let Err(error) = &result {
         tracing::error!(%error, "member failed");
@@ -236,13 +216,13 @@ fn run(source: &ConfigSource) -> anyhow::Result<()> {
     result.context("cannot run the member")
 }
 
-fn print_next_steps(source: &ConfigSource) {
+fn print_next_steps(config_path: &Path) {
     println!("Next: systemctl start novacron-controlplane");
-    println!("      or, without systemd: {PROGRAM} run --config {}", source.config.display());
+    println!("      or, without systemd: {PROGRAM} run --config {}", config_path.display());
 }
 
-fn load(source: &ConfigSource) -> anyhow::Result<Config> {
-    let config = Config::load(&source.config)?;
+fn load(config_path: &Path) -> anyhow::Result<Config> {
+    let config = Config::load(config_path)?;
     check_user(&config.data_dir)?;
     Ok(config)
 }

@@ -6,5 +6,10 @@ pub(crate) mod counts;
 pub(crate) mod extract;
 pub(crate) mod page;
 pub(crate) mod problem;
-pub(crate) mod response;
+mod response;
 pub mod server;
+
+pub(crate) use extract::{Json, OptionalJson, QueryParams};
+pub(crate) use problem::ApiError;
+pub(crate) use response::{ApiResponse, ApiResult};
+pub(crate) use server::ShutdownSignal;

@@ -72,38 +72,71 @@ pub struct NewCluster {
 /// # Errors
 /// If the directory already contains a member or cannot be written.
 pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, BootstrapError> {
-    let addresses = config.addresses()?;
     let dir = prepare(&config.data_dir)?;
     let cluster = ClusterId::from_uuid(Uuid::now_v7());
-    let member = MemberId(1);
-    let authority = ClusterAuthority::create(cluster)?;
-    let request = KeyRequest::generate()?;
-    let ips = [addresses.cluster.ip(), addresses.api.ip()];
-    let certificate =
-        authority.sign_member(request.csr(), member, &ips, config.certificate_ttl())?;
-    let key = key_digest(request.csr())?;
-    let identity = request.into_identity(&certificate, authority.certificate())?;
-
-    let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
-    let user = Manifest::new(
-        admin.user,
-        "admin".parse().expect("admin is a name"),
-        UserSpec { role: Role::Admin, secret: admin.secret.digest() },
-    );
-    let member = Manifest::new(member, config.member_name()?, MemberSpec { addresses, key });
-    let command = ClusterCommand::Initialise { cluster, name, member, admin: user }.into();
+    let first = FirstMember::new(config, ClusterAuthority::create(cluster)?, MemberId(1), "admin")?;
+    let (member, admin) = (first.member.clone(), first.admin.clone());
+    let command = ClusterCommand::Initialise { cluster, name, member, admin }.into();
     let envelope =
         Envelope { version: SUPPORTED.newest, ..Envelope::system(clock.timestamp(), command) };
     let mut state = State::default();
     state.apply(FIRST_INDEX, &envelope).map_err(unexpected)?;
-    write_first_log(&dir, &state, MemberId(1), FIRST_TERM)?;
+    let context = first.save(&dir, &state, FIRST_TERM)?;
+    Ok(NewCluster { cluster, admin: first.token, context })
+}
 
-    authority.save(&dir)?;
-    let context = dir.join("admin.toml");
-    let endpoint = format!("https://{}", addresses.api);
-    write_context(&context, &endpoint, &admin, &authority.certificate_pem())?;
-    identity.save(&dir)?;
-    Ok(NewCluster { cluster, admin, context })
+/// Credentials of the first member and the admin of a new or restored cluster.
+pub(crate) struct FirstMember {
+    pub(crate) member: Manifest<MemberSpec>,
+    pub(crate) admin: Manifest<UserSpec>,
+    token: BearerToken,
+    authority: ClusterAuthority,
+    identity: Identity,
+}
+
+impl FirstMember {
+    /// Generates a certificate for member `id` and a token for the user named `admin`.
+    pub(crate) fn new(
+        config: &Config,
+        authority: ClusterAuthority,
+        id: MemberId,
+        admin: &str,
+    ) -> Result<Self, BootstrapError> {
+        let (addresses, request) = (config.addresses()?, KeyRequest::generate()?);
+        let ips = [addresses.cluster.ip(), addresses.api.ip()];
+        let signed = authority.sign_member(request.csr(), id, &ips, config.certificate_ttl())?;
+        let key = key_digest(request.csr())?;
+        let identity = request.into_identity(&signed, authority.certificate())?;
+        let member = Manifest::new(id, config.member_name()?, MemberSpec { addresses, key });
+        let token = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
+        let user = UserSpec { role: Role::Admin, secret: token.secret.digest() };
+        let admin = Manifest::new(token.user, admin.parse().map_err(unexpected)?, user);
+        Ok(Self { member, admin, token, authority, identity })
+    }
+
+    /// Writes the credentials and a single-voter Raft log that starts with a snapshot of `state`.
+    /// Returns the path of the admin's CLI context file.
+    pub(crate) fn save(
+        &self,
+        dir: &Path,
+        state: &State,
+        term: Term,
+    ) -> Result<PathBuf, BootstrapError> {
+        let (snapshot, hard_state) =
+            StoredSnapshot::single_voter(state, self.member.id, term).map_err(unexpected)?;
+        SegmentStore::create(&log_path(dir), &snapshot, hard_state)?;
+        self.authority.save(dir)?;
+        let endpoint = format!("https://{}", self.member.spec.addresses.api);
+        let (admin, ca_pem) = (&self.token, self.authority.certificate_pem());
+        let text = format!(
+            "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
+             endpoints = [\"{endpoint}\"]\ntoken = \"{admin}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
+        );
+        let context = dir.join("admin.toml");
+        write_file(&context, text.as_bytes())?;
+        self.identity.save(dir)?;
+        Ok(context)
+    }
 }
 
 /// Joins the cluster of `token` as an additional member.
@@ -128,16 +161,12 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
         JoinResponse::Member(welcome) => welcome,
         JoinResponse::Rejected(rejection) => return Err(rejection.into()),
         JoinResponse::Host(_) => {
-            return Err(BootstrapError::Unexpected(
-                "the cluster sent a join response for a host, not a member".into(),
-            ));
+            return Err(unexpected("the cluster sent a join response for a host, not a member"));
         }
     };
     let identity = request.into_identity(&welcome.certificate, &welcome.ca)?;
     if identity.peer() != Peer::Member(welcome.member) {
-        return Err(BootstrapError::Unexpected(
-            "the cluster issued a certificate for a different member".into(),
-        ));
+        return Err(unexpected("the cluster issued a certificate for a different member"));
     }
     SegmentStore::create(&log_path(&dir), &StoredSnapshot::default(), HardState::default())?;
     ClusterAuthority::from_parts(&welcome.ca, &welcome.ca_key)?.save(&dir)?;
@@ -202,32 +231,6 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file(error)),
         _ => Ok(dir.to_owned()),
     }
-}
-
-/// Creates a single-voter Raft log that starts with a snapshot of `state`.
-pub(crate) fn write_first_log(
-    dir: &Path,
-    state: &State,
-    member: MemberId,
-    term: Term,
-) -> Result<(), BootstrapError> {
-    let (snapshot, hard_state) =
-        StoredSnapshot::single_voter(state, member, term).map_err(unexpected)?;
-    SegmentStore::create(&log_path(dir), &snapshot, hard_state)?;
-    Ok(())
-}
-
-pub(crate) fn write_context(
-    path: &Path,
-    endpoint: &str,
-    admin: &BearerToken,
-    ca_pem: &str,
-) -> Result<(), BootstrapError> {
-    let text = format!(
-        "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
-         endpoints = [\"{endpoint}\"]\ntoken = \"{admin}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
-    );
-    write_file(path, text.as_bytes())
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {

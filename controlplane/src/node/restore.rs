@@ -5,7 +5,7 @@
 //! The identity file is written last, as in bootstrap.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -13,21 +13,15 @@ use novacron_backup::{
     Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest, ImageInclusion,
 };
 use novacron_controlplane_core::apply::RestoreParams;
-use novacron_controlplane_core::command::Manifest;
-use novacron_controlplane_core::resources::member::MemberSpec;
-use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::{Rejection, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::wire::raft::RaftEntry;
-use novacron_protocol::{Digest, ImageId, LogIndex, MemberId, Term, UserId};
-use novacron_transport::pki::authority::key_digest;
-use novacron_transport::{ClusterAuthority, KeyRequest};
+use novacron_protocol::{Digest, ImageId, LogIndex, MemberId, Term};
+use novacron_transport::ClusterAuthority;
 use tokio::runtime::Runtime;
-use uuid::Uuid;
 
-use crate::api::auth::bearer::BearerToken;
 use crate::backup::LOG_FORMAT;
 use crate::blobs::{BlobError, BlobStore};
 use crate::config::Config;
@@ -86,7 +80,6 @@ pub fn restore(
     clock: &Clock,
     runtime: &Runtime,
 ) -> Result<RestoreSummary, RestoreError> {
-    let addresses = config.addresses().map_err(BootstrapError::from)?;
     let mut archive = Archive::open(novacron_backup::open(backup, key)?)?;
     let about = archive.about().clone();
     let (first, last) = (about.first_index, about.last_index);
@@ -100,14 +93,7 @@ pub fn restore(
 
     let at = clock.timestamp();
     let member = state.first_member_after(at);
-    let request = KeyRequest::generate().map_err(BootstrapError::from)?;
-    let ips = [addresses.cluster.ip(), addresses.api.ip()];
-    let ttl = config.certificate_ttl();
-    let signed = authority.sign_member(request.csr(), member, &ips, ttl);
-    let certificate = signed.map_err(BootstrapError::from)?;
-    let key = key_digest(request.csr()).map_err(BootstrapError::from)?;
-    let identity = request.into_identity(&certificate, authority.certificate());
-    let identity = identity.map_err(BootstrapError::from)?;
+    let new = bootstrap::FirstMember::new(config, authority, member, ADMIN)?;
 
     let images = match about.images {
         ImageInclusion::Included => complete_images(&state, &blobs, runtime),
@@ -115,25 +101,10 @@ pub fn restore(
     };
     let missing_images = state.images().filter(|image| !images.contains(&image.meta.id));
     let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
-    let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
-    let name = config.member_name().map_err(BootstrapError::from)?;
-    let state = state.restored(&RestoreParams {
-        at,
-        member: Manifest::new(member, name, MemberSpec { addresses, key }),
-        admin: Manifest::new(
-            admin.user,
-            ADMIN.parse().expect("ADMIN is a valid name"),
-            UserSpec { role: Role::Admin, secret: admin.secret.digest() },
-        ),
-        images,
-    })?;
+    let params = RestoreParams { at, member: new.member.clone(), admin: new.admin.clone(), images };
+    let state = state.restored(&params)?;
     // Use a term that no old member can have reached.
-    bootstrap::write_first_log(&dir, &state, member, Term(state.applied().0))?;
-    authority.save(&dir).map_err(BootstrapError::from)?;
-    let context = dir.join("admin.toml");
-    let endpoint = format!("https://{}", addresses.api);
-    bootstrap::write_context(&context, &endpoint, &admin, &authority.certificate_pem())?;
-    identity.save(&dir).map_err(BootstrapError::from)?;
+    let context = new.save(&dir, &state, Term(state.applied().0))?;
     Ok(RestoreSummary { about, index, member, context, missing_images })
 }
 
@@ -228,10 +199,4 @@ fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTree
         })
     };
     state.images().map(|image| image.meta.id).filter(|image| is_complete(image).is_ok()).collect()
-}
-
-impl From<io::Error> for RestoreError {
-    fn from(error: io::Error) -> Self {
-        Self::Backup(error.into())
-    }
 }

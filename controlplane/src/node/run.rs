@@ -110,13 +110,13 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let (raft, mut driver_task) = start_driver(&config, own, store, &mesh, &raft_runtime)?;
     let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
     let auditor = Auditor::new(cluster.clone(), clock);
-    let admission = Admission::new(
-        cluster.clone(),
-        Arc::clone(&authority),
-        config.certificate_ttl(),
-        auditor.clone(),
+    let admission = Admission {
+        cluster: cluster.clone(),
+        authority: Arc::clone(&authority),
+        certificate_ttl: config.certificate_ttl(),
+        auditor: auditor.clone(),
         clock,
-    );
+    };
     let blobs = BlobStore::open(&dir)?;
     let metrics = MetricStore::new(clock);
     let bandwidth_profiles =
@@ -175,14 +175,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let shutdown = async {
         let _ = api_stopped.await;
     };
-    let tls = Arc::clone(&identity);
+    let tls = move || identity.https_server_config();
     let router = api::router(context);
-    let api = api_runtime.spawn(api::serve(
-        listener,
-        move || tls.https_server_config(),
-        router,
-        shutdown,
-    ));
+    let api = api_runtime.spawn(api::serve(listener, tls, router, shutdown));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
     tracing::info!(
@@ -197,15 +192,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         () = systemd::feed_watchdog(|| std::future::ready(())) => None,
         end = &mut driver_task => Some(end),
         by = wait_for_removal(links) => {
-            tracing::error!(
-                %by,
-                "this member was removed from the cluster; shutting down permanently"
-            );
+            tracing::error!(%by, "this member was removed from the cluster; shutting down");
             if let Err(error) = removal::write_marker(&dir, by) {
-                tracing::error!(
-                    %error,
-                    "cannot write the removal marker; do not restart this member"
-                );
+                tracing::error!(%error, "cannot write the removal marker; do not restart");
             }
             None
         }

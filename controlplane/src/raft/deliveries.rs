@@ -87,7 +87,7 @@ impl SnapshotDeliveries {
         })
     }
 
-    /// The deliveries that ended since the last call.
+    /// Returns the results of the transfers that finished since the last call.
     pub(super) fn take_ended(&mut self, now: Instant) -> Vec<(MemberId, SnapshotStatus)> {
         let ended = std::mem::take(&mut *lock(&self.completions));
         for (to, _) in &ended {

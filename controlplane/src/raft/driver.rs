@@ -15,17 +15,17 @@
 mod batch_queue;
 mod commit_broadcast;
 mod in_flight;
-pub(crate) mod log_writer;
-pub(crate) mod logger;
+mod log_writer;
+mod logger;
 mod manual;
-pub(crate) mod memory_log;
+mod memory_log;
 mod publish;
 mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
 mod thrifty;
-pub(crate) mod timing;
+mod timing;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -50,23 +50,22 @@ use tokio::sync::{oneshot, watch};
 use self::batch_queue::BatchQueue;
 use self::commit_broadcast::CommitBroadcast;
 use self::in_flight::InFlight;
+use self::log_writer::LogWriter;
 pub use self::manual::ApplyObserver;
+use self::memory_log::MemoryLog;
 use self::publish::StatusLog;
 use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
 use self::thrifty::ThriftySender;
+use self::timing::ElectionTimeout;
 use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
-use super::driver::log_writer::LogWriter;
-use super::driver::memory_log::MemoryLog;
-use super::driver::timing::ElectionTimeout;
 use super::handle::{DriverInput, Proposal, RaftHandle, ReadRequest, SnapshotRejection};
 use super::membership::MembershipChange;
 use super::metrics::RaftMetrics;
-use super::pair::Pair;
 use super::proposals::{PendingRequests, ProposeRejection, ReadReply};
 use super::store::{LogStore, StoreError};
 use super::validation::{MessageRejection, MessageValidator as Incoming};
-use crate::cluster::RaftStatus;
+use crate::raft::status::RaftStatus;
 
 /// Capacity of each driver queue. When it is full, messages are dropped and proposals are rejected
 /// as busy.
@@ -195,6 +194,8 @@ pub enum DriverError {
     Entry { index: LogIndex, source: DecodeCommandError },
     #[error("fatal Raft error: {0}")]
     Raft(String),
+    #[error("cannot start the WAL writer thread: {0}")]
+    Thread(std::io::Error),
 }
 
 impl<O: Outbound> Driver<O> {
@@ -204,16 +205,15 @@ impl<O: Outbound> Driver<O> {
     /// [`DriverError`] if the log or the snapshot cannot be read, or raft-rs rejects the
     /// configuration.
     pub fn open(
-        pair: &Pair,
         options: DriverOptions,
         store: Box<dyn LogStore>,
         outbound: O,
     ) -> Result<(Self, RaftHandle), DriverError> {
-        Self::open_with(Some(pair.clone()), Instant::now(), options, store, outbound, None)
+        Self::open_with(ExecutionMode::Background, Instant::now(), options, store, outbound, None)
     }
 
     fn open_with(
-        pair: Option<Pair>,
+        mode: ExecutionMode,
         now: Instant,
         options: DriverOptions,
         mut store: Box<dyn LogStore>,
@@ -230,9 +230,9 @@ impl<O: Outbound> Driver<O> {
         let ((proposals_tx, proposals), (reads_tx, reads)) =
             (channel(INBOX_MAX), channel(INBOX_MAX));
         let metrics = Arc::new(RaftMetrics::default());
-        let mode = if pair.is_some() { ExecutionMode::Background } else { ExecutionMode::Inline };
         let snapshots = SnapshotMaker::new(&loaded, store.snapshots(), mode);
-        let log = LogWriter::new(store, pair, Arc::clone(&metrics), inbox_tx.clone());
+        let log = LogWriter::new(store, mode, Arc::clone(&metrics), inbox_tx.clone())
+            .map_err(DriverError::Thread)?;
         let (state_tx, state_rx) = watch::channel(Arc::new(state.clone()));
         let (status_tx, status) = watch::channel(RaftStatus::idle(options.member, now));
         let (progress_tx, progress) = watch::channel(Vec::new());

@@ -21,7 +21,7 @@ use super::membership::MembershipChange;
 use super::metrics::RaftMetrics;
 use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply};
 use super::store::{StoreError, StoredSnapshot};
-use crate::cluster::{RaftStatus, WriteResult};
+use crate::raft::status::{RaftStatus, WriteResult};
 
 /// Number of commands that cost about as much as one Raft round, and so justify their own.
 const LARGE_BATCH: usize = 24;

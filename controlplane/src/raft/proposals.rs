@@ -7,7 +7,7 @@ use novacron_protocol::version::Version;
 use novacron_protocol::{LogIndex, MemberId, Term};
 use tokio::sync::oneshot;
 
-use crate::cluster::WriteResult;
+use crate::raft::status::WriteResult;
 
 /// Why a proposal failed or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,23 +45,12 @@ pub enum ReadRejection {
 
 /// Identifies a `ReadIndex` request. It must be unique, even across restarts: raft-rs responds to a
 /// repeated context with the old index, causing a stale read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct ReadContext([u8; 16]);
-
-impl ReadContext {
-    pub(super) fn from_bytes(context: &[u8]) -> Option<Self> {
-        context.try_into().ok().map(Self)
-    }
-
-    pub(super) fn to_bytes(self) -> Vec<u8> {
-        self.0.to_vec()
-    }
-}
+pub(super) type ReadContext = [u8; 16];
 
 /// All proposals and reads that await a result.
 #[derive(Debug)]
 pub(super) struct PendingRequests {
-    /// Random per start of the process.
+    /// Random value per process start, which makes read contexts unique across restarts.
     nonce: u64,
     next: u64,
     /// Pending proposals in log order.
@@ -122,10 +111,7 @@ impl PendingRequests {
 
     pub(super) fn next_read_context(&mut self) -> ReadContext {
         self.next += 1;
-        let mut read_context = [0; 16];
-        read_context[..8].copy_from_slice(&self.nonce.to_le_bytes());
-        read_context[8..].copy_from_slice(&self.next.to_le_bytes());
-        ReadContext(read_context)
+        (u128::from(self.nonce) << 64 | u128::from(self.next)).to_le_bytes()
     }
 
     pub(super) fn commands(&self) -> usize {
@@ -204,8 +190,7 @@ impl PendingRequests {
     }
 
     pub(super) fn read_ready(&mut self, context: &[u8], index: LogIndex) {
-        let replies = ReadContext::from_bytes(context)
-            .and_then(|read_context| self.reads.remove(&read_context));
+        let replies = self.reads.remove(context);
         for reply in replies.into_iter().flatten() {
             let _ = reply.send(Ok(index));
         }
@@ -297,7 +282,7 @@ mod tests {
         drop(second_response);
         waiters.drop_cancelled_reads();
         assert_eq!(waiters.reads(), 1);
-        waiters.read_ready(&read_context.to_bytes(), LogIndex(7));
+        waiters.read_ready(&read_context, LogIndex(7));
         assert_eq!(first_response.try_recv().unwrap(), Ok(LogIndex(7)));
         assert_eq!(waiters.reads(), 0);
     }

@@ -142,6 +142,14 @@ pub enum StoreError {
         path.display()
     )]
     Corrupt { path: PathBuf, detail: String },
+    /// The log has the format of a development build, for which there is no upgrade path.
+    #[error(
+        "cannot open the Raft log in {}: it was written by a pre-release build, whose format is no \
+         longer supported. No data was changed. Keep running that build, or move the data \
+         directory away and create a new cluster with `novacron-controlplane init`",
+        path.display()
+    )]
+    PreRelease { path: PathBuf },
     /// The log was written by a newer release.
     #[error("cannot read the Raft log in {}: {detail}", path.display())]
     TooNew { path: PathBuf, detail: String },

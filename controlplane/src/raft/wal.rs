@@ -11,10 +11,11 @@
 //! power loss can tear only the last, unacknowledged write. Truncation is itself a
 //! record. Segments that a snapshot covers are removed, oldest first.
 //!
-//! A failed write or fsync is final, because a retried fsync can report success after data was lost.
+//! A failed write or fsync is final, because a retried fsync can report success after data was
+//! lost.
 
 pub(crate) mod disk;
-pub(crate) mod hard_state_backup;
+mod hard_state_backup;
 mod record;
 mod recovery;
 mod sector;
@@ -31,15 +32,15 @@ use std::sync::Arc;
 use novacron_protocol::LogIndex;
 use novacron_protocol::wire::raft::{RaftEntry, SnapshotMeta};
 
+use self::disk::{Disk, LockedDirectory};
+use self::hard_state_backup::{HardStateBackup, HardStateBackupError};
 use self::record::{LogPosition, WalSummary};
 pub use self::sector::SECTOR_BYTES;
 use self::snapshots::{SnapshotFiles, position_of};
 use self::spares::SparePool;
 use self::writer::SegmentWriter;
 use super::store::{HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot};
-use super::wal::disk::{Disk, LockedDirectory};
-use super::wal::hard_state_backup::{HardStateBackup, HardStateBackupError};
-use novacron_protocol::encoding::record::RecordError;
+use novacron_protocol::encoding::record::{RecordError, is_pre_release};
 
 /// Segment and batch sizes of a WAL.
 #[derive(Debug, Clone, Copy)]
@@ -103,7 +104,8 @@ impl SegmentStore {
     /// Opens and locks the existing WAL in `path`.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] if it is missing, [`StoreError::Unavailable`] if it cannot be
+    /// [`StoreError::Corrupt`] if it is missing, [`StoreError::PreRelease`] if its format is
+    /// unsupported, [`StoreError::Unavailable`] if it cannot be
     /// locked.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         if !path.exists() {
@@ -111,6 +113,11 @@ impl SegmentStore {
                 path: path.to_owned(),
                 detail: "the directory is missing".into(),
             });
+        }
+        // Check before locking, which may create a file.
+        let backup = std::fs::read(path.join(hard_state_backup::NAME));
+        if backup.is_ok_and(|bytes| is_pre_release(&bytes)) {
+            return Err(StoreError::PreRelease { path: path.to_owned() });
         }
         let disk = LockedDirectory::open(path).map_err(|error| unavailable(path, &error))?;
         Ok(Self::with_disk(Arc::new(disk), path, SIZES, SparePool::in_background))
@@ -224,9 +231,8 @@ impl LogStore for SegmentStore {
             .load(position)
             .map_err(|damage| corrupt(format!("{}: {damage}", snapshots::file_name(position))))?;
         let hard_state = recovered.summary.hard_state;
-        let (writer, entries) = recovered.into_writer(&self.files).map_err(|error| {
-            StoreError::Unavailable { path: self.path.clone(), detail: error.to_string() }
-        })?;
+        let (writer, entries) =
+            recovered.into_writer(&self.files).map_err(|error| unavailable(&self.path, &error))?;
         #[cfg(feature = "planted")]
         let entries = lose_last_write(hard_state, entries);
         let loaded = LoadedLog::assemble(hard_state, snapshot, entries).map_err(corrupt)?;
@@ -240,7 +246,7 @@ impl LogStore for SegmentStore {
 
     fn append(&mut self, entries: &[RaftEntry], hard_state: Option<HardState>) {
         if let WalState::Open(writer) = &mut self.state {
-            writer.stage(entries, hard_state, self.files.sizes);
+            writer.stage(entries, hard_state);
         }
     }
 
@@ -265,9 +271,9 @@ impl LogStore for SegmentStore {
         snapshot: &StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError> {
-        self.write(|writer, files, snapshots, _| {
+        self.write(|writer, _, snapshots, _| {
             snapshots.write(snapshot)?;
-            writer.stage_installed(position_of(snapshot), hard_state, files.sizes);
+            writer.stage_installed(position_of(snapshot), hard_state);
             Ok(())
         })?;
         self.sync()
@@ -280,7 +286,7 @@ impl LogStore for SegmentStore {
     fn compact(&mut self, snapshot: &SnapshotMeta, cut: LogIndex) {
         if let WalState::Open(writer) = &mut self.state {
             let position = LogPosition { index: snapshot.index, term: snapshot.term };
-            writer.stage_snapshot(position, cut, self.files.sizes);
+            writer.stage_snapshot(position, cut);
         }
     }
 }

@@ -14,7 +14,7 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{HostId, MemberId};
 use novacron_transport::pki::authority::key_digest;
-use novacron_transport::{ClusterAuthority, JoinExchange};
+use novacron_transport::{AuthorityError, ClusterAuthority, JoinExchange};
 use uuid::Uuid;
 
 use crate::cluster::audit::Auditor;
@@ -23,24 +23,14 @@ use crate::cluster::{ClusterError, ClusterHandle, Consistency};
 /// Validates join requests and signs certificates with the cluster CA.
 #[derive(Debug, Clone)]
 pub struct Admission {
-    cluster: ClusterHandle,
-    authority: Arc<ClusterAuthority>,
-    certificate_ttl: Duration,
-    auditor: Auditor,
-    clock: Clock,
+    pub cluster: ClusterHandle,
+    pub authority: Arc<ClusterAuthority>,
+    pub certificate_ttl: Duration,
+    pub auditor: Auditor,
+    pub clock: Clock,
 }
 
 impl Admission {
-    pub fn new(
-        cluster: ClusterHandle,
-        authority: Arc<ClusterAuthority>,
-        certificate_ttl: Duration,
-        auditor: Auditor,
-        clock: Clock,
-    ) -> Self {
-        Self { cluster, authority, certificate_ttl, auditor, clock }
-    }
-
     /// Responds to one join request. Rejections go to the audit log.
     pub async fn handle(&self, exchange: JoinExchange) {
         let (request, from) = (exchange.request().clone(), exchange.remote_addr());
@@ -48,11 +38,8 @@ impl Admission {
             Ok(response) => response,
             Err(rejection) => {
                 let actor = Actor::Unknown { address: from.ip().to_string() };
-                self.auditor.record(
-                    actor,
-                    &format!("join of {}", request.name),
-                    rejection.to_string(),
-                );
+                let action = format!("join of {}", request.name);
+                self.auditor.record(actor, &action, rejection.to_string());
                 JoinResponse::Rejected(rejection)
             }
         };
@@ -95,8 +82,8 @@ impl Admission {
         request: &JoinRequest,
         from: String,
     ) -> Result<JoinResponse, JoinRejection> {
-        let key = key_digest(&request.csr)
-            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        let invalid = |error: AuthorityError| JoinRejection::BadRequest(error.to_string());
+        let key = key_digest(&request.csr).map_err(invalid)?;
         if (request.role == JoinRole::Member) != request.member.is_some() {
             let message = "listen addresses are required for a member and not allowed for a host";
             return Err(JoinRejection::BadRequest(message.to_owned()));
@@ -116,14 +103,28 @@ impl Admission {
         let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
         let written = self.cluster.propose(envelope).await.map_err(|error| match error {
             ClusterError::Unavailable { reason, .. } => JoinRejection::Unavailable(reason),
-            error @ ClusterError::Busy { .. } => JoinRejection::Unavailable(error.to_string()),
             other => JoinRejection::Unavailable(other.to_string()),
         })?;
-        let state = self.cluster.state();
-        match written.applied.map_err(|rejection| join_rejection(rejection, request))? {
-            Outcome::Host(host) => self.welcome_host(&request.csr, host, &state),
-            Outcome::Member(member) => self.welcome_member(request, member, &state),
-            other => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
+        let outcome = written.applied.map_err(|rejection| join_rejection(rejection, request))?;
+        let (authority, csr, ttl) = (&self.authority, &request.csr, self.certificate_ttl);
+        let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
+        let mut members = addresses(&self.cluster.state());
+        match (outcome, request.member) {
+            (Outcome::Host(host), _) => {
+                let certificate = authority.sign_host(csr, host, ttl).map_err(invalid)?;
+                tracing::info!(%host, "host joined");
+                Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members }))
+            }
+            (Outcome::Member(member), Some(listen)) => {
+                let ips = [listen.cluster.ip(), listen.api.ip()];
+                let certificate = authority.sign_member(csr, member, &ips, ttl).map_err(invalid)?;
+                tracing::info!(%member, "member joined");
+                members.retain(|other| other.id != member);
+                let ca_key = authority.key().to_vec();
+                let welcome = MemberWelcome { cluster, member, certificate, ca, ca_key, members };
+                Ok(JoinResponse::Member(welcome))
+            }
+            (other, _) => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
         }
     }
 
@@ -137,50 +138,6 @@ impl Admission {
         let view = self.cluster.read(Consistency::Linearizable).await;
         let view = view.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
         view.state.check_redemption(redemption, now).map_err(rejection_to_wire)
-    }
-
-    fn welcome_host(
-        &self,
-        csr: &[u8],
-        host: HostId,
-        state: &State,
-    ) -> Result<JoinResponse, JoinRejection> {
-        let certificate = self
-            .authority
-            .sign_host(csr, host, self.certificate_ttl)
-            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
-        tracing::info!(%host, "host joined");
-        Ok(JoinResponse::Host(HostWelcome {
-            cluster: self.authority.cluster(),
-            host,
-            certificate,
-            ca: self.authority.certificate().to_vec(),
-            members: addresses(state),
-        }))
-    }
-
-    fn welcome_member(
-        &self,
-        request: &JoinRequest,
-        member: MemberId,
-        state: &State,
-    ) -> Result<JoinResponse, JoinRejection> {
-        let addresses_of_joiner =
-            request.member.ok_or_else(|| JoinRejection::BadRequest("no address".into()))?;
-        let ips = [addresses_of_joiner.cluster.ip(), addresses_of_joiner.api.ip()];
-        let certificate = self
-            .authority
-            .sign_member(&request.csr, member, &ips, self.certificate_ttl)
-            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
-        tracing::info!(%member, "member joined");
-        Ok(JoinResponse::Member(MemberWelcome {
-            cluster: self.authority.cluster(),
-            member,
-            certificate,
-            ca: self.authority.certificate().to_vec(),
-            ca_key: self.authority.key().to_vec(),
-            members: addresses(state).into_iter().filter(|other| other.id != member).collect(),
-        }))
     }
 }
 

@@ -1,9 +1,8 @@
 //! In-memory store of the last hour of host and VM metrics.
 //!
 //! Samples are not replicated through Raft: agents keep their own ring buffer, and a restarted
-//! member starts empty. A host's newest batches are kept uncompressed; older ones are delta-encoded
-//! by column ([`block`]) at 10 to 20 bytes per VM sample. 100 hosts with 10 VMs each, sampled every
-//! 10 s, need about 6 MiB.
+//! member starts empty. A host's newest batches are kept uncompressed; older ones are compressed
+//! ([`block`]). 100 hosts with 10 VMs each, sampled every 10 s, need less than 12 MiB.
 
 mod block;
 mod series;
@@ -43,12 +42,6 @@ pub struct MetricStore {
 struct SeriesByHost {
     hosts: BTreeMap<HostId, HostSeries>,
     bytes: usize,
-}
-
-impl Default for MetricStore {
-    fn default() -> Self {
-        Self::new(Clock::start())
-    }
 }
 
 impl MetricStore {

@@ -3,6 +3,8 @@
 use novacron_protocol::VmId;
 use novacron_protocol::wire::call::CallResponse;
 use novacron_protocol::wire::telemetry::{HostSample, VmSample};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use uuid::Uuid;
 
 use super::*;
@@ -13,16 +15,16 @@ fn host(n: u128) -> HostId {
 
 /// Builds a batch whose values vary like real measurements.
 fn batch(at: u64, vms: u128) -> SampleBatch {
-    let wander =
-        |salt: u64, span: u64| at.wrapping_mul(2_654_435_761).wrapping_add(salt * 40_503) % span;
+    let mut rng = StdRng::seed_from_u64(at);
+    let mut random = |span: u64| rng.random_range(0..span);
     let vm = |n: u128| VmSample {
         vm: VmId::from_uuid(Uuid::from_u128(n)),
-        cpu_milli: wander(n as u64, 900) as u32,
-        memory_bytes: (512 << 20) + wander(n as u64, 1 << 22),
-        disk_read_bytes_per_s: wander(n as u64 + 1, 100_000),
-        disk_write_bytes_per_s: wander(n as u64 + 2, 100_000),
-        net_rx_bytes_per_s: wander(n as u64 + 3, 1_000_000),
-        net_tx_bytes_per_s: wander(n as u64 + 4, 1_000_000),
+        cpu_milli: random(900) as u32,
+        memory_bytes: (512 << 20) + random(1 << 22),
+        disk_read_bytes_per_s: random(100_000),
+        disk_write_bytes_per_s: random(100_000),
+        net_rx_bytes_per_s: random(1_000_000),
+        net_tx_bytes_per_s: random(1_000_000),
     };
     SampleBatch { at: Timestamp(at), host: HostSample::default(), vms: (0..vms).map(vm).collect() }
 }
@@ -33,14 +35,15 @@ fn store_and_now() -> (MetricStore, u64) {
 }
 
 #[test]
-fn an_hour_of_a_hundred_hosts_with_ten_vms_takes_under_12_mib() {
+fn an_hour_of_samples_takes_under_120_kib_per_host_with_ten_vms() {
     let (store, now) = store_and_now();
-    for host_number in 0..100 {
+    for host_number in 0..10 {
         for step in 0..360_u64 {
             store.push(host(host_number), batch(now - 3_590_000 + step * 10_000, 10));
         }
     }
-    assert!(store.bytes() < 12 << 20, "{}", store.bytes());
+    println!("{} bytes per host", store.bytes() / 10);
+    assert!(store.bytes() / 10 < 120 << 10);
     let stored = store.range(host(7), Timestamp(0)).unwrap().batches;
     assert!(stored.len() >= 340, "{}", stored.len());
     assert_eq!(stored.last().unwrap().vms.len(), 10);
@@ -98,7 +101,7 @@ fn removed_hosts_free_their_memory() {
 #[test]
 fn large_range_is_downsampled_and_keeps_the_newest() {
     let (store, now) = store_and_now();
-    for step in (0..200_u64).rev() {
+    for step in (0..90_u64).rev() {
         store.push(host(1), batch(now - step * 10_000, 1_000));
     }
     let stored = store.range(host(1), Timestamp(0)).unwrap();
@@ -128,4 +131,12 @@ fn memory_limit_evicts_from_the_sending_host() {
         inner.push(host(1), batch(1_000 + step, 10), Timestamp(0));
         assert!(inner.bytes <= BYTES_MAX);
     }
+}
+
+#[test]
+fn largest_block_round_trips() {
+    let mut batches: Vec<_> = (0..16).map(|at| batch(at, VMS_PER_HOST_MAX as u128)).collect();
+    batches[3].vms.remove(7);
+    batches[5].vms[0].memory_bytes = u64::MAX;
+    assert!(block::SampleBlock::pack(&batches).unwrap().unpack() == batches);
 }

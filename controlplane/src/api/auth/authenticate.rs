@@ -13,8 +13,8 @@ use novacron_protocol::{Digest, RequestId, UserId};
 
 use super::bearer::BearerToken;
 use super::rate_limit::LoginLimiter;
+use crate::api::http::ApiError;
 use crate::api::http::extract::bad_header;
-use crate::api::http::problem::ApiError;
 use crate::api::http::server::ClientConnection;
 use crate::clock::Clock;
 use crate::cluster::audit::Auditor;

@@ -5,7 +5,7 @@ use novacron_controlplane_core::store::DEFAULT_PROJECT;
 use novacron_protocol::api::ProblemCode;
 
 use crate::api::find;
-use crate::api::http::problem::ApiError;
+use crate::api::http::ApiError;
 
 /// The class of action that a route performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,10 +13,10 @@ use novacron_protocol::{Labels, Name};
 use serde_json::json;
 
 use super::kind::{ApiKind, Creatable, NewObject, Updatable};
-use crate::api::http::extract::{Json, QueryParams, bad_param};
+use crate::api::http::extract::bad_param;
 use crate::api::http::page::PageRequest;
-use crate::api::http::problem::{ApiError, unexpected_outcome};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::problem::unexpected_outcome;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, QueryParams};
 use crate::api::request::RequestContext;
 use crate::api::{diff, find};
 use crate::cluster::StateView;

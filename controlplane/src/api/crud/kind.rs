@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
-use crate::api::http::problem::ApiError;
+use crate::api::http::ApiError;
 
 /// A kind that can be listed, read and deleted. Implemented by the kind's stored spec type.
 pub(crate) trait ApiKind: Kind {

@@ -8,9 +8,7 @@ use novacron_protocol::api::resource::KindInfo;
 
 use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::SharedApi;
-use crate::api::http::problem::ApiError;
-use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::http::server::ShutdownSignal;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::routes::{RouteGroup, routes};
 
 pub(super) fn health_group() -> RouteGroup {

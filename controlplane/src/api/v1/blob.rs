@@ -15,9 +15,7 @@ use novacron_protocol::{ByteCount, Digest};
 
 use crate::api::auth::authorize::KindPolicy;
 use crate::api::http::body::{interrupted, too_large};
-use crate::api::http::extract::Json;
-use crate::api::http::problem::ApiError;
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::blobs::BlobUpload;

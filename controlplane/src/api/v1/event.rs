@@ -19,9 +19,7 @@ use tokio::sync::watch;
 use super::view;
 use crate::api::auth::authorize::KindPolicy;
 use crate::api::http::extract::bad_header;
-use crate::api::http::problem::ApiError;
-use crate::api::http::response::ApiResponse;
-use crate::api::http::server::ShutdownSignal;
+use crate::api::http::{ApiError, ApiResponse, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 

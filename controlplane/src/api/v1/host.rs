@@ -17,9 +17,8 @@ use crate::api::context::Api;
 use crate::api::crud;
 use crate::api::crud::handlers::respond_with_target;
 use crate::api::crud::{ApiKind, Updatable};
-use crate::api::http::extract::{Json, bad_header, check_reason};
-use crate::api::http::problem::ApiError;
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::extract::{bad_header, check_reason};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 

@@ -10,15 +10,13 @@ use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView,
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::telemetry::{SampleBatch, VmSample};
+use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_protocol::{HostId, Millis, Timestamp, VmId};
 
 use super::view;
 use crate::api::context::Api;
 use crate::api::find;
-use crate::api::http::extract::QueryParams;
-use crate::api::http::problem::ApiError;
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, QueryParams};
 use crate::api::request::RequestContext;
 use crate::telemetry::RETENTION;
 
@@ -64,23 +62,15 @@ fn since(api: &Api, params: &mut QueryParams) -> Result<Timestamp, ApiError> {
 
 fn point_of(vm: VmId, batch: &SampleBatch) -> Option<VmPoint> {
     let at = batch.vms.binary_search_by_key(&vm, |sample| sample.vm).ok()?;
-    let VmSample {
-        vm: _,
-        cpu_milli,
-        memory_bytes,
-        disk_read_bytes_per_s,
-        disk_write_bytes_per_s,
-        net_rx_bytes_per_s,
-        net_tx_bytes_per_s,
-    } = batch.vms[at];
+    let sample = batch.vms[at];
     Some(VmPoint {
         at: batch.at.into(),
-        cpu_milli,
-        memory_bytes,
-        disk_read_bytes_per_s,
-        disk_write_bytes_per_s,
-        net_rx_bytes_per_s,
-        net_tx_bytes_per_s,
+        cpu_milli: sample.cpu_milli,
+        memory_bytes: sample.memory_bytes,
+        disk_read_bytes_per_s: sample.disk_read_bytes_per_s,
+        disk_write_bytes_per_s: sample.disk_write_bytes_per_s,
+        net_rx_bytes_per_s: sample.net_rx_bytes_per_s,
+        net_tx_bytes_per_s: sample.net_tx_bytes_per_s,
     })
 }
 

@@ -12,7 +12,7 @@ use crate::api::auth::bearer::BearerToken;
 use crate::api::context::Api;
 use crate::api::crud;
 use crate::api::crud::{ApiKind, Creatable, NewObject, Updatable};
-use crate::api::http::problem::ApiError;
+use crate::api::http::ApiError;
 use crate::api::routes::RouteGroup;
 
 pub(super) fn group() -> RouteGroup {

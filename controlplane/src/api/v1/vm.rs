@@ -6,8 +6,6 @@ mod explain;
 pub(super) mod migration;
 mod snapshot;
 
-use std::collections::BTreeMap;
-
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::vm::Vm;
@@ -26,9 +24,8 @@ use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
-use crate::api::http::extract::Json;
-use crate::api::http::problem::{ApiError, check_fields};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::problem::check_fields;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::{crud, diff, find};
@@ -114,7 +111,7 @@ fn index_key<'a>(status: VmStatus) -> VmFilter<'a> {
     ))]
 async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
-    let spec = Box::new(with_labels(request.spec, request.labels)?);
+    let spec = Box::new(with_labels(request.spec, &request.labels)?);
     check_spec(&spec, "/spec")?;
     let (id, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let new = NewVm { id, name: request.name, spec, start: start_policy(request.start), operation };
@@ -130,9 +127,9 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
 }
 
 /// Adds a manifest's labels to the spec, which stores a VM's labels.
-fn with_labels(spec: VmSpec, labels: Labels) -> Result<VmSpec, ApiError> {
-    let mut all = BTreeMap::from(spec.labels);
-    all.extend(BTreeMap::from(labels));
+fn with_labels(spec: VmSpec, labels: &Labels) -> Result<VmSpec, ApiError> {
+    let all = spec.labels.iter().chain(labels.iter());
+    let all = all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     let labels = Labels::parse(all).map_err(|error| ApiError::invalid("/labels", error))?;
     Ok(VmSpec { labels, ..spec })
 }
@@ -193,7 +190,7 @@ async fn set_spec(ctx: RequestContext, Json(spec): Json<VmSpec>) -> ApiResult {
         (status = 200, description = "The changes (dry run)", body = UpdatePlan),
     ))]
 async fn update(ctx: RequestContext, Json(body): Json<ResourceManifest<VmSpec>>) -> ApiResult {
-    replace_spec(ctx, Some(body.name), with_labels(body.spec, body.labels)?).await
+    replace_spec(ctx, Some(body.name), with_labels(body.spec, &body.labels)?).await
 }
 
 /// Replaces the spec of the VM in the path. `name` is set if the spec came in a manifest.

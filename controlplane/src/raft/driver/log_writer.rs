@@ -1,11 +1,11 @@
-//! Writes the log beside the driver, so that a slow disk holds up no message.
+//! Writes the WAL on its own thread, so that a slow disk delays no Raft message.
 //!
-//! Jobs are done in order, as an errand of the [`Pair`]. Those that wait together share one sync: while the disk is busy
-//! with one batch, the next gathers. What is durable is told by [`LogWriter::progress`]; after a failure nothing more is
-//! written.
-//!
-//! A driver that is turned by hand has no threads: its jobs wait for [`LogWriter::work`].
+//! Jobs run in order. Those queued during one fsync share the next (group commit).
+//! [`LogWriter::progress`] reports how far the log is durable. After a failure, no more jobs are
+//! written. In inline mode there is no thread, and the caller invokes [`LogWriter::run_jobs`].
 
+use std::io;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use novacron_protocol::wire::raft::SnapshotMeta;
 use raft::eraftpb;
 use tokio::sync::mpsc::Sender;
 
+use super::ExecutionMode;
 use crate::raft::convert;
 use crate::raft::handle::DriverInput;
 use crate::raft::metrics::RaftMetrics;
-use crate::raft::pair::Pair;
 use crate::raft::store::{HardState, LogStore, StoreError, StoredSnapshot};
 
 /// Fsyncs slower than this are logged, because they delay writes.
@@ -27,7 +27,8 @@ const SLOW_SYNC: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     shared: Arc<WriterShared>,
-    pair: Option<Pair>,
+    /// Wakes the writer thread. `None` in inline mode.
+    wake_tx: Option<SyncSender<()>>,
 }
 
 #[derive(Debug)]
@@ -36,22 +37,18 @@ struct WriterShared {
     store: Mutex<Option<Box<dyn LogStore>>>,
     queue: Mutex<WriteQueue>,
     metrics: Arc<RaftMetrics>,
-    /// The driver's inbox, used to wake it after a background fsync.
-    inbox_tx: Sender<DriverInput>,
 }
 
 #[derive(Debug, Default)]
 struct WriteQueue {
     waiting: Vec<WriteJob>,
-    /// Whether a background task is draining the queue.
-    is_draining: bool,
-    /// Highest number passed to [`LogWriter::append`] that is durable.
+    /// Highest number of a [`WriteJob::Append`] that is durable.
     persisted: u64,
     failure: Option<StoreError>,
 }
 
 #[derive(Debug)]
-enum WriteJob {
+pub(super) enum WriteJob {
     Append { number: u64, entries: Vec<eraftpb::Entry>, hard_state: Option<HardState> },
     Compact { meta: SnapshotMeta, cut: LogIndex },
     Install { snapshot: StoredSnapshot, hard_state: HardState },
@@ -59,15 +56,28 @@ enum WriteJob {
 }
 
 impl LogWriter {
-    /// Without a `pair`, whoever gives it jobs has to call [`Self::work`].
-    pub(crate) fn new(
+    /// Creates the writer and, in background mode, its thread. That thread wakes the driver through
+    /// `inbox_tx` after each fsync, and exits when the writer is dropped.
+    pub(super) fn new(
         store: Box<dyn LogStore>,
-        pair: Option<Pair>,
+        mode: ExecutionMode,
         metrics: Arc<RaftMetrics>,
         inbox_tx: Sender<DriverInput>,
-    ) -> Self {
+    ) -> io::Result<Self> {
         let (store, queue) = (Mutex::new(Some(store)), Mutex::default());
-        Self { shared: Arc::new(WriterShared { store, queue, metrics, inbox_tx }), pair }
+        let shared = Arc::new(WriterShared { store, queue, metrics });
+        if mode == ExecutionMode::Inline {
+            return Ok(Self { shared, wake_tx: None });
+        }
+        let ((wake_tx, wake_rx), worker) = (sync_channel(1), Arc::clone(&shared));
+        std::thread::Builder::new().name("wal".to_owned()).spawn(move || {
+            for () in wake_rx {
+                worker.run_jobs();
+                // If the inbox is full the driver wakes anyway, and it polls the log every turn.
+                let _ = inbox_tx.try_send(DriverInput::Wake);
+            }
+        })?;
+        Ok(Self { shared, wake_tx: Some(wake_tx) })
     }
 
     /// Returns whether jobs are queued.
@@ -78,29 +88,6 @@ impl LogWriter {
     /// Runs all queued jobs on this thread. A failure is reported by [`Self::progress`].
     pub(crate) fn run_jobs(&self) {
         self.shared.run_jobs();
-    }
-
-    /// Queues entries and a hard state. `number` must increase with each call.
-    pub(crate) fn append(
-        &self,
-        number: u64,
-        entries: Vec<eraftpb::Entry>,
-        hard_state: Option<HardState>,
-    ) {
-        self.submit(WriteJob::Append { number, entries, hard_state });
-    }
-
-    pub(crate) fn compact(&self, meta: SnapshotMeta, cut: LogIndex) {
-        self.submit(WriteJob::Compact { meta, cut });
-    }
-
-    /// Replaces the log with a snapshot and blocks until that is durable.
-    pub(crate) fn install(
-        &self,
-        snapshot: StoredSnapshot,
-        hard_state: HardState,
-    ) -> Result<(), StoreError> {
-        self.wait_for(WriteJob::Install { snapshot, hard_state })
     }
 
     /// Blocks until all queued jobs and `hard_state` are durable.
@@ -114,18 +101,17 @@ impl LogWriter {
         queue.failure.take().map_or(Ok(queue.persisted), Err)
     }
 
-    fn submit(&self, job: WriteJob) {
-        let mut queue = lock(&self.shared.queue);
-        queue.waiting.push(job);
-        if let Some(pair) = &self.pair
-            && !std::mem::replace(&mut queue.is_draining, true)
-        {
-            let shared = Arc::clone(&self.shared);
-            pair.send(move || shared.drain());
+    /// Queues a job. The `number` of each append must be higher than the last.
+    pub(super) fn submit(&self, job: WriteJob) {
+        lock(&self.shared.queue).waiting.push(job);
+        if let Some(wake_tx) = &self.wake_tx {
+            // A full channel means that a wakeup is already pending.
+            let _ = wake_tx.try_send(());
         }
     }
 
-    fn wait_for(&self, job: WriteJob) -> Result<(), StoreError> {
+    /// Blocks until `job` and all earlier jobs are durable.
+    pub(super) fn wait_for(&self, job: WriteJob) -> Result<(), StoreError> {
         self.submit(job);
         self.run_jobs();
         self.progress().map(drop)
@@ -135,7 +121,7 @@ impl LogWriter {
 impl Drop for LogWriter {
     /// Closes the log, after finishing the jobs queued for the background.
     fn drop(&mut self) {
-        if self.pair.is_some() {
+        if self.wake_tx.is_some() {
             self.run_jobs();
         }
         *lock(&self.shared.store) = None;
@@ -143,20 +129,6 @@ impl Drop for LogWriter {
 }
 
 impl WriterShared {
-    /// Runs jobs until the queue is empty.
-    fn drain(&self) {
-        let mut has_more = true;
-        while has_more {
-            self.run_jobs();
-            let mut queue = lock(&self.queue);
-            has_more = !queue.waiting.is_empty();
-            queue.is_draining = has_more;
-            drop(queue);
-            // If the inbox is full the driver wakes anyway, and it polls the log every turn.
-            let _ = self.inbox_tx.try_send(DriverInput::Wake);
-        }
-    }
-
     /// Runs all queued jobs with a single fsync.
     fn run_jobs(&self) {
         let mut slot = lock(&self.store);

@@ -6,7 +6,7 @@ use std::time::Instant;
 use novacron_controlplane_core::State;
 use novacron_protocol::Term;
 
-use super::{Driver, DriverError, DriverOptions, Outbound};
+use super::{Driver, DriverError, DriverOptions, ExecutionMode, Outbound};
 use crate::raft::handle::RaftHandle;
 use crate::raft::store::LogStore;
 
@@ -27,7 +27,7 @@ impl<O: Outbound> Driver<O> {
         outbound: O,
         observer: ApplyObserver,
     ) -> Result<(Self, RaftHandle), DriverError> {
-        Self::open_with(None, now, options, store, outbound, Some(observer))
+        Self::open_with(ExecutionMode::Inline, now, options, store, outbound, Some(observer))
     }
 
     pub(super) fn notify_observer(&mut self, entry: Option<Term>) {

@@ -8,8 +8,8 @@ use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::StateRole;
 
 use super::{Driver, Outbound};
-use crate::cluster::RaftStatus;
 use crate::raft::proposals::ProposeRejection;
+use crate::raft::status::RaftStatus;
 
 /// State for logging the three steps of a leader change: election started, leader elected, writes
 /// resumed.
@@ -94,13 +94,13 @@ impl<O: Outbound> Driver<O> {
             matches!(self.status_log.role, StateRole::PreCandidate | StateRole::Candidate);
         let term = now.term;
         if is_candidate && !was_candidate {
-            self.metrics.elections.increment();
+            self.metrics.elections.inc();
             let unreachable_ms = millis(self.now.duration_since(self.leader_last_seen));
             let leader = before.leader.map(|id| id.0);
             tracing::info!(%term, ?leader, unreachable_ms, "leader is unreachable; starting an election");
         }
         if before.leader != now.leader {
-            self.metrics.leader_changes.increment();
+            self.metrics.leader_changes.inc();
             match now.leader {
                 Some(leader) => tracing::info!(%term, %leader, "leader elected"),
                 // Already logged as the start of an election.

@@ -13,8 +13,9 @@ use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{LogIndex, Term};
 use raft::{SnapshotStatus, eraftpb};
 
+use super::log_writer::WriteJob;
 use super::{Driver, DriverError, Outbound};
-use crate::cluster::WriteResult;
+use crate::raft::status::WriteResult;
 use crate::raft::store::StoredSnapshot;
 use crate::raft::{convert, membership};
 
@@ -108,7 +109,7 @@ impl<O: Outbound> Driver<O> {
             let hard_state = hard_state.as_ref().map(convert::hard_state_to_wire);
             #[cfg(feature = "planted")]
             let hard_state = hard_state.map(forget_vote);
-            self.log.append(number, entries, hard_state);
+            self.log.submit(WriteJob::Append { number, entries, hard_state });
         }
         #[cfg(feature = "planted")]
         let needs_disk =
@@ -143,7 +144,7 @@ impl<O: Outbound> Driver<O> {
         // Later entries are written by the next fsync, so the durable commit index must not cover
         // them yet.
         hard_state.commit = snapshot.meta.index;
-        self.log.install(snapshot.clone(), hard_state)?;
+        self.log.wait_for(WriteJob::Install { snapshot: snapshot.clone(), hard_state })?;
         let arrived =
             self.received_snapshots.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
         self.state = arrived.expect("the snapshot was received in this turn").0.clone();

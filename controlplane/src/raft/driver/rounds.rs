@@ -108,7 +108,7 @@ impl<O: Outbound> Driver<O> {
             Err(ProposeRejection::TransferringLeadership)
         } else {
             // `UNCOMMITTED_BYTES_MAX` is exceeded.
-            self.metrics.rejected.increment();
+            self.metrics.rejected.inc();
             Err(ProposeRejection::Busy)
         }
     }
@@ -119,7 +119,7 @@ impl<O: Outbound> Driver<O> {
         if !self.is_leader() {
             Err(ProposeRejection::NotLeader { leader: self.leader() })
         } else if self.waiters.commands() + admitted >= WAITERS_MAX {
-            self.metrics.rejected.increment();
+            self.metrics.rejected.inc();
             Err(ProposeRejection::Busy)
         } else if self.stop_deadline.is_some() {
             Err(ProposeRejection::NotLeader { leader: None })
@@ -157,7 +157,7 @@ impl<O: Outbound> Driver<O> {
         }
         let capacity = WAITERS_MAX.saturating_sub(self.waiters.reads());
         for reply in reads.split_off(capacity.min(reads.len())) {
-            self.metrics.rejected.increment();
+            self.metrics.rejected.inc();
             let _ = reply.send(Err(ReadRejection::Busy));
         }
         if reads.is_empty() {
@@ -171,7 +171,7 @@ impl<O: Outbound> Driver<O> {
         }
         let context = self.waiters.next_read_context();
         self.waiters.expect_reads(context, reads);
-        self.node.read_index(context.to_bytes());
+        self.node.read_index(context.to_vec());
     }
 
     /// Responds to a follower's `ReadIndex` request.

@@ -13,6 +13,7 @@ use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::raft::SnapshotMeta;
 use tokio::sync::oneshot;
 
+use super::log_writer::WriteJob;
 use super::{Driver, DriverError, ExecutionMode, Outbound};
 use crate::raft::convert;
 use crate::raft::handle::{DriverInput, LogCopy, SnapshotJobError};
@@ -188,7 +189,7 @@ impl<O: Outbound> Driver<O> {
         }
         let started_at = Instant::now();
         let cut = self.compaction_index(snapshot.meta.index).max(self.node.store().base());
-        self.log.compact(snapshot.meta.clone(), cut);
+        self.log.submit(WriteJob::Compact { meta: snapshot.meta.clone(), cut });
         tracing::debug!(index = %snapshot.meta.index, "created snapshot");
         self.snapshots.last_bytes = snapshot.state.len() as u64;
         self.metrics.note_snapshot(self.now.duration_since(self.started));

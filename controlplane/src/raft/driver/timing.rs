@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::{MemberId, Term};
+use rand::{Rng as _, SeedableRng as _};
+use rand_xoshiro::SplitMix64;
 
 /// Maximum ticks per round trip. With the default of 15 election ticks, a round trip takes at most
 /// a fifth of the timeout.
@@ -48,12 +50,7 @@ impl ElectionTimeout {
     /// Picks the timeout for `term`. Unlike raft-rs's thread-local RNG, it is deterministic for a
     /// given `nonce`.
     pub(crate) fn ticks_in(self, term: Term, nonce: u64) -> usize {
-        // One step of SplitMix64 (Steele, Lea, Flood 2014).
-        let mut mixed = (nonce ^ term.0).wrapping_add(0x9E37_79B9_7F4A_7C15);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^= mixed >> 31;
-        self.min_ticks + (mixed % (self.max_ticks - self.min_ticks) as u64) as usize
+        SplitMix64::seed_from_u64(nonce ^ term.0).random_range(self.min_ticks..self.max_ticks)
     }
 }
 

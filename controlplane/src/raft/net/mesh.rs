@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use novacron_protocol::MemberId;
-use novacron_protocol::version::RAFT_BOTH_WAYS;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::member::FromMember;
@@ -38,7 +37,7 @@ impl RaftMesh {
 
     /// Registers an inbound session from member `id`.
     pub fn handle_accepted(&self, id: MemberId, session: &Session) {
-        if id < self.own && session.version() >= RAFT_BOTH_WAYS {
+        if id < self.own {
             self.accepted.insert(session.clone());
         }
     }

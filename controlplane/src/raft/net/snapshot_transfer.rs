@@ -1,7 +1,7 @@
 //! Resumable transfer of Raft snapshots to lagging members.
 //!
-//! A transfer over a WAN can take minutes and be interrupted. The receiver keeps the partial snapshot for a
-//! while, and the next attempt sends the rest:
+//! A transfer over a WAN can take minutes and be interrupted. The receiver keeps the partial
+//! snapshot for a while, and the next attempt sends the rest:
 //!
 //! ```text
 //! leader ──InstallSnapshot, from 0──> link breaks        member keeps the prefix

@@ -68,7 +68,7 @@ pub(super) fn recover(files: &WalFiles, path: &Path) -> Result<RecoveredWal, Sto
         let name = segment_name(number);
         let bytes = files.disk.read(&name).map_err(unreadable)?;
         let position = if is_last { SegmentPosition::Last } else { SegmentPosition::Inner };
-        let read = WalReplay::read_segment(replay, number, &bytes, position);
+        let read = RecoveredWal::read_segment(replay, number, &bytes, position);
         replay = Some(read.map_err(|rejection| match rejection {
             SegmentError::Damaged { sector, why } => {
                 let offset = u64::from(sector) * SECTOR_BYTES as u64;
@@ -79,14 +79,7 @@ pub(super) fn recover(files: &WalFiles, path: &Path) -> Result<RecoveredWal, Sto
             }
         })?);
     }
-    let replay = replay.ok_or_else(|| corrupt("all segments are missing".to_owned()))?;
-    Ok(RecoveredWal {
-        summary: replay.summary,
-        entries: replay.entries,
-        log: replay.log,
-        older: replay.older,
-        end: replay.end,
-    })
+    replay.ok_or_else(|| corrupt("all segments are missing".to_owned()))
 }
 
 impl RecoveredWal {
@@ -118,7 +111,10 @@ impl RecoveredWal {
         files.spares.prepare();
         let FullSegment { sequence, sectors, last } = segment;
         let segment = ActiveSegment { file, sequence, sectors, next_sector, next_batch, last };
-        Ok((SegmentWriter::resume(self.log, segment, self.older, self.summary), self.entries))
+        Ok((
+            SegmentWriter::resume(files.sizes, self.log, segment, self.older, self.summary),
+            self.entries,
+        ))
     }
 }
 
@@ -128,17 +124,7 @@ enum SegmentPosition {
     Last,
 }
 
-/// The WAL state accumulated during replay.
-#[derive(Debug)]
-struct WalReplay {
-    log: u64,
-    summary: WalSummary,
-    entries: Vec<RaftEntry>,
-    older: VecDeque<FullSegment>,
-    end: WalTail,
-}
-
-impl WalReplay {
+impl RecoveredWal {
     fn read_segment(
         before: Option<Self>,
         number: u32,

@@ -15,6 +15,7 @@ use crate::raft::wal::disk::DiskFile;
 /// Appends records to an open WAL.
 #[derive(Debug)]
 pub(super) struct SegmentWriter {
+    sizes: LogSizes,
     log: u64,
     segment: ActiveSegment,
     /// Full segments, oldest first.
@@ -43,7 +44,7 @@ pub(super) struct ActiveSegment {
     pub(super) last: LogIndex,
 }
 
-/// A segment that is full.
+/// A WAL segment that is no longer appended to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FullSegment {
     pub(super) sequence: u32,
@@ -51,7 +52,7 @@ pub(super) struct FullSegment {
     pub(super) last: LogIndex,
 }
 
-/// Records of one write.
+/// WAL records that are written and fsynced together.
 #[derive(Debug)]
 struct StagedBatch {
     /// The records, after a four-byte length prefix.
@@ -65,18 +66,30 @@ impl SegmentWriter {
     /// Creates the first segment of a new WAL.
     pub(super) fn create(files: &WalFiles, log: u64, summary: WalSummary) -> io::Result<Self> {
         let segment = ActiveSegment::create(files, log, 1, 0, summary)?;
-        Ok(Self::resume(log, segment, VecDeque::new(), summary))
+        Ok(Self::resume(files.sizes, log, segment, VecDeque::new(), summary))
     }
 
     /// Resumes writing to a recovered WAL.
     pub(super) fn resume(
+        sizes: LogSizes,
         log: u64,
         segment: ActiveSegment,
         older: VecDeque<FullSegment>,
         summary: WalSummary,
     ) -> Self {
         let (staged, content, frames) = (Vec::new(), Vec::new(), Vec::new());
-        Self { log, segment, older, summary, written: summary, staged, cut: None, content, frames }
+        Self {
+            sizes,
+            log,
+            segment,
+            older,
+            summary,
+            written: summary,
+            staged,
+            cut: None,
+            content,
+            frames,
+        }
     }
 
     /// Returns the WAL's state including staged records.
@@ -86,79 +99,69 @@ impl SegmentWriter {
 
     /// Stages the vote, then the entries, then the commit index. That order keeps the WAL
     /// consistent if a crash splits them.
-    pub(super) fn stage(
-        &mut self,
-        entries: &[RaftEntry],
-        hard_state: Option<HardState>,
-        sizes: LogSizes,
-    ) {
+    pub(super) fn stage(&mut self, entries: &[RaftEntry], hard_state: Option<HardState>) {
         if let Some(hard_state) = hard_state {
-            self.stage_vote(hard_state, sizes);
+            self.stage_vote(hard_state);
         }
         if let Some(first) = entries.first().filter(|first| first.index <= self.summary.last) {
             self.summary.last = LogIndex(first.index.0.saturating_sub(1));
-            self.push(&WalRecord::Truncate(first.index), sizes);
+            self.push(&WalRecord::Truncate(first.index));
         }
         for entry in entries {
             self.summary.last = entry.index;
-            let batch = self.batch(sizes);
+            let batch = self.batch();
             record::push_entry(entry, &mut batch.content);
             batch.last = batch.last.max(entry.index);
         }
         if let Some(hard_state) = hard_state {
-            self.stage_commit(hard_state, sizes);
+            self.stage_commit(hard_state);
         }
     }
 
     /// Stages a reference to a durable local snapshot. Entries up to `cut` may be removed after the
     /// next sync.
-    pub(super) fn stage_snapshot(&mut self, position: LogPosition, cut: LogIndex, sizes: LogSizes) {
+    pub(super) fn stage_snapshot(&mut self, position: LogPosition, cut: LogIndex) {
         self.summary.snapshot = position;
-        self.push(&WalRecord::SnapshotSaved(position), sizes);
+        self.push(&WalRecord::SnapshotSaved(position));
         self.cut = self.cut.max(Some(cut));
     }
 
     /// Stages a reference to a durable snapshot from the leader, which replaces all entries.
-    pub(super) fn stage_installed(
-        &mut self,
-        position: LogPosition,
-        hard_state: HardState,
-        sizes: LogSizes,
-    ) {
-        self.stage_vote(hard_state, sizes);
+    pub(super) fn stage_installed(&mut self, position: LogPosition, hard_state: HardState) {
+        self.stage_vote(hard_state);
         self.summary.last = position.index;
         self.summary.snapshot = position;
-        self.push(&WalRecord::SnapshotInstalled(position), sizes);
-        self.stage_commit(hard_state, sizes);
+        self.push(&WalRecord::SnapshotInstalled(position));
+        self.stage_commit(hard_state);
         self.cut = Some(position.index);
         for older in &mut self.older {
             older.last = LogIndex(0);
         }
     }
 
-    fn stage_vote(&mut self, hard_state: HardState, sizes: LogSizes) {
+    fn stage_vote(&mut self, hard_state: HardState) {
         let HardState { term, vote, .. } = hard_state;
         let own = &mut self.summary.hard_state;
         if (own.term, own.vote) != (term, vote) {
             (own.term, own.vote) = (term, vote);
-            self.push(&WalRecord::Vote(Vote { term, vote }), sizes);
+            self.push(&WalRecord::Vote(Vote { term, vote }));
         }
     }
 
-    fn stage_commit(&mut self, hard_state: HardState, sizes: LogSizes) {
+    fn stage_commit(&mut self, hard_state: HardState) {
         if self.summary.hard_state.commit < hard_state.commit {
             self.summary.hard_state.commit = hard_state.commit;
-            self.push(&WalRecord::Commit(hard_state.commit), sizes);
+            self.push(&WalRecord::Commit(hard_state.commit));
         }
     }
 
-    fn push(&mut self, record: &WalRecord, sizes: LogSizes) {
-        record::push(record, &mut self.batch(sizes).content);
+    fn push(&mut self, record: &WalRecord) {
+        record::push(record, &mut self.batch().content);
     }
 
     /// Returns the batch for the next record. `self.summary` must already reflect that record.
-    fn batch(&mut self, sizes: LogSizes) -> &mut StagedBatch {
-        if self.staged.last().is_none_or(|batch| batch.content.len() >= sizes.batch_bytes) {
+    fn batch(&mut self) -> &mut StagedBatch {
+        if self.staged.last().is_none_or(|batch| batch.content.len() >= self.sizes.batch_bytes) {
             self.staged.push(StagedBatch::new(std::mem::take(&mut self.content)));
         }
         let batch = self.staged.last_mut().expect("a batch was just pushed");

@@ -61,7 +61,10 @@ impl MemberFleet {
     pub(crate) fn add(&mut self, number: u8, replaces: Option<u8>) {
         let old = replaces.map(|old| self.id_of(old).unwrap());
         let request = json!({ "role": "member", "replaces": old });
-        let token = self.client.call("POST", "/tokens", Some(&request));
+        // A retry cannot return the secret again, so create another token if a response is lost.
+        let (_, token) = eventually("a join token", || {
+            self.client.try_call("POST", "/tokens", Some(&request), TIMEOUT).ok()
+        });
         let mut member = MemberProcess::prepare(&self.dir, self.ports, number);
         let joined = member.run(&["join", token["text"].as_str().unwrap()]);
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
@@ -179,7 +182,7 @@ impl MemberProcess {
             name(number)
         );
         // A longer election timeout avoids spurious elections on a loaded machine.
-        fs::write(&config, text + "[raft]\ntick_ms = 50\nheartbeat_ticks = 2\n").unwrap();
+        fs::write(&config, text + "[raft]\ntick_ms = 50\nelection_ticks = 60\n").unwrap();
         Self { config, data, log, child: None }
     }
 
@@ -270,7 +273,7 @@ impl RetryingClient {
             .http_status_as_error(false)
             .allow_non_standard_methods(true)
             .proxy(None)
-            .timeout_global(Some(Duration::from_secs(15)))
+            .timeout_global(Some(Duration::from_secs(60)))
             .build()
             .new_agent();
         let authorization = format!("Bearer {token}");

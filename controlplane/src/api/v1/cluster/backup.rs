@@ -8,7 +8,7 @@ use novacron_backup::ImageInclusion;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::api::ProblemCode;
 
-use crate::api::http::problem::ApiError;
+use crate::api::http::ApiError;
 use crate::api::request::RequestContext;
 use crate::backup::CreateBackupError;
 

@@ -8,7 +8,7 @@ use novacron_protocol::api::dwcp::{DwcpClass, DwcpPrediction, DwcpSession, DwcpS
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{ClassStats, PacketTransport, Prediction, Session, SessionStats};
 
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 
 /// Show this member's sessions with members and hosts.

@@ -5,8 +5,8 @@ use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
 use crate::api::auth::authorize::KindPolicy;
-use crate::api::http::extract::{Json, check_reason};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::extract::check_reason;
+use crate::api::http::{ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;

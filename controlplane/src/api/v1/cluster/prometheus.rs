@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 
 use super::dwcp;
 use crate::api::context::SharedApi;
-use crate::api::http::response::ApiResponse;
+use crate::api::http::ApiResponse;
 use crate::threads::run_blocking;
 
 /// Get this member's metrics in the Prometheus text format.

@@ -12,9 +12,8 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{HostId, Name};
 
 use crate::api::find;
-use crate::api::http::extract::Json;
-use crate::api::http::problem::{ApiError, unexpected_response};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::problem::unexpected_response;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::v1::vm::action::accepted;
 

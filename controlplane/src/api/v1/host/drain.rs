@@ -10,9 +10,9 @@ use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, Drain
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
 use crate::api::find;
-use crate::api::http::extract::{OptionalJson, check_reason};
-use crate::api::http::problem::{ApiError, unexpected_outcome};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::extract::check_reason;
+use crate::api::http::problem::unexpected_outcome;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 use crate::threads::run_blocking;

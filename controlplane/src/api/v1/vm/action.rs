@@ -7,9 +7,8 @@ use novacron_protocol::api::vm::{StopVm, VmAccepted};
 use novacron_protocol::vm::{StopMode, VmSpec};
 
 use crate::api::find;
-use crate::api::http::extract::OptionalJson;
-use crate::api::http::problem::{ApiError, unexpected_outcome};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::problem::unexpected_outcome;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::v1::view;
 

@@ -29,9 +29,8 @@ use tokio::time::{Instant, interval_at, timeout};
 use crate::api::auth::authorize::AccessVerb;
 use crate::api::crud::ApiKind as _;
 use crate::api::find;
-use crate::api::http::problem::{ApiError, unexpected_response};
-use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::http::server::ShutdownSignal;
+use crate::api::http::problem::unexpected_response;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::peers::PeerError;
 

@@ -16,9 +16,8 @@ use novacron_protocol::wire::hello::Peer;
 
 use crate::api::context::SharedApi;
 use crate::api::find;
-use crate::api::http::extract::OptionalJson;
-use crate::api::http::problem::{ApiError, unexpected_response};
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::problem::unexpected_response;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 use crate::api::v1::vm::action::accepted;

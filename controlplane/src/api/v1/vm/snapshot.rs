@@ -8,9 +8,8 @@ use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 
 use crate::api::find;
-use crate::api::http::extract::Json;
 use crate::api::http::problem::unexpected_response;
-use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::{ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::v1::vm::action::act;
 

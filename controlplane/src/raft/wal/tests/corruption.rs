@@ -3,7 +3,7 @@
 use super::faulty_disk::{MemoryDisk, SeededRng, Survival};
 use super::*;
 
-/// A log of several segments with a snapshot and a torn write at its end.
+/// Builds a WAL with several segments, a snapshot and an overwritten entry.
 fn populated_wal() -> (MemoryDisk, LoadedLog) {
     let disk = MemoryDisk::default();
     let mut store = create_small(Arc::new(disk.clone()));

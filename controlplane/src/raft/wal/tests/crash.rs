@@ -7,8 +7,6 @@ use super::corruption::{flip_a_bit, live_files};
 use super::faulty_disk::{MemoryDisk, SeededRng, Survival};
 use super::*;
 
-/// Default number of steps, a few seconds of work. `NOVACRON_STEPS` overrides it.
-const STEPS: u64 = 500;
 /// Each run has its own seed and disk, which keeps failing histories short.
 const STEPS_PER_RUN: u64 = 50;
 
@@ -283,11 +281,23 @@ fn run_seed(seed: u64, steps: u64) -> u64 {
 
 #[test]
 fn acknowledged_writes_survive_every_power_cut() {
+    run_steps(100);
+}
+
+mod long {
+    #[test]
+    fn acknowledged_writes_survive_every_power_cut() {
+        super::run_steps(2_000);
+    }
+}
+
+/// Runs `default_steps` steps, unless `NOVACRON_STEPS` gives another number.
+fn run_steps(default_steps: u64) {
     let number = |name, default| {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     };
     let (steps, first_seed): (u64, u64) =
-        (number("NOVACRON_STEPS", STEPS), number("NOVACRON_SEED", 1));
+        (number("NOVACRON_STEPS", default_steps), number("NOVACRON_SEED", 1));
     let mut images = 0;
     for run in 0..steps.div_ceil(STEPS_PER_RUN) {
         images += run_seed(first_seed + run, STEPS_PER_RUN);

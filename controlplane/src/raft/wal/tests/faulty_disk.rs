@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use rand::{Rng as _, SeedableRng as _};
+use rand_xoshiro::SplitMix64;
+
 use super::super::SECTOR_BYTES;
 use crate::raft::wal::disk::{Disk, DiskFile};
 
-/// Numbers without an end, the same for the same seed (xorshift64*, Vigna 2016).
+/// A deterministic random number generator.
 #[derive(Debug, Clone)]
-pub(super) struct SeededRng(u64);
+pub(super) struct SeededRng(SplitMix64);
 
 impl SeededRng {
     pub(super) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
-    pub(super) fn below(&mut self, below: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % below
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
+        self.0.random_range(0..bound)
     }
 }
 
@@ -164,7 +164,7 @@ impl FileContent {
             let mut at = *offset;
             let end = offset + bytes.len();
             while at < end {
-                // To the end of the sector that this byte is in.
+                // Each sector of a write survives or is lost independently.
                 let until = ((at / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
                 if stays() {
                     durable.resize(durable.len().max(until), 0);

@@ -41,7 +41,10 @@ fn unsynced_entries_are_not_persisted() {
 #[test]
 fn compaction_recycles_old_segments() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = create(dir.path());
+    // `create_on` recycles inline, so the result does not depend on a background thread.
+    let disk = Arc::new(LockedDirectory::open(dir.path()).unwrap());
+    let (empty, hard_state) = Default::default();
+    let mut store = SegmentStore::create_on(disk, SIZES, 1, &empty, hard_state).unwrap();
     store.append(&[], Some(hard(1, 0)));
     let mut last = 0;
     for _ in 0..5 {

@@ -1,8 +1,8 @@
 //! Raft consensus for a control-plane member: networking, storage and the apply loop around
 //! raft-rs.
 //!
-//! The [`Driver`] takes proposals and peer messages from a [`Handle`], writes entries and votes to
-//! the write-ahead log (WAL), sends messages through [`Outbound`], and publishes the state after
+//! The [`Driver`] takes proposals and peer messages from a [`RaftHandle`], writes entries and votes
+//! to the write-ahead log (WAL), sends messages through [`Outbound`], and publishes the state after
 //! each applied batch. A message that acknowledges an entry or a vote is sent only after the fsync.
 //!
 //! Only this module and its children name raft-rs types.
@@ -14,8 +14,8 @@ mod handle;
 mod membership;
 mod metrics;
 pub mod net;
-mod pair;
 mod proposals;
+mod status;
 mod store;
 mod validation;
 mod wal;
@@ -26,9 +26,9 @@ pub(crate) use deliveries::to as snapshot_to;
 pub use driver::{ApplyObserver, Driver, DriverError, DriverOptions, Outbound};
 pub use handle::{LogCopy, RaftHandle, SnapshotRejection};
 pub use membership::MembershipChange;
-pub use metrics::{Distribution, Durations, RaftMetrics};
-pub use pair::Pair;
+pub use metrics::{DurationHistogram, RaftMetrics};
 pub use proposals::{ProposeRejection, ReadRejection};
+pub use status::{RaftStatus, WriteResult};
 pub use store::{
     HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot, replay_entry,
 };
