@@ -371,7 +371,7 @@ impl VmReconciler {
                 }
                 match step {
                     Some(VmStep::Migrate) => {
-                        self.handover.handle_end(&self.desired.migration_role, None)
+                        self.handover.handle_end(&self.desired.migration_role, None);
                     }
                     Some(VmStep::Confirm) => self.handover.handle_confirmed(),
                     _ => {}

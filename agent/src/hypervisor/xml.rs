@@ -74,7 +74,7 @@ pub(crate) fn escape(text: &str) -> String {
             '\'' => out.push_str("&apos;"),
             '"' => out.push_str("&quot;"),
             '\t' | '\n' | '\r' => {
-                write!(out, "&#{};", c as u32).expect("writing to a String does not fail")
+                write!(out, "&#{};", c as u32).expect("writing to a String does not fail");
             }
             '\0'..='\x1f' | '\u{fffe}' | '\u{ffff}' => out.push('\u{fffd}'),
             _ => out.push(c),

@@ -183,7 +183,7 @@ impl MigrationCache {
         let keep = move || {
             match migration_cache.adopt_file(vm, &temp_path) {
                 Ok(bytes) => {
-                    tracing::info!(%vm, bytes, "cached partially migrated disk for the next attempt")
+                    tracing::info!(%vm, bytes, "cached partially migrated disk for the next attempt");
                 }
                 Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
             }
@@ -541,7 +541,7 @@ impl EntryBuilder {
         });
         match written {
             Ok(()) => {
-                tracing::debug!(%vm, pages_bytes = self.len, "finished writing migration cache entry")
+                tracing::debug!(%vm, pages_bytes = self.len, "finished writing migration cache entry");
             }
             Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
         }

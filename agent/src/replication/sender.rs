@@ -285,7 +285,7 @@ async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, Re
             CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_))
                 if clock::since_boot().saturating_sub(began) < READY_TIMEOUT =>
             {
-                sleep(READY_RETRY_DELAY).await
+                sleep(READY_RETRY_DELAY).await;
             }
             other => return Err(rejection(other)),
         }

@@ -249,7 +249,7 @@ mod tests {
                     let (path, volumes) = (dir.path().join(format!("{round}-{n}")), &volumes);
                     fs::write(&path, "").unwrap();
                     scope.spawn(move || {
-                        volumes.detach(&path, None, (&name("web"), "data")).unwrap()
+                        volumes.detach(&path, None, (&name("web"), "data")).unwrap();
                     });
                 }
             });

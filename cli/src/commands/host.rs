@@ -241,7 +241,11 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     }
     if let Some(all) = &host.networks {
         for (label, names) in [("bridges", &all.bridges), ("networks", &all.networks)] {
-            let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+            let names = names
+                .iter()
+                .map(novacron_protocol::vm::LocalName::as_str)
+                .collect::<Vec<_>>()
+                .join(", ");
             fields.push(label, Cell::or_dash(Some(names).filter(|names| !names.is_empty())));
         }
     }

@@ -49,7 +49,7 @@ fn operation(group: &RouteGroup, route: &Route) -> Value {
         json!({ "description": "An error", "content": { "application/problem+json": problem } });
     match route.handler.rule.permission {
         Some((verb, kind)) => {
-            operation["x-novacron-role"] = json!(kind.required_role(verb).to_string())
+            operation["x-novacron-role"] = json!(kind.required_role(verb).to_string());
         }
         None => operation["security"] = json!([]),
     }

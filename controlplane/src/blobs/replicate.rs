@@ -138,7 +138,7 @@ impl ImageReplicator {
         match self.cluster.propose(envelope).await?.applied {
             Ok(_) => tracing::info!("replicated image {image}"),
             Err(rejection) => {
-                tracing::info!("cannot register the replica of image {image}: {rejection}")
+                tracing::info!("cannot register the replica of image {image}: {rejection}");
             }
         }
         Ok(())

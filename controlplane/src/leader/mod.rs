@@ -64,7 +64,7 @@ pub struct AgentEvent {
 #[derive(Debug)]
 pub enum AgentMessage {
     Heartbeat(Heartbeat),
-    Inventory(HostInventory),
+    Inventory(Box<HostInventory>),
     Report(HostReport),
     Replicas(Vec<ObservedReplica>),
 }
@@ -225,11 +225,11 @@ impl LeaderTerm<'_> {
                 self.fleet.handle_heartbeat(now, event.host, event.session, &heartbeat);
             }
             AgentMessage::Inventory(inventory) => {
-                self.fleet.handle_inventory(now, event.host, inventory)
+                self.fleet.handle_inventory(now, event.host, *inventory);
             }
             AgentMessage::Report(report) => self.fleet.handle_report(now, event.host, report),
             AgentMessage::Replicas(replicas) => {
-                self.fleet.handle_replicas(now, event.host, replicas)
+                self.fleet.handle_replicas(now, event.host, replicas);
             }
         }
     }

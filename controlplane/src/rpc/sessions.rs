@@ -221,7 +221,7 @@ impl SessionServer {
                     continue;
                 }
                 Ok(FromAgent::Heartbeat(heartbeat)) => AgentMessage::Heartbeat(heartbeat),
-                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory),
+                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory.into()),
                 Ok(FromAgent::Report(report)) => AgentMessage::Report(report),
                 Ok(FromAgent::Replicas(replicas)) => AgentMessage::Replicas(replicas),
                 Err(error) => return violation(session, &error.to_string()),

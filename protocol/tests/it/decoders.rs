@@ -273,7 +273,7 @@ proptest! {
     #[test]
     fn encoded_size_bounds_hold(set in arbitrary::desired_set()) {
         for vm in &set.vms {
-            let images: usize = vm.images().map(|image| image.encoded_len_max()).sum();
+            let images: usize = vm.images().map(novacron_protocol::storage::image::ImageBoot::encoded_len_max).sum();
             let bound = DESIRED_VM_OVERHEAD_BYTES + vm.spec.encoded_len_max() + images;
             prop_assert!(codec::encode(&(vm.id, vm)).unwrap().len() <= bound);
             for image in vm.images() {

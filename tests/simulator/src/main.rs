@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use novacron_simulator::case::{CaseLimits, TestCase};
+use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
 use novacron_simulator::runner::run::{Failure, run};
 use novacron_simulator::runner::shrink::shrink;
-use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::world::RunSummary;
 
 /// Time budget for shrinking a failed test case.

@@ -257,7 +257,7 @@ mod tests {
         ("low RTT", |fallback| fallback.handle_rtt(FAST_PATH_RTT_MAX / 2)),
         ("received over UDP", |fallback| fallback.handle_received(PacketTransport::Udp)),
         ("received through the tunnel", |fallback| {
-            fallback.handle_received(PacketTransport::Tunnel)
+            fallback.handle_received(PacketTransport::Tunnel);
         }),
         ("opened", |fallback| fallback.handle_opened(NOW)),
         ("closed", |fallback| fallback.handle_closed(NOW)),

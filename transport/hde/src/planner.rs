@@ -352,7 +352,7 @@ mod tests {
             };
             planner.handle(codec, block(ZstdPosition::First, BLOCK_SIZES[0], first_len), cpu_time);
             (0..20).for_each(|_| {
-                planner.handle(codec, block(ZstdPosition::Continuation, MIB, 4_000), cpu_time)
+                planner.handle(codec, block(ZstdPosition::Continuation, MIB, 4_000), cpu_time);
             });
             let link = LinkEstimate { bytes_per_s: 5e6 / 8.0, queued_bytes: 100_000 };
             let progress = StreamProgress {

@@ -499,7 +499,7 @@ fn inbound_disks_remain_until_the_source_retries() {
 #[test]
 fn missing_migrated_vm_is_not_recreated_as_stopped() {
     let mut harness = VmHarness::new(|vm| {
-        (vm.migration_role, vm.target) = (MigrationRole::Received, TargetState::Stopped)
+        (vm.migration_role, vm.target) = (MigrationRole::Received, TargetState::Stopped);
     });
     harness.observe(None);
     assert_eq!((harness.next(), harness.state()), (None, VmState::Failed));

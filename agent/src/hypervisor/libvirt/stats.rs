@@ -55,7 +55,7 @@ impl StatsRecord {
             _ => match name.rsplit_once('.') {
                 Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.io.disk_read_bytes),
                 Some((head, "bytes")) if head.ends_with(".wr") => {
-                    add(&mut self.io.disk_write_bytes)
+                    add(&mut self.io.disk_write_bytes);
                 }
                 Some((head, "bytes")) if head.ends_with(".rx") => add(&mut self.io.net_rx_bytes),
                 Some((head, "bytes")) if head.ends_with(".tx") => add(&mut self.io.net_tx_bytes),

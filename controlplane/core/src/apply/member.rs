@@ -96,7 +96,7 @@ impl Transaction<'_> {
                 return Ok(Outcome::Done);
             }
             MemberRole::Voter | MemberRole::Learner => {
-                self.update_member(id, |status| status.role = MemberRole::Leaving)
+                self.update_member(id, |status| status.role = MemberRole::Leaving);
             }
         }
         let message = match self.actor {

@@ -295,10 +295,10 @@ impl World {
                     }
                 }
                 Packet::Lease { to, incarnation, sent } => {
-                    self.machines[to].receive_lease(incarnation, sent)
+                    self.machines[to].receive_lease(incarnation, sent);
                 }
                 Packet::Desired { to, incarnation, set } => {
-                    self.machines[to].receive_desired(incarnation, set)
+                    self.machines[to].receive_desired(incarnation, set);
                 }
             }
         }

@@ -346,7 +346,7 @@ impl World {
                 });
             }
             MigrationStep::Prepare if !succeeds => {
-                migration.handle_prepared(Err("out of reach".to_owned()))
+                migration.handle_prepared(Err("out of reach".to_owned()));
             }
             MigrationStep::Prepare => {
                 let agent = &mut self.machines[other].agent;
@@ -355,7 +355,7 @@ impl World {
                     DestinationReadiness::Preparing => {}
                     DestinationReadiness::Failed(why) => migration.handle_prepared(Err(why)),
                     DestinationReadiness::Unexpected => {
-                        migration.handle_prepared(Err("not expected".to_owned()))
+                        migration.handle_prepared(Err("not expected".to_owned()));
                     }
                 }
             }

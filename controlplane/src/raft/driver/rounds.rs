@@ -76,7 +76,7 @@ impl<O: Outbound> Driver<O> {
         match self.append(entries) {
             Ok(()) => self.waiters.expect_entries(self.now, first, responses),
             Err(rejection) => {
-                responses.into_iter().for_each(|responses| responses.send(&rejection))
+                responses.into_iter().for_each(|responses| responses.send(&rejection));
             }
         }
     }

@@ -135,13 +135,13 @@ impl PendingCall {
         match self {
             Self::Write { caller, response } => match response.poll() {
                 DriverResponse::Ready(Ok(written)) => {
-                    turn.replies.push((caller, ClientReply::Written(written)))
+                    turn.replies.push((caller, ClientReply::Written(written)));
                 }
                 DriverResponse::Ready(Err(ProposeRejection::TooNew(_))) => {
                     turn.replies.push((caller, ClientReply::TooNew));
                 }
                 DriverResponse::Ready(Err(_)) => {
-                    turn.replies.push((caller, ClientReply::Unavailable))
+                    turn.replies.push((caller, ClientReply::Unavailable));
                 }
                 response => return Some(Self::Write { caller, response }),
             },

@@ -45,7 +45,7 @@ impl World {
                 self.observe_vms(host)?;
             }
             FaultKind::HypervisorUnreachable { host } => {
-                self.machines[host].hypervisor.set_unreachable(true)
+                self.machines[host].hypervisor.set_unreachable(true);
             }
             _ => {}
         }
@@ -95,7 +95,7 @@ impl World {
                 self.queue.schedule(now, Event::StartAgent(host));
             }
             FaultKind::HypervisorUnreachable { host } => {
-                self.machines[host].hypervisor.set_unreachable(false)
+                self.machines[host].hypervisor.set_unreachable(false);
             }
             _ => {}
         }
@@ -152,16 +152,16 @@ impl World {
                     conditions.doubled_permille = conditions.doubled_permille.max(permille);
                 }
                 FaultKind::HostPartition { host } => {
-                    conditions.partitioned_hosts.push((host, None))
+                    conditions.partitioned_hosts.push((host, None));
                 }
                 FaultKind::HostPartitionFrom { host, .. } => {
-                    conditions.partitioned_hosts.push((host, Some(*affected)))
+                    conditions.partitioned_hosts.push((host, Some(*affected)));
                 }
                 FaultKind::LateToHosts { ms, .. } => {
                     conditions.late_to_hosts.push((*affected, Duration::from_millis(ms)));
                 }
                 FaultKind::Late { ms } => {
-                    conditions.late = conditions.late.max(Duration::from_millis(ms))
+                    conditions.late = conditions.late.max(Duration::from_millis(ms));
                 }
                 _ => {}
             }

@@ -65,7 +65,7 @@ pub(crate) fn upload(
     let location = |digest: &Digest| Some((*digest, *locations.get(digest)?));
     let work: Vec<(Digest, ChunkLocation)> = missing.iter().filter_map(location).collect();
     send_chunks(client, &prepared.sources, &work, |sent| {
-        on_progress(uploaded, uploaded.known + sent)
+        on_progress(uploaded, uploaded.known + sent);
     })?;
     if missing_of(client, &[prepared.id.0])?.is_empty() {
         return Ok(UploadStats { known: uploaded.known + 1, ..uploaded });
