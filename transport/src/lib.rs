@@ -15,6 +15,7 @@ mod driver;
 pub mod endpoint;
 pub mod join;
 pub mod links;
+mod notify;
 pub mod pki;
 pub mod renew;
 pub mod session;

@@ -14,7 +14,7 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_transport_core::backoff::Backoff;
 use novacron_transport_core::link::{LinkAction, ReconnectingLink};
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::close::CloseReason;
 use crate::endpoint::{ConnectError, Endpoint};
@@ -148,16 +148,17 @@ impl LinkTask {
                 self.act(action).await;
             }
             let session = self.peek();
-            let timeout = self.link.poll_timeout().map(|at| self.started + at);
+            let closed = session.as_ref().map(Session::closed);
+            let timeout = self.link.poll_timeout().map(|at| sleep_until(self.started + at));
             tokio::select! {
                 changed = self.wanted_rx.changed() => match changed {
                     Ok(()) => self.handle_address_change().await,
                     Err(_) => return self.disconnect().await,
                 },
-                result = dialled(&mut self.dial) => self.finish_dial(result).await,
-                error = ended(session.as_ref()) => self.handle_lost(error).await,
+                result = or_pending(self.dial.as_mut()) => self.finish_dial(result).await,
+                error = or_pending(closed) => self.handle_lost(error).await,
                 _ = self.came_up_rx.changed() => self.handle_other_link_up().await,
-                () = sleep_until(timeout) => self.link.handle_timeout(self.started.elapsed()),
+                () = or_pending(timeout) => self.link.handle_timeout(self.started.elapsed()),
             }
         }
     }
@@ -249,23 +250,10 @@ impl LinkTask {
     }
 }
 
-async fn dialled(dial: &mut Option<DialFuture>) -> Result<Session, ConnectError> {
-    match dial {
-        Some(dial) => dial.await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn ended(session: Option<&Session>) -> SessionError {
-    match session {
-        Some(session) => session.closed().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
+/// Awaits `future`, or never completes if there is none.
+async fn or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
+    match future {
+        Some(future) => future.await,
         None => std::future::pending().await,
     }
 }

@@ -40,7 +40,7 @@ where
 {
     loop {
         wait_until_due(&store).await;
-        match obtain(&store, &sign).await {
+        match renew(&store, &sign).await {
             Ok(identity) => {
                 tracing::info!(serial = %identity.serial(), "renewed the certificate");
                 // The new identity is already in use, so keep running and retry if saving fails.
@@ -51,24 +51,6 @@ where
             Err(error) => retry_later(&store, &error).await,
         }
     }
-}
-
-/// Renews the identity once, immediately.
-///
-/// # Errors
-/// [`RenewError`] if the certificate cannot be obtained or saved.
-pub async fn renew<A, F>(
-    store: &IdentityStore,
-    dir: &Path,
-    sign: A,
-) -> Result<Arc<Identity>, RenewError>
-where
-    A: FnOnce(Vec<u8>) -> F,
-    F: Future<Output = Result<Vec<u8>, RenewError>>,
-{
-    let renewed = obtain(store, sign).await?;
-    renewed.save(dir)?;
-    Ok(renewed)
 }
 
 /// Asks a member to sign `csr`, and returns the certificate (DER).
@@ -84,8 +66,11 @@ pub async fn request_certificate(session: &Session, csr: Vec<u8>) -> Result<Vec<
     }
 }
 
-/// Obtains a certificate for a new key and installs both in `store`.
-async fn obtain<A, F>(store: &IdentityStore, sign: A) -> Result<Arc<Identity>, RenewError>
+/// Obtains a certificate for a new key and installs both in `store`, without saving them.
+///
+/// # Errors
+/// [`RenewError`] if signing fails or the certificate does not match the key or this node.
+pub async fn renew<A, F>(store: &IdentityStore, sign: A) -> Result<Arc<Identity>, RenewError>
 where
     A: FnOnce(Vec<u8>) -> F,
     F: Future<Output = Result<Vec<u8>, RenewError>>,

@@ -28,8 +28,8 @@ use tokio::io::AsyncRead;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 
 use crate::close::CloseReason;
-use crate::driver::RecvStream;
 use crate::driver::config::BODIES_MAX;
+use crate::driver::{RecvStream, SendStream};
 use crate::pki::certificate::{PeerCertificate, Serial};
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
@@ -59,7 +59,7 @@ use monitor::CertificateMonitor;
 use outbox::Outbox;
 use reader::{FrameReader, ReadFailure};
 use receiver::SessionReceiver;
-use writer::{FrameWriter, framed};
+use writer::framed;
 
 /// Handle to a session. The session ends when either side closes it, it times out, or the last
 /// clone is dropped.
@@ -114,13 +114,6 @@ pub enum SessionError {
     /// A body ended early, is longer than allowed, or could not be read at its source.
     #[error("body transfer failed: {0}")]
     BadBody(String),
-}
-
-impl SessionError {
-    /// Returns whether the error ended the session, rather than one message or call.
-    pub fn is_fatal(&self) -> bool {
-        matches!(self, Self::Closed(_) | Self::Lost(_))
-    }
 }
 
 /// The result of a session's handshake.
@@ -426,41 +419,34 @@ impl Session {
         body: Option<impl AsyncRead + Send + Unpin>,
         deadline: Duration,
     ) -> Result<(CallResponse, Body), SessionError> {
-        let frame = framed(Some(StreamHeader::Call(class).to_byte()), request)?;
-        tokio::time::timeout(deadline, self.exchange(class, frame, body))
+        let request = framed(Some(StreamHeader::Call(class).to_byte()), request)?;
+        let exchange = async {
+            let connection = &self.shared.connection;
+            let (mut writer, recv) = self.open_stream(class).await?;
+            // The peer may respond without reading the whole request.
+            match body {
+                None => connection.ignore_stopped(writer.write_last(request).await)?,
+                Some(body) => {
+                    connection.ignore_stopped(writer.write(request).await)?;
+                    let _permit = self.shared.bodies.acquire().await.expect("never closed");
+                    body::send(&mut writer, body, connection).await?;
+                    writer.finish();
+                }
+            }
+            self.read_response(recv).await
+        };
+        tokio::time::timeout(deadline, exchange)
             .await
             .unwrap_or(Err(SessionError::Timeout(deadline)))
-    }
-
-    async fn exchange(
-        &self,
-        class: TrafficClass,
-        request: Bytes,
-        body: Option<impl AsyncRead + Send + Unpin>,
-    ) -> Result<(CallResponse, Body), SessionError> {
-        let connection = &self.shared.connection;
-        let (mut writer, recv) = self.open_stream(class).await?;
-        // The peer may respond without reading the whole request.
-        match body {
-            None => connection.ignore_stopped(writer.write_last(request).await)?,
-            Some(body) => {
-                connection.ignore_stopped(writer.write(request).await)?;
-                let _permit = self.shared.bodies.acquire().await.expect("never closed");
-                body::send(&mut writer, body, connection).await?;
-                writer.finish();
-            }
-        }
-        self.read_response(recv).await
     }
 
     async fn open_stream(
         &self,
         class: TrafficClass,
-    ) -> Result<(FrameWriter, RecvStream), SessionError> {
+    ) -> Result<(SendStream, RecvStream), SessionError> {
         let connection = &self.shared.connection;
         let opened = connection.quic.open_bi(class).await;
-        let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
-        Ok((FrameWriter::new(send), recv))
+        opened.map_err(|error| connection.session_error(error))
     }
 
     async fn read_response(&self, recv: RecvStream) -> Result<(CallResponse, Body), SessionError> {

@@ -40,6 +40,7 @@ use super::router::PacketRouter;
 use super::send_queues::{OfferOutcome, SendQueues};
 use super::tunnel::Tunnel;
 use super::tunnel_connector::TunnelConnector;
+use crate::notify::wait_for;
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
@@ -152,11 +153,7 @@ impl ConnectionShared {
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut ConnectionState) -> T) -> T {
         let mut state = self.lock();
         let changed = change(&mut state);
-        let driver = state.driver.take();
-        drop(state);
-        if let Some(driver) = driver {
-            driver.wake();
-        }
+        unlock_and_wake(state);
         changed
     }
 
@@ -164,21 +161,17 @@ impl ConnectionShared {
         self.with(|_| ());
     }
 
-    /// Waits until `check` returns a value, retrying whenever the notification selected by `change`
-    /// fires.
+    /// Waits until `check` returns a value or the connection closes. Retries on each `notify`.
     async fn wait<T>(
         &self,
-        change: impl Fn(&ConnectionNotifiers) -> &Notify,
+        notify: &Notify,
         mut check: impl FnMut(&mut ConnectionState) -> Option<T>,
-    ) -> T {
-        loop {
-            let mut changed = pin!(change(&self.notifiers).notified());
-            changed.as_mut().enable();
-            if let Some(found) = check(&mut self.lock()) {
-                return found;
-            }
-            changed.await;
-        }
+    ) -> Result<T, ConnectionError> {
+        let poll = || {
+            let mut state = self.lock();
+            check(&mut state).map(Ok).or_else(|| state.error.clone().map(Err))
+        };
+        wait_for(notify, poll).await
     }
 
     pub(super) fn close(&self, code: VarInt, reason: Bytes) {
@@ -244,11 +237,7 @@ impl ConnectionShared {
     /// packets and one system call.
     fn transmit_soon(&self, mut state: MutexGuard<'_, ConnectionState>) {
         state.coalescing = true;
-        let driver = state.driver.take();
-        drop(state);
-        if let Some(driver) = driver {
-            driver.wake();
-        }
+        unlock_and_wake(state);
     }
 
     /// Sends on the caller's thread, and wakes the driver only if work remains.
@@ -260,11 +249,8 @@ impl ConnectionShared {
         let now = Instant::now();
         let progress = state.transmit(now, self.endpoint.router(), bursts_max);
         state.dispatch(now, &self.notifiers);
-        let needs_driver = progress != TransmitOutcome::Idle || state.needs_turn();
-        let driver = needs_driver.then(|| state.driver.take()).flatten();
-        drop(state);
-        if let Some(driver) = driver {
-            driver.wake();
+        if progress != TransmitOutcome::Idle || state.needs_turn() {
+            unlock_and_wake(state);
         }
     }
 
@@ -375,6 +361,15 @@ impl ConnectionShared {
                 return Poll::Pending;
             }
         }
+    }
+}
+
+/// Wakes the driver task after releasing the lock that it needs.
+fn unlock_and_wake(mut state: MutexGuard<'_, ConnectionState>) {
+    let driver = state.driver.take();
+    drop(state);
+    if let Some(driver) = driver {
+        driver.wake();
     }
 }
 
@@ -554,21 +549,17 @@ impl ConnectionState {
         match event {
             StreamEvent::Opened { dir } => notifiers.opened[dir as usize].notify_waiters(),
             StreamEvent::Available { dir } => {
-                notifiers.stream_credit[dir as usize].notify_waiters()
+                notifiers.stream_credit[dir as usize].notify_waiters();
             }
             StreamEvent::Readable { id } => {
-                if self.inbound.handle_readable(&mut self.quic, id)
-                    && let Some(driver) = &self.driver
-                {
-                    driver.wake_by_ref();
+                if self.inbound.handle_readable(&mut self.quic, id) {
+                    self.wake_driver();
                 }
             }
             StreamEvent::Writable { id } => {
                 if let Some(class) = self.outgoing.unblock(id) {
                     self.ass.handle_unblocked(class);
-                    if let Some(driver) = &self.driver {
-                        driver.wake_by_ref();
-                    }
+                    self.wake_driver();
                 }
             }
             StreamEvent::Finished { id } => self.notify_stream_done(id),
@@ -579,12 +570,14 @@ impl ConnectionState {
                 if let Some((class, bytes)) = dropped {
                     self.ass.handle_dropped(class, bytes);
                 }
-                if let Some(driver) = &self.driver {
-                    driver.wake_by_ref();
-                }
+                self.wake_driver();
                 self.notify_stream_done(id);
             }
         }
+    }
+
+    fn wake_driver(&self) {
+        self.driver.iter().for_each(Waker::wake_by_ref);
     }
 
     pub(super) fn collect_endpoint_events(&mut self) {
@@ -600,11 +593,7 @@ impl ConnectionState {
         if must_switch || !self.endpoint_events.is_empty() || self.quic.is_drained() {
             return true;
         }
-        match (self.next_timeout(), self.armed) {
-            (Some(due), Some(armed)) => due < armed,
-            (Some(_), None) => true,
-            (None, _) => false,
-        }
+        self.next_timeout().is_some_and(|due| self.armed.is_none_or(|armed| due < armed))
     }
 
     fn stats(&mut self, now: Instant, transport: PacketTransport) -> SessionStats {

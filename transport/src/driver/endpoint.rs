@@ -20,8 +20,9 @@ use tokio::sync::Notify;
 
 use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::router::{PacketRouter, PacketSink as _};
-use super::socket::{OffloadSocket, RecvBatch, ecn};
+use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel_connector::{DialPurpose, TunnelConnector};
+use crate::notify::wait_for;
 
 /// Handle to a bound socket and its connections. After the last clone is dropped, no connections
 /// are accepted, and the socket closes with the last one.
@@ -54,6 +55,7 @@ struct EndpointShared {
     released: Notify,
 }
 
+#[derive(Debug)]
 struct EndpointState {
     quic: quinn_proto::Endpoint,
     connections: HashMap<ConnectionHandle, Arc<connection::ConnectionShared>>,
@@ -132,20 +134,13 @@ impl QuicEndpoint {
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
     pub(crate) async fn accept(&self) -> Option<Incoming> {
         let shared = &self.0.shared;
-        loop {
-            let mut arrived = std::pin::pin!(shared.arrived.notified());
-            arrived.as_mut().enable();
-            {
-                let mut state = shared.lock();
-                if let Some(quic) = state.incoming.pop_front() {
-                    return Some(Incoming { quic: Some(quic), endpoint: Arc::clone(shared) });
-                }
-                if state.closed.is_some() {
-                    return None;
-                }
-            }
-            arrived.await;
-        }
+        let next = || {
+            let mut state = shared.lock();
+            let quic = state.incoming.pop_front();
+            (quic.is_some() || state.closed.is_some()).then_some(quic)
+        };
+        let quic = wait_for(&shared.arrived, next).await?;
+        Some(Incoming { quic: Some(quic), endpoint: Arc::clone(shared) })
     }
 
     /// Accepts TCP tunnels on `listener`, for peers whose network blocks UDP.
@@ -178,14 +173,7 @@ impl QuicEndpoint {
     /// Waits until all connections have drained.
     pub(crate) async fn wait_idle(&self) {
         let shared = &self.0.shared;
-        loop {
-            let mut idle = std::pin::pin!(shared.idle.notified());
-            idle.as_mut().enable();
-            if shared.lock().connections.is_empty() {
-                return;
-            }
-            idle.await;
-        }
+        wait_for(&shared.idle, || shared.lock().connections.is_empty().then_some(())).await;
     }
 }
 
@@ -260,17 +248,8 @@ impl EndpointShared {
 
     /// Resolves when all handles and connections have been dropped.
     async fn unused(&self) {
-        loop {
-            let mut left = std::pin::pin!(self.released.notified());
-            left.as_mut().enable();
-            {
-                let state = self.lock();
-                if state.abandoned && state.connections.is_empty() {
-                    return;
-                }
-            }
-            left.await;
-        }
+        let is_unused = |state: &EndpointState| state.abandoned && state.connections.is_empty();
+        wait_for(&self.released, || is_unused(&self.lock()).then_some(())).await;
     }
 
     fn remove(&self, state: &mut EndpointState, handle: ConnectionHandle) {
@@ -346,8 +325,8 @@ impl EndpointShared {
             let mut run = BytesMut::from(bytes);
             while !run.is_empty() {
                 let packet = run.split_to(meta.stride.min(run.len()));
-                let from =
-                    PacketOrigin { addr: meta.addr, to: meta.dst_ip, ecn: meta.ecn.map(ecn) };
+                let ecn = meta.ecn.and_then(|ecn| EcnCodepoint::from_bits(ecn as u8));
+                let from = PacketOrigin { addr: meta.addr, to: meta.dst_ip, ecn };
                 events.extend(self.route_packet(&mut state, now, from, packet));
             }
         }
@@ -470,14 +449,6 @@ impl Drop for EndpointState {
         for incoming in self.incoming.drain(..) {
             self.quic.ignore(incoming);
         }
-    }
-}
-
-impl std::fmt::Debug for EndpointState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EndpointState")
-            .field("connections", &self.connections.len())
-            .finish_non_exhaustive()
     }
 }
 

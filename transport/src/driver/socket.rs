@@ -4,7 +4,6 @@ use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 
 use quinn::udp::{self, RecvMeta, Transmit, UdpSocketState};
-use quinn_proto::EcnCodepoint;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
@@ -55,11 +54,7 @@ impl OffloadSocket {
     ) -> io::Result<()> {
         let transmit = Transmit {
             destination: transmit.destination,
-            ecn: transmit.ecn.map(|ecn| match ecn {
-                EcnCodepoint::Ect0 => udp::EcnCodepoint::Ect0,
-                EcnCodepoint::Ect1 => udp::EcnCodepoint::Ect1,
-                EcnCodepoint::Ce => udp::EcnCodepoint::Ce,
-            }),
+            ecn: transmit.ecn.and_then(|ecn| udp::EcnCodepoint::from_bits(ecn as u8)),
             contents: &bytes[..transmit.size],
             segment_size: transmit.segment_size,
             src_ip: transmit.src_ip,
@@ -116,14 +111,5 @@ impl RecvBatch {
             .zip(buffers)
             .take(self.filled)
             .map(|(meta, bytes)| (meta, &bytes[..meta.len]))
-    }
-}
-
-/// Converts an ECN codepoint to quinn-proto's type.
-pub(super) fn ecn(mark: udp::EcnCodepoint) -> EcnCodepoint {
-    match mark {
-        udp::EcnCodepoint::Ect0 => EcnCodepoint::Ect0,
-        udp::EcnCodepoint::Ect1 => EcnCodepoint::Ect1,
-        udp::EcnCodepoint::Ce => EcnCodepoint::Ce,
     }
 }

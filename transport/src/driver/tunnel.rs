@@ -20,6 +20,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
+use crate::notify::wait_for;
+
 /// ALPN name of a tunnel.
 pub(super) const ALPN_TUNNEL: &[u8] = b"novacron-tunnel/1";
 
@@ -125,14 +127,7 @@ impl Tunnel {
 
     /// Waits until the tunnel's send queue has space.
     pub(super) async fn writable(&self) {
-        loop {
-            let mut emptied = std::pin::pin!(self.emptied.notified());
-            emptied.as_mut().enable();
-            if self.has_space() {
-                return;
-            }
-            emptied.await;
-        }
+        wait_for(&self.emptied, || self.has_space().then_some(())).await;
     }
 
     pub(super) fn close(&self) {

@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION, Version};
-use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::hello::HelloResponse;
 use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
@@ -18,12 +16,11 @@ use super::join_exchange::JoinExchange;
 use super::session_limit::{SessionLimiter, sessions_max};
 use super::{EndpointContext, IncomingPeer, RejectedPeer, hello};
 use crate::close::CloseReason;
+use crate::driver;
 use crate::driver::config::raise_limits;
-use crate::driver::{self, SendStream};
 use crate::pki::certificate::PeerCertificate;
 use crate::session::connection::PeerConnection;
-use crate::session::reader::FrameReader;
-use crate::session::writer::{FrameWriter, framed};
+use crate::session::writer::framed;
 use crate::session::{SessionError, SessionParams};
 
 /// Maximum concurrent handshakes. Further clients are refused and retry.
@@ -123,13 +120,7 @@ impl Acceptor {
         connection: &PeerConnection,
         theirs: &PeerCertificate,
     ) -> Result<Version, SessionError> {
-        let opened = connection.quic.accept_bi(TrafficClass::Command).await;
-        let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
-        let mut reader = FrameReader::new(recv, HELLO_BYTES_MAX);
-        let frame = reader
-            .expect_frame()
-            .await
-            .map_err(|failure| connection.protocol_violation(failure))?;
+        let (mut send, frame) = connection.accept_first_request().await?;
         let fixed = hello::decode_fixed_fields(&frame)
             .map_err(|error| connection.protocol_violation(error))?;
         let ours = (self.core.options.versions, self.core.identity.current().cluster());
@@ -142,28 +133,18 @@ impl Acceptor {
             },
             Err(rejection) => HelloResponse::Rejected(rejection.clone()),
         };
-        let writer = send_hello_response(connection, send, &response).await?;
+        let gone = |_| connection.ended().unwrap_or(SessionError::NoResponse);
+        send.write_last(framed(None, &response)?).await.map_err(gone)?;
         match negotiated {
             Ok(version) => Ok(version),
             Err(rejection) => {
                 // Wait for the response to be delivered, because closing would discard it.
-                let _ = tokio::time::timeout(REJECTION_TIMEOUT, writer.stopped()).await;
+                let _ = tokio::time::timeout(REJECTION_TIMEOUT, send.stopped()).await;
                 tracing::info!(peer = %theirs.peer, %rejection, "rejected session");
                 Err(reject(connection, CloseReason::from(&rejection)))
             }
         }
     }
-}
-
-async fn send_hello_response(
-    connection: &PeerConnection,
-    send: SendStream,
-    response: &HelloResponse,
-) -> Result<FrameWriter, SessionError> {
-    let mut writer = FrameWriter::new(send);
-    let gone = || connection.ended().unwrap_or(SessionError::NoResponse);
-    writer.write_last(framed(None, response)?).await.map_err(|_| gone())?;
-    Ok(writer)
 }
 
 fn reject(connection: &PeerConnection, reason: CloseReason) -> SessionError {

@@ -22,7 +22,7 @@ use crate::pki::certificate::CertificateError;
 use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
-use crate::session::writer::{FrameWriter, framed};
+use crate::session::writer::framed;
 use crate::session::{Session, SessionError, SessionParams};
 use crate::{Identity, driver};
 
@@ -117,9 +117,9 @@ pub(crate) async fn first_request(
     quic: &driver::QuicConnection,
     request: Bytes,
 ) -> Result<Bytes, ReadFailure> {
-    let (send, recv) = quic.open_bi(TrafficClass::Command).await.map_err(ReadFailure::Lost)?;
+    let (mut send, recv) = quic.open_bi(TrafficClass::Command).await.map_err(ReadFailure::Lost)?;
     // If the write fails, the read reports the cause.
-    let _ = FrameWriter::new(send).write_last(request).await;
+    let _ = send.write_last(request).await;
     let response = FrameReader::new(recv, HELLO_BYTES_MAX).expect_frame().await;
     response.map_err(|failure| quic.close_reason().map_or(failure, ReadFailure::Lost))
 }

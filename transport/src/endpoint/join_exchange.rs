@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::join::{JoinRequest, JoinResponse};
 
 use crate::close::CloseReason;
+use crate::driver::SendStream;
 use crate::session::SessionError;
 use crate::session::connection::PeerConnection;
-use crate::session::reader::FrameReader;
-use crate::session::writer::{FrameWriter, framed};
+use crate::session::writer::framed;
 
 /// Why a join request got no response. A rejection is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +32,7 @@ pub enum JoinError {
 #[derive(Debug)]
 pub struct JoinExchange {
     request: JoinRequest,
-    writer: FrameWriter,
+    writer: SendStream,
     connection: Arc<PeerConnection>,
 }
 
@@ -43,16 +42,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 impl JoinExchange {
     /// Reads the join request from a new connection.
     pub(crate) async fn receive(connection: Arc<PeerConnection>) -> Result<Self, SessionError> {
-        let opened = connection.quic.accept_bi(TrafficClass::Command).await;
-        let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
-        let mut reader = FrameReader::new(recv, HELLO_BYTES_MAX);
-        let frame = reader
-            .expect_frame()
-            .await
-            .map_err(|failure| connection.protocol_violation(failure))?;
+        let (send, frame) = connection.accept_first_request().await?;
         let request = codec::decode(&frame, HELLO_BYTES_MAX)
             .map_err(|error| connection.protocol_violation(error))?;
-        Ok(Self { request, writer: FrameWriter::new(send), connection })
+        Ok(Self { request, writer: send, connection })
     }
 
     pub fn request(&self) -> &JoinRequest {

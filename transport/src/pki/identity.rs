@@ -6,14 +6,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use novacron_protocol::ClusterId;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ClusterId, Timestamp};
 use pem::Pem;
 use rcgen::KeyPair;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::pki::authority::{fingerprint, matches_key};
+use crate::pki::authority::matches_key;
 use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, TlsRole};
 
 mod key_request;
@@ -136,14 +136,6 @@ impl Identity {
         self.info.serial
     }
 
-    pub fn not_before(&self) -> Timestamp {
-        self.info.not_before
-    }
-
-    pub fn not_after(&self) -> Timestamp {
-        self.info.not_after
-    }
-
     /// Returns the parsed certificate.
     pub fn info(&self) -> &PeerCertificate {
         &self.info
@@ -157,15 +149,6 @@ impl Identity {
     /// Returns the CA certificate as DER.
     pub fn ca(&self) -> &[u8] {
         &self.ca
-    }
-
-    pub fn ca_pem(&self) -> String {
-        pem::encode(&Pem::new("CERTIFICATE", self.ca()))
-    }
-
-    /// SHA-256 of the CA's certificate.
-    pub fn ca_fingerprint(&self) -> [u8; 32] {
-        fingerprint(&self.ca)
     }
 
     pub(crate) fn ca_certificate(&self) -> &CertificateDer<'static> {

@@ -9,12 +9,12 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use novacron_protocol::ClusterId;
 use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION};
 use novacron_protocol::wire::hello::Peer;
+use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig,
     SignatureScheme,
@@ -189,23 +189,9 @@ impl ResolvesServerCert for CurrentCertificate {
     }
 }
 
-/// Presents a fixed client certificate, ignoring the server's CA hints.
-#[derive(Debug)]
-struct FixedCertificate(Arc<CertifiedKey>);
-
-impl ResolvesClientCert for FixedCertificate {
-    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0))
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
-}
-
 /// Returns the client configuration for a session authenticated as `identity`.
 pub(crate) fn session_client(identity: &Identity, check: Arc<ServerVerifier>) -> ClientConfig {
-    let resolver = Arc::new(FixedCertificate(Arc::clone(identity.certified())));
+    let resolver = Arc::new(SingleCertAndKey::from(Arc::clone(identity.certified())));
     let config = client_builder(check).with_client_cert_resolver(resolver);
     finish_client(config, ALPN_SESSION)
 }

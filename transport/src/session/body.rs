@@ -8,11 +8,10 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-use crate::driver::{ReadError, RecvStream, WriteError};
+use crate::driver::{ReadError, RecvStream, SendStream, WriteError};
 use crate::session::SessionError;
 use crate::session::connection::PeerConnection;
 use crate::session::reader::{CHUNK_BYTES, FrameReader, STALL_TIMEOUT};
-use crate::session::writer::FrameWriter;
 
 /// The streamed body of a request or response. Dropping it tells the sender to stop.
 #[derive(Debug)]
@@ -101,7 +100,7 @@ impl AsyncRead for Body {
 
 /// Sends all of `body`. It is not an error if the peer stops reading early.
 pub(crate) async fn send(
-    writer: &mut FrameWriter,
+    writer: &mut SendStream,
     mut body: impl AsyncRead + Unpin,
     connection: &PeerConnection,
 ) -> Result<(), SessionError> {

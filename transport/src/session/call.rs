@@ -14,7 +14,7 @@ use crate::session::body::{self, Body};
 use crate::session::channel::{Channel, ChannelReader, ChannelWriter};
 use crate::session::connection::PeerConnection;
 use crate::session::reader::FrameReader;
-use crate::session::writer::{FrameWriter, framed};
+use crate::session::writer::framed;
 
 /// A request from the peer. If it is dropped without a response, the caller gets
 /// [`SessionError::NoResponse`].
@@ -23,7 +23,7 @@ pub struct IncomingCall {
     class: TrafficClass,
     request: CallRequest,
     body: Body,
-    stream: FrameWriter,
+    stream: SendStream,
     connection: Arc<PeerConnection>,
     bodies: Arc<Semaphore>,
 }
@@ -39,7 +39,7 @@ impl IncomingCall {
     ) -> Self {
         let body = Body::new(reader, Arc::clone(&connection));
         stream.set_class(class);
-        Self { class, request, body, stream: FrameWriter::new(stream), connection, bodies }
+        Self { class, request, body, stream, connection, bodies }
     }
 
     pub fn class(&self) -> TrafficClass {

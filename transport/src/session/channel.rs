@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::driver::WriteError;
+use crate::driver::{SendStream, WriteError};
 use crate::session::SessionError;
 use crate::session::body::Body;
 use crate::session::connection::PeerConnection;
-use crate::session::writer::FrameWriter;
 
 /// One end of a channel.
 #[derive(Debug)]
@@ -28,7 +27,7 @@ pub struct ChannelReader(Body);
 /// The sending half of a channel. Dropping it before [`Self::finish`] aborts the channel.
 #[derive(Debug)]
 pub struct ChannelWriter {
-    writer: FrameWriter,
+    writer: SendStream,
     connection: Arc<PeerConnection>,
 }
 
@@ -59,7 +58,7 @@ impl ChannelReader {
 }
 
 impl ChannelWriter {
-    pub(crate) fn new(writer: FrameWriter, connection: Arc<PeerConnection>) -> Self {
+    pub(crate) fn new(writer: SendStream, connection: Arc<PeerConnection>) -> Self {
         Self { writer, connection }
     }
 

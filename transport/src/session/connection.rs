@@ -2,11 +2,15 @@
 
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
+use novacron_protocol::limits::HELLO_BYTES_MAX;
+use novacron_protocol::wire::TrafficClass;
 use quinn::{ConnectionError, VarInt};
 
 use super::SessionError;
+use super::reader::FrameReader;
 use crate::close::CloseReason;
-use crate::driver::{self, WriteError};
+use crate::driver::{self, SendStream, WriteError};
 
 /// Why a whole endpoint was closed; shared by its connections.
 pub(crate) type EndpointClosing = Arc<OnceLock<CloseReason>>;
@@ -22,6 +26,14 @@ pub(crate) struct PeerConnection {
 impl PeerConnection {
     pub(crate) fn new(quic: driver::QuicConnection, endpoint: EndpointClosing) -> Arc<Self> {
         Arc::new(Self { quic, reason: OnceLock::new(), endpoint })
+    }
+
+    /// Reads the client's hello or join request, and returns it with the stream for the response.
+    pub(crate) async fn accept_first_request(&self) -> Result<(SendStream, Bytes), SessionError> {
+        let opened = self.quic.accept_bi(TrafficClass::Command).await;
+        let (send, recv) = opened.map_err(|error| self.session_error(error))?;
+        let frame = FrameReader::new(recv, HELLO_BYTES_MAX).expect_frame().await;
+        Ok((send, frame.map_err(|failure| self.protocol_violation(failure))?))
     }
 
     /// Closes the connection immediately. Only the first reason is recorded.

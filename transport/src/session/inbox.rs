@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use super::SessionError;
 use super::connection::PeerConnection;
+use crate::notify::wait_for;
 
 /// Received messages that the application has not read yet.
 #[derive(Debug)]
@@ -49,18 +50,13 @@ impl Inbox {
 
     /// Adds a message; waits while its class's queue is full.
     pub(crate) async fn push(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
-        loop {
-            let mut taken = std::pin::pin!(self.taken.notified());
-            taken.as_mut().enable();
-            if self.try_push(class, &frame) {
-                self.arrived.notify_waiters();
-                return Ok(());
-            }
-            tokio::select! {
-                () = taken => {}
-                error = self.connection.closed() => return Err(error),
-            }
+        tokio::select! {
+            biased;
+            () = wait_for(&self.taken, || self.try_push(class, &frame).then_some(())) => {}
+            error = self.connection.closed() => return Err(error),
         }
+        self.arrived.notify_waiters();
+        Ok(())
     }
 
     /// Returns the next message of the most urgent class in `wanted`. Queued messages are still
@@ -70,8 +66,7 @@ impl Inbox {
         wanted: &[TrafficClass],
     ) -> Result<(TrafficClass, Bytes), SessionError> {
         loop {
-            let mut arrived = std::pin::pin!(self.arrived.notified());
-            arrived.as_mut().enable();
+            let arrived = self.arrived.notified();
             if self.connection.closed_here() {
                 return Err(self.connection.closed().await);
             }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::connection::PeerConnection;
 use super::credentials::{PeerCredentials, sign_update};
-use super::writer::{FrameWriter, framed};
+use super::writer::framed;
 use crate::close::CloseReason;
 use crate::pki::certificate::Serial;
 use crate::pki::revocation::RevokedSet;
@@ -65,8 +65,7 @@ async fn send_update(connection: Arc<PeerConnection>, identity: Arc<Identity>) {
     };
     let frame = framed(Some(StreamHeader::CertificateUpdate.to_byte()), &update)
         .expect("a certificate and a signature fit a frame");
-    let Ok(stream) = connection.quic.open_uni(TrafficClass::Lease).await else { return };
-    let mut writer = FrameWriter::new(stream);
+    let Ok(mut writer) = connection.quic.open_uni(TrafficClass::Lease).await else { return };
     // Fails only when the session ended meanwhile.
     if writer.write(frame).await.is_ok() {
         writer.finish();

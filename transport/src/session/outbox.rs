@@ -17,8 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::SessionError;
 use super::connection::PeerConnection;
-use super::writer::FrameWriter;
-use crate::driver::WriteError;
+use crate::driver::{SendStream, WriteError};
 
 /// The send queues of one session.
 #[derive(Debug)]
@@ -61,7 +60,7 @@ struct ClassSenderState {
 
 #[derive(Debug)]
 struct ClassStream {
-    writer: FrameWriter,
+    writer: SendStream,
     /// Number of messages written, which is the next sequence number.
     count: u64,
 }
@@ -186,7 +185,7 @@ impl ClassSender {
 
     async fn open(&self) -> Result<ClassStream, WriteError> {
         let opened = self.connection.quic.open_uni(self.class).await;
-        let mut writer = FrameWriter::new(opened.map_err(WriteError::ConnectionLost)?);
+        let mut writer = opened.map_err(WriteError::ConnectionLost)?;
         let header = [StreamHeader::Messages(self.class).to_byte()];
         writer.write(Bytes::copy_from_slice(&header)).await?;
         Ok(ClassStream { writer, count: 0 })

@@ -3,7 +3,7 @@
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 use novacron_protocol::wire::hello::CertificateUpdate;
-use novacron_transport::{CloseReason, Endpoint};
+use novacron_transport::{CloseReason, Endpoint, SessionError};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -132,7 +132,7 @@ async fn bad_one_way_streams_end_the_session_with_a_reason() {
         let session = accept_session(&harness.server).await;
         soon(raw::send_uni(&connection, &bytes)).await;
         assert_violation(&soon(raw::close_reason(&connection)).await, expected);
-        assert!(soon(session.recv()).await.unwrap_err().is_fatal());
+        assert!(matches!(soon(session.recv()).await, Err(SessionError::Closed(_))));
     }
     harness.others_are_served().await;
 }
@@ -165,7 +165,7 @@ async fn bad_calls_end_the_session_with_a_reason() {
         let session = accept_session(&harness.server).await;
         soon(raw::send_bi(&connection, &bytes)).await;
         assert_violation(&soon(raw::close_reason(&connection)).await, expected);
-        assert!(soon(session.accept_call()).await.unwrap_err().is_fatal());
+        assert!(matches!(soon(session.accept_call()).await, Err(SessionError::Closed(_))));
     }
     harness.others_are_served().await;
 }

@@ -27,7 +27,7 @@ fn an_identity_is_private_and_survives_a_reload() {
     assert_eq!(mode(&dir.path().join("identity.pem")), 0o600);
     let loaded = Identity::load(dir.path()).unwrap();
     assert_eq!(loaded.info(), identity.info());
-    assert_eq!(loaded.ca_fingerprint(), identity.ca_fingerprint());
+    assert_eq!(loaded.ca(), identity.ca());
     let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(names, ["identity.pem"], "no temporary file may remain");
 }

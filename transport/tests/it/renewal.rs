@@ -116,8 +116,7 @@ async fn a_refused_renewal_leaves_the_identity_as_it_was() {
     let cluster = Cluster::new();
     let store = IdentityStore::new(cluster.host(1));
     let before = store.current().serial();
-    let dir = tempfile::tempdir().unwrap();
-    let refused = renew(&store, dir.path(), async |_| {
+    let refused = renew(&store, async |_| {
         Err(RenewError::Rejected(CallRejection::Unavailable("no leader".into())))
     });
     assert!(refused.await.unwrap_err().to_string().contains("no leader"));
@@ -125,12 +124,11 @@ async fn a_refused_renewal_leaves_the_identity_as_it_was() {
     let foreign = KeyRequest::generate().unwrap();
     let wrong_key = cluster.authority.sign_host(foreign.csr(), crate::cluster::host_id(1), SHORT);
     let wrong_key = wrong_key.unwrap();
-    let misled = renew(&store, dir.path(), async |_| Ok(wrong_key.clone()));
+    let misled = renew(&store, async |_| Ok(wrong_key.clone()));
     assert!(misled.await.unwrap_err().to_string().contains("another key"));
-    let misled = renew(&store, dir.path(), async |csr: Vec<u8>| {
+    let misled = renew(&store, async |csr: Vec<u8>| {
         Ok(cluster.authority.sign_host(&csr, crate::cluster::host_id(2), SHORT)?)
     });
     assert!(misled.await.unwrap_err().to_string().contains("cannot be used"));
     assert_eq!(store.current().serial(), before);
-    assert!(Identity::load(dir.path()).is_err());
 }

@@ -95,7 +95,7 @@ impl ConnectionShared {
                 tokio::spawn(Arc::clone(self).run_tunnel(connector, mode));
             }
             FallbackAction::GoDirect => {
-                tracing::info!(to = %connector.addr, "switching from TCP to UDP")
+                tracing::info!(to = %connector.addr, "switching from TCP to UDP");
             }
             // Already handled by `choose_transport`.
             FallbackAction::Probe => {}

@@ -17,6 +17,7 @@ use tokio::runtime;
 
 use super::{ConnectionNotifiers, ConnectionOwner, ConnectionShared, ConnectionState, DriverTask};
 use crate::driver::tunnel_connector::TunnelConnector;
+use crate::notify::wait_for;
 use crate::stats::SessionStats;
 
 /// Handle to a QUIC connection. The connection closes when all clones and streams are dropped.
@@ -35,16 +36,9 @@ pub(crate) struct Connecting(pub(in crate::driver) QuicConnection);
 impl Connecting {
     /// Waits for the end of the handshake.
     pub(crate) async fn established(self) -> Result<QuicConnection, ConnectionError> {
-        self.0
-            .shared()
-            .wait(
-                |notifiers| &notifiers.connected,
-                |state| match &state.error {
-                    Some(error) => Some(Err(error.clone())),
-                    None => state.connected.then_some(Ok(())),
-                },
-            )
-            .await?;
+        let shared = self.0.shared();
+        let ready = |it: &mut ConnectionState| (it.connected && it.error.is_none()).then_some(());
+        shared.wait(&shared.notifiers.connected, ready).await?;
         Ok(self.0)
     }
 }
@@ -91,15 +85,8 @@ impl QuicConnection {
 
     /// Waits for the next datagram from the peer.
     pub(crate) async fn datagram(&self) -> Result<Bytes, ConnectionError> {
-        self.shared()
-            .wait(
-                |notifiers| &notifiers.datagram,
-                |state| match state.datagrams.pop_front() {
-                    Some(datagram) => Some(Ok(datagram)),
-                    None => state.error.clone().map(Err),
-                },
-            )
-            .await
+        let shared = self.shared();
+        shared.wait(&shared.notifiers.datagram, |state| state.datagrams.pop_front()).await
     }
 
     /// Closes the connection immediately, discarding queued data.
@@ -109,7 +96,7 @@ impl QuicConnection {
 
     /// Waits until the connection is closed and returns the reason.
     pub(crate) async fn closed(&self) -> ConnectionError {
-        self.shared().wait(|notifiers| &notifiers.closed, |state| state.error.clone()).await
+        wait_for(&self.shared().notifiers.closed, || self.close_reason()).await
     }
 
     /// Returns why the connection closed, or `None` if it is open.
@@ -161,8 +148,8 @@ impl QuicConnection {
     }
 
     /// Sets the path's typical bandwidth, which seeds the forecast.
-    pub(crate) fn set_typical_bandwidth(&self, usual: Option<TypicalBandwidth>) {
-        self.shared().lock().forecast.set_typical(usual);
+    pub(crate) fn set_typical_bandwidth(&self, typical: Option<TypicalBandwidth>) {
+        self.shared().lock().forecast.set_typical(typical);
     }
 
     pub(crate) fn set_receive_window(&self, window: VarInt) {
@@ -181,28 +168,14 @@ impl QuicConnection {
         dir: Dir,
         class: TrafficClass,
     ) -> Result<StreamId, ConnectionError> {
-        self.shared()
-            .wait(
-                |notifiers| &notifiers.stream_credit[dir as usize],
-                |state| match &state.error {
-                    Some(error) => Some(Err(error.clone())),
-                    None => state.open(dir, class).map(Ok),
-                },
-            )
-            .await
+        let credit = &self.shared().notifiers.stream_credit[dir as usize];
+        // quinn-proto opens no stream on a closed connection, so `wait` then returns the error.
+        self.shared().wait(credit, |state| state.open(dir, class)).await
     }
 
     pub(super) async fn accept(&self, dir: Dir) -> Result<StreamId, ConnectionError> {
-        let accepted = self
-            .shared()
-            .wait(
-                |notifiers| &notifiers.opened[dir as usize],
-                |state| match state.quic.streams().accept(dir) {
-                    Some(id) => Some(Ok(id)),
-                    None => state.error.clone().map(Err),
-                },
-            )
-            .await;
+        let opened = &self.shared().notifiers.opened[dir as usize];
+        let accepted = self.shared().wait(opened, |state| state.quic.streams().accept(dir)).await;
         // Wake the driver to grant the peer credit for another stream.
         self.shared().wake();
         accepted

@@ -101,7 +101,7 @@ impl SendStream {
 
     /// Queues a whole chunk, waiting while the queue is full. As the deadline `due` approaches, the
     /// chunk overtakes data without one. If cancelled, no bytes are written.
-    pub(crate) async fn write(
+    pub(crate) async fn write_by(
         &mut self,
         chunk: Bytes,
         due: Option<Instant>,
@@ -109,7 +109,12 @@ impl SendStream {
         poll_fn(|context| self.poll_write(context, &chunk, due, false)).await
     }
 
-    /// Like [`Self::write`], but returns `false` instead of waiting.
+    /// Like [`Self::write_by`], without a deadline.
+    pub(crate) async fn write(&mut self, chunk: Bytes) -> Result<(), WriteError> {
+        self.write_by(chunk, None).await
+    }
+
+    /// Like [`Self::write_by`], but returns `false` instead of waiting.
     pub(crate) fn try_write(
         &mut self,
         chunk: &Bytes,
@@ -173,9 +178,7 @@ impl SendStream {
                     let done = state.stream_done(id);
                     // Register before releasing the lock, so that the notification cannot be
                     // missed.
-                    let mut ended = Box::pin(done.notified_owned());
-                    ended.as_mut().enable();
-                    ended
+                    done.notified_owned()
                 };
                 done.await;
             }
