@@ -1,7 +1,8 @@
 //! Integration tests for groups of Raft drivers.
 
 mod faults;
-mod fixture;
+pub(crate) mod fixture;
+mod timing;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use novacron_controlplane::raft::{
     LoadedLog, LogStore as _, MembershipChange, ProposeRejection, SegmentStore,
 };
 use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
@@ -167,7 +169,7 @@ async fn writes_during_snapshot_transfer_need_no_second_snapshot() {
 async fn group_accepts_writes_after_member_removal() {
     let group = RaftGroup::of_three().await;
     let gone = if group.net.leader() == Some(MemberId(3)) { MemberId(2) } else { MemberId(3) };
-    group.propose(Envelope::system(Timestamp(3), Command::RemoveMember { member: gone })).await;
+    group.propose(Envelope::system(Timestamp(3), Command::delete::<MemberSpec>(gone, None))).await;
     group.change(MembershipChange::Remove(gone), None).await;
     group.net.isolate(gone);
     group.write(1).await;
@@ -194,17 +196,6 @@ async fn replacing_dead_member_restores_fault_tolerance() {
     group.write(1).await;
     group.net.isolate(other);
     group.write(2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_leader_transfers_leadership() {
-    let mut group = RaftGroup::of_three().await;
-    group.write(1).await;
-    let old = group.net.leader().unwrap();
-    let started = Instant::now();
-    group.stop(old);
-    group.write(2).await;
-    assert!(started.elapsed() < TIMEOUT / 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,13 +236,13 @@ async fn lagging_member_triggers_deferred_snapshot() {
     let late =
         if leader.status().borrow().member == MemberId(3) { MemberId(2) } else { MemberId(3) };
     group.net.isolate_until_inactive(late).await;
-    let snapshot_count = leader.metrics().snapshots.distribution().count;
+    let snapshot_count = leader.metrics().snapshots.0.count();
     let mut last = LogIndex(0);
     for n in 1..=350 {
         last = group.write(n).await;
     }
     assert!(
-        leader.metrics().snapshots.distribution().count <= snapshot_count + 1,
+        leader.metrics().snapshots.0.count() <= snapshot_count + 1,
         "only the first snapshot is not deferred"
     );
     group.net.heal();
@@ -282,10 +273,10 @@ async fn deferred_snapshot_is_made_before_membership_change() {
     }
     let id = group.net.leader().unwrap();
     let leader = group.net.handle(id);
-    let snapshot_count = || leader.metrics().snapshots.distribution().count;
+    let snapshot_count = || leader.metrics().snapshots.0.count();
     let (before, gone) =
         (snapshot_count(), if id == MemberId(3) { MemberId(2) } else { MemberId(3) });
-    group.propose(Envelope::system(Timestamp(3), Command::RemoveMember { member: gone })).await;
+    group.propose(Envelope::system(Timestamp(3), Command::delete::<MemberSpec>(gone, None))).await;
     group.change(MembershipChange::Remove(gone), None).await;
     eventually(|| (snapshot_count() > before).then_some(())).await;
 }

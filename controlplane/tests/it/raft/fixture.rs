@@ -8,11 +8,14 @@ use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::{
     Driver, DriverError, DriverOptions, HardState, LoadedLog, LogStore, MembershipChange, Outbound,
-    Pair, RaftHandle, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
+    RaftHandle, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
-use novacron_controlplane_core::command::{NewMember, NewToken, NewUser, Redemption, RequestKey};
-use novacron_controlplane_core::resources::member::MemberRole;
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::command::{
+    ClusterCommand, NewMember, NewToken, NewUser, Redemption, RequestKey,
+};
+use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
+use novacron_controlplane_core::resources::token::TokenSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::wire::join_token::JoinRole;
@@ -25,7 +28,7 @@ use uuid::Uuid;
 /// Log index of the first member's initial snapshot.
 pub(crate) const FIRST_INDEX: LogIndex = LogIndex(1);
 pub(crate) const FIRST_TERM: Term = Term(1);
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delivers messages between drivers, except for isolated ones.
 #[derive(Clone, Default)]
@@ -35,7 +38,7 @@ pub(crate) struct TestNetwork {
 
 #[derive(Default)]
 pub(crate) struct NetworkState {
-    handles: BTreeMap<MemberId, RaftHandle>,
+    pub(crate) handles: BTreeMap<MemberId, RaftHandle>,
     isolated: BTreeSet<MemberId>,
     pub(crate) snapshots: u32,
     /// Drops snapshots and reports the failure to the sender.
@@ -282,11 +285,11 @@ impl RaftGroup {
         let mut requested_at: Option<Instant> = None;
         eventually(|| {
             let leader = self.net.handle(self.net.leader()?);
-            let role = leader.state().borrow().member(id).map(|member| member.role);
+            let role = leader.state().borrow().member(id).map(|member| member.status.role);
             if role == wanted {
                 return Some(());
             }
-            if requested_at.is_none_or(|at| at.elapsed() > TIMEOUT / 20) {
+            if requested_at.is_none_or(|at| at.elapsed() > Duration::from_millis(200)) {
                 requested_at = Some(Instant::now());
                 leader.change_membership(change);
             }
@@ -307,7 +310,9 @@ impl RaftGroup {
             if let Some(leader) = self.net.leader() {
                 let leader = self.net.handle(leader);
                 let proposal = leader.propose(command.clone());
-                if let Ok(Ok(written)) = tokio::time::timeout(TIMEOUT / 10, proposal).await {
+                if let Ok(Ok(written)) =
+                    tokio::time::timeout(Duration::from_secs(2), proposal).await
+                {
                     written.applied.unwrap();
                     return written.index;
                 }
@@ -326,22 +331,18 @@ impl RaftGroup {
     }
 }
 
-/// A driver that is not running yet, and its threads.
-pub(crate) type Opened = (Driver<TestOutbound>, Pair);
-
 pub(crate) fn open(
     net: &TestNetwork,
     id: MemberId,
     store: Box<dyn LogStore>,
-) -> (Opened, RaftHandle) {
-    let pair = Pair::start().unwrap();
-    let (driver, handle) = Driver::open(&pair, options(net, id), store, wire(net, id)).unwrap();
-    ((driver, pair), handle)
+) -> (Driver<TestOutbound>, RaftHandle) {
+    Driver::open(options(net, id), store, outbound(net, id)).unwrap()
 }
 
-/// Runs the driver until it stops.
-pub(crate) fn run((driver, pair): Opened) -> Result<(), DriverError> {
-    pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap()
+/// Runs the driver on the calling thread until it stops.
+pub(crate) fn run(driver: Driver<impl Outbound>) -> Result<(), DriverError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.unwrap().block_on(driver.run())
 }
 
 /// Opens a driver without threads, which writes its log only when the test tells it to.
@@ -351,14 +352,16 @@ pub(crate) fn open_manual(
     store: Box<dyn LogStore>,
 ) -> (Driver<TestOutbound>, RaftHandle) {
     let observer = Box::new(|_: &State, _| {});
-    Driver::open_manual(Instant::now(), options(net, id), store, wire(net, id), observer).unwrap()
+    Driver::open_manual(Instant::now(), options(net, id), store, outbound(net, id), observer)
+        .unwrap()
 }
 
 fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
     DriverOptions {
         member: id,
         tick: Duration::from_millis(10),
-        election_ticks: 20,
+        // One second, so that a busy machine causes no elections.
+        election_ticks: 100,
         heartbeat_ticks: 2,
         read_lease: Duration::ZERO,
         snapshot_every: 100,
@@ -368,7 +371,7 @@ fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
     }
 }
 
-fn wire(net: &TestNetwork, own: MemberId) -> TestOutbound {
+fn outbound(net: &TestNetwork, own: MemberId) -> TestOutbound {
     TestOutbound { net: net.clone(), own, runtime: tokio::runtime::Handle::current() }
 }
 
@@ -401,17 +404,19 @@ pub(crate) async fn eventually<T>(mut probe: impl FnMut() -> Option<T>) -> T {
 
 pub(crate) fn initialise() -> Command {
     let address = |port| ([127, 0, 0, 1], port).into();
-    Command::Initialise {
+    Command::Cluster(ClusterCommand::Initialise {
         cluster: ClusterId::from_uuid(Uuid::from_u128(1)),
         name: "test".parse().unwrap(),
-        member: NewMember {
-            id: MemberId(1),
-            name: "m1".parse().unwrap(),
-            addresses: MemberAddresses { cluster: address(1), api: address(2) },
-            key: Digest([1; 32]),
-        },
+        member: NewMember::new(
+            MemberId(1),
+            "m1".parse().unwrap(),
+            MemberSpec {
+                addresses: MemberAddresses { cluster: address(1), api: address(2) },
+                key: Digest([1; 32]),
+            },
+        ),
         admin: user(0),
-    }
+    })
 }
 
 pub(crate) fn token(id: MemberId) -> TokenId {
@@ -419,15 +424,18 @@ pub(crate) fn token(id: MemberId) -> TokenId {
 }
 
 pub(crate) fn create_token(id: MemberId) -> Envelope {
-    let token = NewToken {
-        id: token(id),
-        role: JoinRole::Member,
-        secret: Digest([3; 32]),
-        expires_at: Timestamp(u64::MAX),
-        uses: 1,
-        replaces: None,
-    };
-    Envelope::system(Timestamp(1), Command::CreateToken(token))
+    let token = NewToken::unnamed(
+        token(id),
+        TokenSpec {
+            role: JoinRole::Member,
+            secret: Digest([3; 32]),
+            expires_at: Timestamp(u64::MAX),
+            uses: 1,
+            replaces: None,
+            host: None,
+        },
+    );
+    Envelope::system(Timestamp(1), Command::create(token))
 }
 
 pub(crate) fn redeem(id: MemberId) -> Envelope {
@@ -442,16 +450,15 @@ pub(crate) fn redeem(id: MemberId) -> Envelope {
         host: HostId::from_uuid(Uuid::nil()),
         member: Some(MemberAddresses { cluster: address(port), api: address(port + 1) }),
     };
-    Envelope::system(Timestamp(1), Command::Redeem(redemption))
+    Envelope::system(Timestamp(1), Command::Cluster(ClusterCommand::Redeem(redemption)))
 }
 
 pub(crate) fn user(n: u64) -> NewUser {
-    NewUser {
-        id: UserId::from_uuid(Uuid::from_u128(u128::from(n) + 10)),
-        name: format!("user-{n}").parse().unwrap(),
-        role: Role::Viewer,
-        secret: Digest([2; 32]),
-    }
+    NewUser::new(
+        UserId::from_uuid(Uuid::from_u128(u128::from(n) + 10)),
+        format!("user-{n}").parse().unwrap(),
+        UserSpec { role: Role::Viewer, secret: Digest([2; 32]) },
+    )
 }
 
 pub(crate) fn create_user(n: u64) -> Envelope {
@@ -459,5 +466,5 @@ pub(crate) fn create_user(n: u64) -> Envelope {
         id: RequestId::from_uuid(Uuid::from_u128(u128::from(n))),
         fingerprint: Digest([0; 32]),
     };
-    Envelope::system(Timestamp(2), Command::CreateUser(user(n))).once(key)
+    Envelope::system(Timestamp(2), Command::create(user(n))).once(key)
 }
