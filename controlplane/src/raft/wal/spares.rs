@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
 
 use super::record::LogPosition;
 use super::sector::SECTOR_BYTES;
@@ -26,7 +27,7 @@ pub(super) struct SparePool {
     allocator: SpareAllocator,
     /// Queue of the background thread, or `None` to run jobs inline. Each segment causes only a few
     /// jobs.
-    jobs: Option<Sender<SpareJob>>,
+    jobs: Option<(Sender<SpareJob>, JoinHandle<()>)>,
 }
 
 #[derive(Debug)]
@@ -66,7 +67,7 @@ impl SparePool {
             }
         });
         // Fall back to inline work if the thread cannot be started.
-        Self { allocator, jobs: started.ok().map(|_| jobs) }
+        Self { allocator, jobs: started.ok().map(|thread| (jobs, thread)) }
     }
 
     /// Creates a pool that runs its jobs on the calling thread.
@@ -106,8 +107,18 @@ impl SparePool {
 
     fn submit(&self, job: SpareJob) {
         match &self.jobs {
-            Some(jobs) => drop(jobs.send(job)),
+            Some((jobs, _)) => drop(jobs.send(job)),
             None => self.allocator.work(job),
+        }
+    }
+}
+
+impl Drop for SparePool {
+    /// Waits for the background thread, which holds the directory lock until it exits.
+    fn drop(&mut self) {
+        if let Some((jobs, thread)) = self.jobs.take() {
+            drop(jobs);
+            let _ = thread.join();
         }
     }
 }
