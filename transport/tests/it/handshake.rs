@@ -181,9 +181,7 @@ async fn incompatible_peer_receives_supported_versions() {
 #[tokio::test]
 async fn an_unreachable_port_does_not_harm_the_endpoint() {
     let cluster = Cluster::new();
-    let options =
-        EndpointOptions { connect_timeout: Duration::from_millis(300), ..Default::default() };
-    let host = endpoint_of(&IdentityStore::new(cluster.host(1)), options);
+    let host = endpoint(cluster.host(1));
     let closed_port = {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.local_addr().unwrap()
