@@ -4,4 +4,5 @@
 
 mod api;
 mod members;
+mod pre_release;
 mod raft;
