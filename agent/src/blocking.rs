@@ -9,12 +9,13 @@ use std::thread;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-/// Number of threads shared by [`run`] and [`detach`]. An idle agent has none.
+/// Maximum size of the thread pool behind [`run`] and [`detach`]. An idle agent keeps no pool
+/// threads.
 pub const SHARED_THREADS: usize = 4;
 /// Stack size of a dedicated thread; ample for libvirt's client and XML parsing.
 const STACK_BYTES: usize = 512 << 10;
 
-/// Failure of the thread that was to run long work.
+/// Error returned when a dedicated worker thread cannot start or panics.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
     #[error("cannot start a worker thread: {0}")]

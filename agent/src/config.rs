@@ -72,9 +72,11 @@ pub struct Config {
     pub pools: BTreeMap<Name, PathBuf>,
     /// Default bridge for NICs that do not name a network.
     pub bridge: Option<LocalName>,
-    /// Watchdog device that resets this machine before a guest can outlive its lease.
+    /// Watchdog device that resets this machine if an HA VM would otherwise keep running after the
+    /// host's lease expires.
     pub watchdog: Option<PathBuf>,
-    /// Paths of the agent binary and of this file, set when no service manager starts the fencer.
+    /// Paths of the agent binary and its configuration file, with which the agent spawns the fencer
+    /// process. Set only when no service manager starts the fencer.
     #[serde(skip)]
     pub fencer_program: Option<(PathBuf, PathBuf)>,
 }
@@ -83,13 +85,14 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ReservedResources {
-    /// Number of host CPUs.
+    /// Number of host CPUs reserved for the host OS.
     pub cpus: u32,
     pub memory: ByteCount,
     pub disk: ByteCount,
 }
 
-/// Shortest configurable interval; a shorter one costs more CPU than the data is worth.
+/// Shortest configurable metrics or heartbeat interval, in milliseconds. Shorter intervals waste
+/// CPU time.
 const INTERVAL_MS_MIN: u64 = 100;
 /// Longest metrics interval; graphs need at least one sample per hour.
 const INTERVAL_MS_MAX: u64 = 3_600_000;
@@ -114,7 +117,8 @@ impl Config {
             std::path::absolute(dir).map_err(|error| invalid(format!("{}: {error}", dir.display())))
         };
         config.data_dir = absolute(&config.data_dir)?;
-        // The hypervisor opens these paths from a different working directory.
+        // Make the storage paths absolute, because the hypervisor has a different working
+        // directory.
         config.images_dir = Some(absolute(&config.images_dir())?);
         config.vms_dir = Some(absolute(&config.vms_dir())?);
         for dir in config.pools.values_mut() {
@@ -158,7 +162,8 @@ impl Config {
         })
     }
 
-    /// Returns the allocatable capacity of each storage pool, after subtracting the reserve.
+    /// Returns each storage pool's capacity for VM disks, excluding the space reserved for the host
+    /// OS.
     pub fn pool_capacities(&self, host_info: &HostInfo) -> BTreeMap<Name, PoolCapacity> {
         let left = |pool: &PoolCapacity| pool.disk.saturating_sub(self.reserve.disk);
         let pool = |(name, pool): (&Name, &PoolCapacity)| {
@@ -167,8 +172,8 @@ impl Config {
         host_info.pools.iter().map(pool).collect()
     }
 
-    /// Returns the allocatable CPUs, memory and default-pool disk space, after subtracting the
-    /// reserve.
+    /// Returns the vCPUs, memory and default-pool disk space available to VMs, excluding the
+    /// resources reserved for the host OS.
     pub fn capacity(&self, host_info: &HostInfo) -> HostCapacity {
         let cpus = host_info.cpus.0.saturating_sub(self.reserve.cpus);
         HostCapacity {

@@ -14,7 +14,7 @@ use novacron_agent::{allocator, blocking};
 use novacron_daemon::{log, systemd};
 use novacron_protocol::wire::join_token::JoinToken;
 
-/// Run the VMs that the NovaCron control plane assigns to this host.
+/// Run the VMs that the NovaCron control plane assigns to this host
 #[derive(Parser)]
 #[command(name = "novacron-agent", version)]
 struct Arguments {
@@ -24,36 +24,36 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Join this machine to a cluster as a host, then exit.
+    /// Join this machine to a cluster as a host, then exit
     Join {
         #[command(flatten)]
         config: ConfigFile,
         /// Rejoin under this machine's existing host identity, using a token from `novacron token
-        /// create --role host --host NAME`.
+        /// create --role host --host NAME`
         #[arg(long)]
         again: bool,
-        /// Join token from `novacron token create --role host`.
+        /// Authenticate with this join token from `novacron token create --role host`
         token: String,
     },
-    /// Run the agent until SIGTERM. VMs keep running after it exits.
+    /// Run the agent until SIGTERM; VMs keep running after it exits
     Run {
         #[command(flatten)]
         config: ConfigFile,
     },
-    /// Run the fencer, which kills protected VMs if their lease expires and the agent fails to stop
-    /// them.
+    /// Run the fencer, which kills VMs that need a lease if the host's lease runs out and the agent
+    /// fails to stop them
     Fencer {
         #[command(flatten)]
         config: ConfigFile,
     },
-    /// Inspect the agent's configuration.
+    /// Inspect the agent's configuration
     #[command(subcommand)]
     Config(ConfigCommand),
 }
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Validate the configuration file.
+    /// Validate the configuration file
     Check {
         #[command(flatten)]
         config: ConfigFile,
@@ -62,8 +62,8 @@ enum ConfigCommand {
 
 #[derive(Args)]
 struct ConfigFile {
-    /// Read the configuration from this file. Files in the adjacent `agent.d` and `NOVACRON_*`
-    /// variables override it.
+    /// Read the configuration from this file; `NOVACRON_*` environment variables and files in the
+    /// adjacent `agent.d` directory override it
     #[arg(long = "config", value_name = "FILE", default_value = "/etc/novacron/agent.toml")]
     path: PathBuf,
 }

@@ -42,22 +42,22 @@ pub(crate) enum ConsensusPart {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConsensusArguments {
-    /// Run a shorter version in about three minutes
+    /// Run a shortened benchmark that takes about three minutes
     #[arg(long)]
     quick: bool,
-    /// Run only this part
+    /// Run only the throughput or only the failover measurements
     #[arg(long, value_enum)]
     only: Option<ConsensusPart>,
-    /// Numbers of concurrent clients
+    /// Measure throughput with each of the given numbers of concurrent clients
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<NonZeroUsize>,
-    /// Repetitions of each leader fault
+    /// Set how many times each kind of leader failure is measured
     #[arg(long, default_value_t = 20)]
     rounds: usize,
     /// Set an environment variable for the programs under test (repeatable)
     #[arg(long = "env", value_name = "KEY=VALUE", value_parser = parse_variable)]
     variables: Vec<(String, String)>,
-    /// Results file [default: bench/consensus.jsonl in the target directory]
+    /// Write results to this file [default: bench/consensus.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }

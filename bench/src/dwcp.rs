@@ -48,7 +48,7 @@ pub(crate) enum Experiment {
     Goodput,
     /// Measure one-way command latency alongside four bulk streams
     Command,
-    /// Measure RTT during a bulk transfer with deep buffers
+    /// Measure RTT during a bulk transfer over links with large queues
     Queueing,
     /// Measure fairness between flows and against TCP CUBIC
     Fairness,
@@ -63,43 +63,46 @@ pub(crate) enum Experiment {
 /// grid requires all of --rate, --rtt and --loss.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DwcpArguments {
-    /// Run a representative subset in under ten minutes
+    /// Run a representative subset of the benchmark in under ten minutes
     #[arg(long)]
     quick: bool,
-    /// Run only these experiments
+    /// Run only the given transport experiments
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Experiment>,
-    /// Measure only these systems
+    /// Measure only the given transport implementations
     #[arg(long, value_enum, value_delimiter = ',')]
     systems: Vec<System>,
-    /// Measure only these link rates, in Mbit/s
+    /// Measure only the given link rates, in Mbit/s
     #[arg(long, value_delimiter = ',')]
     rate: Vec<f64>,
-    /// Measure only these RTTs, in ms
+    /// Measure only links with the given RTTs, in ms
     #[arg(long, value_delimiter = ',')]
     rtt: Vec<u64>,
-    /// Measure only these loss rates, in percent per direction
+    /// Measure only the given packet loss rates, in percent per direction
     #[arg(long, value_delimiter = ',')]
     loss: Vec<f64>,
-    /// Measure only these queue sizes, in bandwidth-delay products
+    /// Measure only the given link queue sizes, as multiples of the bandwidth-delay product
     #[arg(long, value_delimiter = ',')]
     buffer: Vec<f64>,
-    /// Runs per case, of which the median is reported [default: 5, or 1 with --quick]
+    /// Set the number of runs per measurement; the median is reported [default: 5, or 1 with
+    /// --quick]
     #[arg(long)]
     runs: Option<usize>,
-    /// Runs per case for baseline systems [default: same as --runs]
+    /// Set the number of runs for transports other than NovaCron [default: same as --runs]
     #[arg(long)]
     peer_runs: Option<usize>,
-    /// Maximum total rate of links measured concurrently; 0 measures one at a time
+    /// Limit the combined rate of the emulated links that run in parallel; 0 runs one link at a
+    /// time
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
-    /// Maximum attempts for a run disturbed by CPU steal [default: 3, or 1 with --quick]
+    /// Limit the attempts at a measurement disturbed by CPU steal time [default: 3, or 1 with
+    /// --quick]
     #[arg(long)]
     attempts: Option<usize>,
-    /// Directory of bandwidth traces (CSV files with columns `run,second,mbps`)
+    /// Read bandwidth traces from this directory (CSV files with columns `run,second,mbps`)
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
-    /// Results file [default: bench/dwcp.jsonl in the target directory]
+    /// Write results to this file [default: bench/dwcp.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
     /// Keep existing results for cases that are not measured again
@@ -190,8 +193,8 @@ impl PathFilter {
             && (self.rtts_ms.is_empty() || self.rtts_ms.contains(&path.rtt_ms))
     }
 
-    /// Returns all combinations of the selected values, or no paths unless rate, RTT and loss are
-    /// all given.
+    /// Builds a network path for each combination of `--rate`, `--rtt`, `--loss` and `--buffer`.
+    /// Returns no paths if any of the first three options is missing.
     fn named(&self, buffer_bdp: f64) -> Vec<NetworkPath> {
         let buffers =
             if self.buffers_bdp.is_empty() { vec![buffer_bdp] } else { self.buffers_bdp.clone() };
@@ -249,13 +252,14 @@ impl TransportBench {
         self.systems.clone()
     }
 
-    /// Selects NovaCron alone, for features that the baselines lack.
+    /// Returns only NovaCron, if it is selected, for measuring features that the other transports
+    /// lack.
     fn only_ours(&self) -> Vec<System> {
         self.systems.iter().copied().filter(|system| *system == System::Novacron).collect()
     }
 
-    /// Applies the path filter. If no path matches, returns the paths that the filter itself
-    /// specifies.
+    /// Keeps the network `paths` that match `--rate`, `--rtt`, `--loss` and `--buffer`. If none
+    /// matches, builds new paths from those options.
     fn select(&self, paths: Vec<NetworkPath>) -> Vec<NetworkPath> {
         let buffer = paths.first().map_or(1.0, |path| path.buffer_bdp);
         let matching: Vec<NetworkPath> =
@@ -271,7 +275,8 @@ impl TransportBench {
         Ok(dir)
     }
 
-    /// Calls `once` with a seed for every run of a case, then records and prints the medians.
+    /// Measures one benchmark case: calls `once` with a random seed for each transport and
+    /// repetition, then records and prints the medians.
     fn measure(
         &mut self,
         cell: &ComparisonCase<'_>,

@@ -30,7 +30,7 @@ pub(crate) enum FleetCase {
     Failover,
     /// Measure an agent's memory and CPU usage, compared with node_exporter
     Agent,
-    /// Measure member memory and CPU usage with 100 hosts and 1,000 VMs
+    /// Measure control-plane memory and CPU usage with 100 hosts and 1,000 VMs
     Members,
 }
 
@@ -68,16 +68,16 @@ const QUICK: Scale = Scale {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FleetArguments {
-    /// Run a shorter version in under ten minutes
+    /// Run a shortened benchmark that takes under ten minutes
     #[arg(long)]
     quick: bool,
-    /// Run only these cases
+    /// Run only the given fleet benchmarks
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<FleetCase>,
     /// Set an environment variable for the programs under test (repeatable)
     #[arg(long = "env", value_name = "KEY=VALUE", value_parser = parse_variable)]
     variables: Vec<(String, String)>,
-    /// Results file [default: bench/fleet.jsonl in the target directory]
+    /// Write results to this file [default: bench/fleet.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -124,7 +124,7 @@ impl ClusterBench {
         self.report.resume(out)
     }
 
-    /// Starts a report section for one system and case.
+    /// Starts a report section for the results of `system` in one benchmark case.
     pub(crate) fn section(&mut self, system: &str, case: Value) -> Section<'_> {
         let case = self.case(case);
         self.report.section(system, case)
@@ -138,7 +138,7 @@ impl ClusterBench {
         self.report.write(out)
     }
 
-    /// Adds the run's environment overrides to a case description.
+    /// Adds the variables set with `--env` to the JSON description of a benchmark case.
     fn case(&self, mut case: Value) -> Value {
         if let Value::Object(case) = &mut case {
             for (key, value) in &self.variables {

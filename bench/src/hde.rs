@@ -34,10 +34,10 @@ pub(crate) struct HdeArguments {
     /// Use smaller inputs and fewer compression levels
     #[arg(long)]
     quick: bool,
-    /// Measure only corpora whose name contains this text
+    /// Measure only the input data sets whose name contains the given text
     #[arg(long, default_value = "")]
     only: String,
-    /// Results file [default: bench/hde.jsonl in the target directory]
+    /// Write results to this file [default: bench/hde.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -68,17 +68,19 @@ const QUICK: HdeScale = HdeScale {
 };
 /// Simulated link rates in Mbit/s.
 const LINKS: [u32; 3] = [5, 50, 500];
-/// Measurements that take longer than this are not repeated.
+/// CPU time in seconds above which a compression measurement is not repeated.
 const REPEATED_SECONDS_MAX: f64 = 1.5;
-/// Short measurements are noisy, so they are repeated until they total this long.
+/// Total CPU seconds for which a short compression measurement is repeated, to reduce noise.
 const REPEATED_SECONDS_MIN: f64 = 0.3;
 const ROUNDS_MAX: usize = 30;
-/// Number of best fixed codecs that are remeasured against HDE, for `FINAL_SECONDS` of CPU time.
+/// Number of fastest fixed codecs that are measured again in alternation with adaptive compression,
+/// until the latter has used about `FINAL_SECONDS` of CPU time.
 const FINALISTS: usize = 2;
 const FINAL_SECONDS: f64 = 3.0;
 /// Repetitions of the wall-clock loopback measurement.
 const LOOPBACK_TURNS: usize = 12;
-/// Target ratio of HDE's transfer time to that of the best fixed codec.
+/// Target maximum for the transfer time with adaptive compression, relative to the best fixed
+/// codec.
 const GOAL: f64 = 1.05;
 
 pub(crate) fn run(arguments: HdeArguments) -> Result<()> {
@@ -129,8 +131,9 @@ fn over_links(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Result<(
     Ok(())
 }
 
-/// Alternates HDE with the best fixed codecs and keeps the fastest round of each, because machine
-/// speed varies more than the codecs differ.
+/// Measures adaptive compression and the best fixed codecs in alternation, and keeps the fastest
+/// result of each. A single measurement would mislead, because machine speed varies more than the
+/// codecs differ.
 fn compare_finalists(
     content: &Bytes,
     bytes_per_s: f64,
@@ -151,7 +154,8 @@ fn quicker(one: TransferCost, other: TransferCost) -> TransferCost {
     if other.seconds < one.seconds { other } else { one }
 }
 
-/// Measures per-block compression times over several rounds.
+/// Compresses `content` repeatedly with the codec `fixed`, and returns the per-block sizes and
+/// times of each repetition.
 fn rounds(content: &Bytes, fixed: FixedCodec, at_least: usize) -> Result<Vec<Vec<BlockCost>>> {
     let mut rounds = vec![fixed.measure(content)?];
     let seconds = rounds[0].iter().map(|block| block.compress_seconds + block.decompress_seconds);
@@ -162,7 +166,8 @@ fn rounds(content: &Bytes, fixed: FixedCodec, at_least: usize) -> Result<Vec<Vec
 }
 
 fn over_loopback(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Result<()> {
-    // Levels above 3 compress at less than a tenth of loopback bandwidth.
+    // Skip zstd levels above 3: they compress at under a tenth of loopback bandwidth, so they
+    // cannot be fastest.
     let choices = Codec::all().filter(|choice| !matches!(choice, Codec::Zstd(4..)));
     let run = |fixed, bytes_per_s| {
         let options = EncoderOptions { fixed, ..EncoderOptions::default() };
@@ -174,7 +179,8 @@ fn over_loopback(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Resul
     let mut bytes_per_s = none.wire_bytes as f64 / none.seconds;
     outcomes.sort_by(|(_, one), (_, other)| one.seconds.total_cmp(&other.seconds));
     let mut ours = run(None, bytes_per_s)?;
-    // Alternate the systems so that transient load affects them equally.
+    // Alternate between fixed and adaptive compression, so that transient machine load affects both
+    // equally.
     for _ in 0..LOOPBACK_TURNS {
         for (choice, best) in &mut outcomes[..FINALISTS] {
             *best = quicker(*best, run(Some(*choice), f64::INFINITY)?);

@@ -31,7 +31,8 @@ enum Benchmark {
     Fleet(fleet::FleetArguments),
     /// Compare writes and linearizable reads with etcd, and measure leader failover
     Consensus(consensus::ConsensusArguments),
-    /// Measure member memory, latency, listing and restart time with thousands of hosts
+    /// Measure control-plane memory, request latency, listing time and restart time with thousands
+    /// of hosts
     Scale(scale::ScaleArguments),
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
     Dwcp(dwcp::DwcpArguments),

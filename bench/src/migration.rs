@@ -27,40 +27,42 @@ use testbed::{LinkProfile, MigrationResult, Testbed};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MigrationArguments {
-    /// Use fewer runs and skip the working guest on the slow link
+    /// Run fewer migrations, and skip migrating the busy guest over the emulated WAN
     #[arg(long)]
     quick: bool,
-    /// Measure only this link
+    /// Measure migrations only over the given kind of network link
     #[arg(long, value_enum)]
     only: Option<LinkProfile>,
-    /// Measure only this guest workload
+    /// Measure migrations only with the given guest workload
     #[arg(long, value_enum)]
     guest: Option<GuestWorkload>,
-    /// Skip this libvirt transport (repeatable)
+    /// Skip libvirt's native migration over the given transport (repeatable)
     #[arg(long, value_enum, value_name = "PEER")]
     without: Vec<LibvirtTransport>,
-    /// Runs per case
+    /// Set the number of migrations for each combination of link and guest workload
     #[arg(long)]
     runs: Option<NonZeroUsize>,
-    /// Results file [default: bench/migration.jsonl in the target directory]
+    /// Write results to this file [default: bench/migration.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
-/// Cases as (link, workload, runs, runs with `--quick`). Short cases run more often for stable
-/// medians. CPU-bound cases come last, so that the machine has recovered from the build.
+/// Migration scenarios as (link, guest workload, repetitions, repetitions with `--quick`). Short
+/// migrations are repeated more often for stable medians. CPU-bound scenarios come last, so that
+/// load from compiling the benchmark has subsided.
 const CASES: [(LinkProfile, GuestWorkload, usize, usize); 4] = [
     (LinkProfile::Slow, GuestWorkload::Resting, 3, 1),
     (LinkProfile::Slow, GuestWorkload::Working, 3, 0),
     (LinkProfile::Clean, GuestWorkload::Resting, 15, 3),
     (LinkProfile::Clean, GuestWorkload::Working, 9, 3),
 ];
-/// libvirt's migration is aborted after this multiple of NovaCron's time. With CUBIC it would take
-/// ten minutes on the slow link.
+/// libvirt's migration is aborted after this multiple of NovaCron's migration time. Otherwise it
+/// would take ten minutes with CUBIC on the lossy WAN link.
 const TIMEOUT_FACTOR: u32 = 6;
 const NOVACRON: &str = "novacron";
 const NOVACRON_BACK: &str = "novacron, back";
-/// Target for the bytes sent by a return migration, as a percentage of the outbound migration.
+/// Target maximum for the bytes sent when a VM migrates back to its previous host, as a percentage
+/// of the bytes sent when it left.
 const BACK_PERCENT_MAX: f64 = 20.0;
 
 pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
@@ -87,13 +89,14 @@ pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
             progress(&format!("{system}: {run}"));
             sent.entry(system.to_owned()).or_default().push(run);
         };
-        // Alternate the systems so that background load affects them equally.
+        // Alternate NovaCron and libvirt migrations, so that background load affects both equally.
         for run in 1..=runs {
             progress(&format!("{}: run {run} of {runs}", wire.name()));
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
-            // Rotate the baselines, so that no single one always runs right after NovaCron.
+            // Rotate the order of the libvirt transports, so that the same one does not always run
+            // right after NovaCron.
             for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
                 let theirs = site.send_by_libvirt(peer, there.took * TIMEOUT_FACTOR);
                 note(peer.name(), theirs.with_context(|| format!("migrate by {}", peer.name()))?);
@@ -134,7 +137,8 @@ impl Drop for CongestionAllowlist {
     }
 }
 
-/// Records each system's medians and the ratio of NovaCron's time to libvirt's.
+/// Reports the median migration results of NovaCron and each libvirt transport, and the ratios of
+/// their migration times.
 fn add(
     report: &mut Report,
     wire: LinkProfile,

@@ -1,8 +1,9 @@
-//! `predict`: compares PBA's bandwidth prediction with simple predictors on recorded traces.
-//!
-//! Baseline parameters are tuned on the odd runs. All predictors are scored 1 s and 5 s ahead on
-//! the even runs. PBA's constants also come from odd runs (`--priors`) and are the same for all
+//! `predict`: compares NovaCron's bandwidth predictor (PBA) with simple predictors on recorded
 //! traces.
+//!
+//! The simple predictors are tuned on each trace's odd-numbered recordings. All predictors are
+//! scored 1 s and 5 s ahead on the even-numbered ones. PBA's constants also come from the
+//! odd-numbered recordings (`--priors`) and are the same for all traces.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,14 +27,15 @@ use trace::Trace;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PredictArguments {
-    /// Directory of CSV traces with columns `run,second,mbps` or `time,throughput,..` [default: the
-    /// bundled synthetic trace]
+    /// Read CSV bandwidth traces with columns `run,second,mbps` or `time,throughput,..` from this
+    /// directory [default: the bundled synthetic trace]
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
-    /// Results file [default: bench/predict.jsonl in the target directory]
+    /// Write results to this file [default: bench/predict.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Print each expert's loss on the training runs, which PBA uses as its prior, and exit
+    /// Print the training error of each forecasting model in NovaCron's bandwidth predictor, for
+    /// use as its built-in priors, and exit
     #[arg(long)]
     priors: bool,
 }
@@ -81,7 +83,8 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-/// Scores all predictors on one trace `ahead` seconds ahead, and returns their median errors.
+/// Scores every predictor's forecasts for `ahead` seconds into the future on one bandwidth trace,
+/// and returns the median errors.
 fn evaluate(report: &mut Report, trace: &Trace, ahead: usize) -> BarGroup {
     let ours = Score::of_novacron(trace.test_runs(), ahead);
     let peers = Family::ALL.map(|family| {
@@ -124,7 +127,8 @@ fn evaluate(report: &mut Report, trace: &Trace, ahead: usize) -> BarGroup {
     BarGroup { label: format!("{}, {ahead} s", trace.name), bars }
 }
 
-/// Prints each expert's mean loss on the training runs, weighting all traces equally.
+/// Prints the mean training error of each forecasting model in NovaCron's bandwidth predictor,
+/// weighting all traces equally.
 fn print_priors(traces: &[Trace]) {
     for (horizon, ahead) in HORIZONS.into_iter().enumerate() {
         let mut losses = [0.0; EXPERTS];

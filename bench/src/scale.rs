@@ -37,7 +37,7 @@ use crate::harness::progress;
 use crate::harness::samples::Samples;
 
 const VMS_PER_HOST: u32 = 10;
-/// Number of hosts populated concurrently.
+/// Number of concurrent clients that register the benchmark's hosts and VMs.
 const FILLERS: usize = 128;
 const WRITERS: u32 = 20;
 const WRITES_PER_SECOND: u32 = 1_000;
@@ -54,13 +54,13 @@ const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTE
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleArguments {
-    /// Number of hosts to register, each with ten VMs
+    /// Set the number of hosts to register, each with ten VMs
     #[arg(long, default_value_t = 5_000)]
     hosts: u32,
-    /// Duration of the write and read phases, in seconds
+    /// Set how long writes and VM list queries are measured, in seconds
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Results file [default: bench/scale.jsonl in the target directory]
+    /// Write results to this file [default: bench/scale.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -125,7 +125,7 @@ fn restart(cluster: &mut Cluster, at: usize) -> Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// Registers connected hosts and gives each its running VMs.
+/// Fills the cluster state with `hosts` fake hosts, each marked as connected and running ten VMs.
 async fn fill(dialer: &Dialer, leader: SocketAddr, image: ImageId, hosts: u32) -> Result<()> {
     let mut clients = Vec::new();
     for number in 0..FILLERS {
@@ -195,7 +195,8 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         let app = (number * VMS_PER_HOST + nth) % 500;
         let spec = VmSpec {
             labels: Labels::from_pairs([format!("app=a{app}").as_str(), "tier=web"])?,
-            // Pin the VM, so that the leader's concurrent placement picks the same host.
+            // Pin the VM to this host by label, so that the leader's scheduler picks the same host
+            // as the `Place` command below.
             host_labels: Labels::from_pairs([format!("host={name}").as_str()])?,
             ..VmSpec::new(VcpuCount(2), ByteCount::gib(2), image)
         };
@@ -207,7 +208,8 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
             operation: OperationId::from_uuid(Uuid::now_v7()),
         };
         apply(client, Command::Vm(VmCommand::Create(new))).await?;
-        // Rejected if the leader has already placed the VM.
+        // Ignore a rejection of the `Place` command: the leader's scheduler may have placed the VM
+        // already.
         let _ = client.propose(Command::Vm(VmCommand::Place { vm, host })).await?;
         let revision = Generation(nth.into());
         let seen = ObservedVm::new(vm, revision, VmState::Running);
@@ -224,7 +226,8 @@ async fn apply(client: &Quic, command: Command) -> Result<()> {
     client.propose(command).await?.map(drop).context("a command was refused")
 }
 
-/// Latencies of writes, and of each of [`LISTS`].
+/// Runs the VM list queries in [`LISTS`] under write load. Returns the latencies of the writes and
+/// of each query.
 async fn read_under_writes(
     dialer: &Dialer,
     leader: SocketAddr,
@@ -256,7 +259,8 @@ async fn read_under_writes(
     Ok((writes.into_iter().collect(), lists.into_iter().map(Samples::from_iter).collect()))
 }
 
-/// Writes at this client's share of the total rate, measuring latency from the scheduled time.
+/// Sends `WRITES_PER_SECOND / WRITERS` writes per second until `until`. Returns their latencies,
+/// measured from each write's scheduled time.
 async fn write_until(client: Quic, until: Instant) -> Result<Vec<Duration>> {
     let mut pace = tokio::time::interval(Duration::from_secs(1) * WRITERS / WRITES_PER_SECOND);
     let value = "x".repeat(256);
@@ -269,11 +273,11 @@ async fn write_until(client: Quic, until: Instant) -> Result<Vec<Duration>> {
     Ok(latencies)
 }
 
-/// Counts of apply-thread pauses caused by snapshots.
+/// Counts of how often taking a Raft snapshot paused the application of log entries.
 #[derive(Debug, Clone, Copy)]
 struct SnapshotPauses {
     all: f64,
-    /// Pauses of at most 10 ms.
+    /// Number of Raft snapshots that paused the state machine for at most 10 ms.
     short: f64,
 }
 

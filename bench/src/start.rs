@@ -22,10 +22,10 @@ use crate::harness::workspace::Workspace;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArguments {
-    /// Number of VM starts per system
+    /// Set how many times NovaCron and `virsh` each start the VM
     #[arg(long, default_value_t = 30)]
     rounds: usize,
-    /// Results file [default: bench/start.jsonl in the target directory]
+    /// Write results to this file [default: bench/start.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -58,7 +58,7 @@ pub(crate) fn run(arguments: StartArguments) -> Result<()> {
         virsh(space, &["destroy", plain::NAME])?;
         Ok(times)
     };
-    // Discard the first round, which runs with cold caches.
+    // Discard the first pair of VM starts, which run with cold caches.
     round()?;
     progress(&format!("{} starts by each", arguments.rounds));
     let times: Result<Vec<(Duration, Duration)>> =

@@ -45,11 +45,11 @@ pub(crate) struct Client {
     ca: Certificate<'static>,
     endpoints: Vec<Endpoint>,
     authorization: String,
-    /// Index of the endpoint that responded last.
+    /// Index of the API endpoint that responded most recently, which the next request tries first.
     preferred: AtomicUsize,
     /// Whether any endpoint has responded to this process.
     reached: AtomicBool,
-    /// Whether the user was notified of the current outage.
+    /// Whether the "trying again" notice has been printed since the last successful request.
     outage_reported: AtomicBool,
     retry_timeout: Duration,
     reads_stale: bool,
@@ -88,7 +88,7 @@ enum AttemptError {
     Connection(EndpointError),
     /// The member is busy or has no leader. Another member or a later retry may succeed.
     Retryable { after: Option<Duration>, error: ClientError },
-    /// Every member would return the same error.
+    /// An error that every member would return, so the request is not retried.
     Permanent(ClientError),
 }
 
@@ -100,9 +100,10 @@ struct RoundError {
 
 /// How long a connection and its TLS handshake may take before the next endpoint is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Response timeout. Exceeds the 10 s that a member waits for the leader.
+/// Timeout for an API response. Exceeds the 10 s for which a member waits for a Raft leader, so
+/// that the member's own error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a member may take to receive, check and store a blob.
+/// How long a member may take to receive, verify and store an uploaded image chunk or manifest.
 const BLOB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a single read or write. Exceeds the 15 s keep-alive interval of event streams.
 const IO_TIMEOUT: Duration = Duration::from_secs(45);
@@ -111,7 +112,8 @@ const IO_TIMEOUT: Duration = Duration::from_secs(45);
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying when all endpoints are unreachable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Response size limit: eight times a page of 1,000 VMs of 4 KiB each.
+/// Maximum size of an API response: about eight times the size of a full list page (1,000 VMs at 4
+/// KiB each).
 const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 
 impl Client {
@@ -254,7 +256,7 @@ impl Client {
         self.execute(&ApiRequest::new(Method::DELETE, target).idempotent())
     }
 
-    /// Uploads a zstd-compressed blob.
+    /// Uploads a zstd-compressed image chunk or manifest.
     pub(crate) fn put_blob(&self, digest: Digest, frames: Vec<u8>) -> Result<(), ClientError> {
         let mut request = ApiRequest::new(Method::PUT, &format!("/blobs/{digest}"));
         request.payload = RequestBody::Zstd(frames);
@@ -306,7 +308,8 @@ impl Client {
         }
     }
 
-    /// Tries each endpoint once.
+    /// Sends `request` to each API endpoint in order, until one succeeds or returns a permanent
+    /// error.
     fn try_endpoints<T>(
         &self,
         request: &ApiRequest,

@@ -64,7 +64,7 @@ enum Command {
     /// Inspect and back up the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Inspect transport sessions between members and hosts
+    /// Inspect the network connections between control-plane members and hosts
     #[command(subcommand)]
     Dwcp(cluster::dwcp::DwcpCommand),
     /// Manage join tokens for new hosts and members
@@ -86,7 +86,7 @@ enum Command {
     Diff {
         #[command(flatten)]
         args: apply::ApplyArgs,
-        /// Exit with status 1 if there are differences
+        /// Exit with status 1 if any resource differs from its manifest
         #[arg(long)]
         exit_code: bool,
     },
@@ -102,7 +102,7 @@ enum Command {
   novacron completions bash > ~/.local/share/bash-completion/completions/novacron
   novacron completions fish > ~/.config/fish/completions/novacron.fish")]
     Completions {
-        /// Shell to generate completions for
+        /// Generate completions for this shell
         shell: Shell,
     },
 }

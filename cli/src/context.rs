@@ -19,10 +19,10 @@ use uuid::Uuid;
 
 use crate::error::{CliError, CliResult};
 
-/// Everything needed to call the API.
+/// API endpoints and credentials, loaded from the CLI's context file.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// Endpoints in failover order. Never empty.
+    /// API endpoints, in the order in which the client tries them. Never empty.
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) token: BearerToken,
     /// The cluster CA, which is the only trusted root.
@@ -77,7 +77,7 @@ impl Context {
     }
 }
 
-/// Returns the path used when neither `--config` nor `NOVACRON_CONFIG` is set.
+/// Returns the path of the context file when neither `--config` nor `NOVACRON_CONFIG` is set.
 pub(crate) fn default_path() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;

@@ -40,7 +40,7 @@ impl CliError {
         Self::new(format!("cannot read {}: {error}", path.display()))
     }
 
-    /// Prefixes the cause with the action that failed.
+    /// Prefixes the error message with the action that failed.
     #[must_use]
     pub(crate) fn context(self, action: &str) -> Self {
         Self { cause: format!("{action}: {}", self.cause), ..self }
@@ -85,7 +85,8 @@ fn one_line(text: &str) -> String {
     crate::sanitize::one_line(text.trim())
 }
 
-/// Only for errors writing to stdout. File errors should be mapped to include the path.
+/// Converts an error from writing to stdout. Do not use this conversion for file errors, whose
+/// message should include the path.
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
         match error.kind() {

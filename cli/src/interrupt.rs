@@ -32,7 +32,8 @@ impl InterruptHint {
         Self::with_cleanup(hint, Box::new(|| {}))
     }
 
-    /// Also runs `cleanup` on Ctrl-C, because the process then exits without running destructors.
+    /// Makes Ctrl-C run `cleanup` and print `hint`. Explicit cleanup is needed because the process
+    /// then exits without running destructors.
     pub(crate) fn with_cleanup(hint: impl Into<String>, cleanup: Cleanup) -> Self {
         *slot() = Some((hint.into(), cleanup));
         WATCH.call_once(watch);
@@ -70,7 +71,8 @@ fn slot() -> MutexGuard<'static, Option<(String, Cleanup)>> {
 }
 
 fn watch() {
-    // Without a handler, Ctrl-C still exits, just without the hint.
+    // Failing to install the SIGINT handler is not fatal: Ctrl-C still ends the process, but prints
+    // no hint.
     let Ok(mut signals) = Signals::new([SIGINT]) else { return };
     thread::spawn(move || {
         let _ = signals.forever().find(|_| !IGNORED.load(Ordering::Relaxed));

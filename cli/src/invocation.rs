@@ -48,7 +48,8 @@ pub(crate) struct GlobalOptions {
     )]
     local: Option<PathBuf>,
 
-    /// Allow possibly stale reads from a single member, which work without a leader
+    /// Allow reads that may be out of date, so that queries work while the control plane has no
+    /// leader
     #[arg(long, global = true, help_heading = GLOBAL)]
     stale: bool,
 
@@ -64,12 +65,12 @@ pub(crate) struct GlobalOptions {
     output: OutputFormat,
 }
 
-/// One run of the CLI.
+/// Global options, output settings and API client for one run of the CLI.
 #[derive(Debug)]
 pub(crate) struct Invocation {
     options: GlobalOptions,
     pub(crate) output: Output,
-    /// Wall-clock time at startup, used to compute ages.
+    /// Wall-clock time at which the CLI started, used to display the ages of resources.
     pub(crate) now: Timestamp,
     started: Instant,
     client: OnceCell<Client>,

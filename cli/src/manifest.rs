@@ -49,7 +49,8 @@ pub(crate) fn load(path: &Path) -> CliResult<Vec<Manifest>> {
 pub(crate) fn read_documents<T: DeserializeOwned>(path: &Path) -> CliResult<Vec<T>> {
     let text = fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))?;
     let documents = if has_extension(path, &["yaml", "yml"]) {
-        // YAML 1.1 would read spec values such as `off` as booleans.
+        // Accept only `true` and `false` as booleans. YAML 1.1 rules would also turn string values
+        // such as `off` into booleans.
         let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
         serde_saphyr::from_str_multiple_with_options(&text, options)
             .map_err(|error| error.to_string())

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::error::{CliError, CliResult};
 use table::{Colour, Fields, Table, Tone};
 
-/// Value of `--output`.
+/// Output format selected with `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
     Table,
@@ -46,7 +46,8 @@ impl Output {
         Self { format, colour: colour_for(io::stdout().is_terminal()), sink: Sink::Stdout }
     }
 
-    /// Prints `value` as JSON or YAML, or the result of `render` in table format.
+    /// Prints `value` if `--output` is JSON or YAML. Otherwise prints the human-readable text that
+    /// `render` returns.
     pub(crate) fn show(
         &self,
         value: &Value,
@@ -59,12 +60,13 @@ impl Output {
         }
     }
 
-    /// Prints `value` as JSON or YAML, or `text` in table format.
+    /// Prints `value` if `--output` is JSON or YAML. Otherwise prints the human-readable `text`.
     pub(crate) fn print(&self, value: &Value, text: String) -> CliResult {
         self.show(value, || Ok(text))
     }
 
-    /// Prints one item of a stream: a JSON line, a YAML document or the result of `render`.
+    /// Prints one item of streamed output. Depending on `--output`, the item is a JSON line, a YAML
+    /// document or the text that `render` returns.
     pub(crate) fn item(&self, value: &Value, render: impl FnOnce() -> String) -> CliResult {
         match self.format {
             OutputFormat::Table => self.text(&render()),

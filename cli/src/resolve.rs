@@ -8,11 +8,11 @@ use serde::de::DeserializeOwned;
 use crate::client::{Client, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 
-/// The API view of a kind that has its own subcommand.
+/// API response type of a resource kind that has its own CLI subcommand, such as `novacron vm`.
 pub(crate) trait ResourceView: DeserializeOwned {
-    /// Name of the kind, such as `vm`.
+    /// Singular name of the resource kind, such as `vm`.
     const KIND: &'static str;
-    /// Path segment of the kind's collection, such as `vms`.
+    /// Plural name of the resource kind as used in API paths, such as `vms`.
     const PLURAL: &'static str;
 }
 
@@ -36,10 +36,10 @@ resource_views! {
     api::volume::VolumeView => "volume",
 }
 
-/// The metadata that the views of all kinds share.
+/// Metadata fields common to the API responses for all resource kinds.
 #[derive(Debug, Deserialize)]
 pub(crate) struct AnyResource {
-    /// A number for members and a string for all other kinds.
+    /// Resource ID: a JSON number for control-plane members and a string for all other resources.
     id: serde_json::Value,
     pub(crate) name: String,
     #[serde(default)]
@@ -53,15 +53,16 @@ impl AnyResource {
     }
 }
 
-/// Maximum number of candidates listed for an ambiguous prefix.
+/// Maximum number of matching resources listed in the error for an ambiguous ID prefix.
 const CANDIDATES_MAX: usize = 10;
 /// Minimum length of an abbreviated ID in a table: the first group of a UUID.
 const SHORT_ID_LEN: usize = 8;
-/// Minimum length of an ID prefix, so that the short name of a deleted resource does not match
-/// another resource's ID.
+/// Minimum number of characters in an ID prefix. Without a minimum, a short name such as `db` that
+/// no longer exists could match the start of an unrelated resource's ID.
 const PREFIX_LEN_MIN: usize = 4;
 
-/// Fetches the resource that `reference` names. A full name or ID takes precedence over a prefix.
+/// Fetches a resource by name, ID or unique ID prefix. An exact name or ID takes precedence over a
+/// prefix.
 pub(crate) fn find<T: ResourceView>(
     client: &Client,
     reference: &str,
@@ -69,7 +70,8 @@ pub(crate) fn find<T: ResourceView>(
     find_in(client, T::KIND, T::PLURAL, reference)
 }
 
-/// Like [`find`], for a kind that is only known at run time.
+/// Fetches a resource by name, ID or ID prefix like [`find`], for a resource kind that is known
+/// only at run time.
 pub(crate) fn find_in<T: DeserializeOwned>(
     client: &Client,
     kind: &str,
@@ -85,7 +87,7 @@ pub(crate) fn find_in<T: DeserializeOwned>(
             response => return Ok(response?),
         }
     }
-    // The collection may be large, so list it only if a prefix could match.
+    // Listing all resources can be expensive, so do so only if `reference` looks like an ID prefix.
     let mut candidates: Vec<AnyResource> =
         if may_be_id { client.list(&format!("/{plural}"))?.view } else { Vec::new() };
     candidates.retain(|resource| resource.id().starts_with(reference));

@@ -28,7 +28,8 @@ impl Detach {
 /// Duration of one long poll. Short, so that the progress line stays current.
 const POLL_WAIT: Duration = Duration::from_secs(2);
 
-/// Waits for `operation` unless detached, then prints it. `done` renders the success message.
+/// Waits for `operation` and prints its result, or prints it at once with `--detach`. `done`
+/// renders the success message.
 pub(crate) fn wait_or_detach(
     invocation: &Invocation,
     operation: JsonResponse<OperationView>,
@@ -85,7 +86,8 @@ pub(crate) fn until_end(
          operation cancel {id}`"
     ));
     let progress = Progress::start();
-    // Show the pending reason only after the first poll, because most operations finish within it.
+    // Show why the operation is still waiting only after the first long poll, because most
+    // operations finish during that poll.
     let mut waits_for = String::new();
     while operation.view.status == OperationStatus::Running {
         progress.set(title(&operation.view), waits_for);

@@ -68,8 +68,8 @@ pub struct AgentsConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CertificatesConfig {
-    /// Validity of host and member certificates in seconds. They are renewed after two thirds of
-    /// it.
+    /// Lifetime of host and member certificates in seconds. A certificate is renewed after two
+    /// thirds of its lifetime.
     pub ttl_s: u64,
 }
 
@@ -122,8 +122,9 @@ impl Default for AgentsConfig {
 }
 
 impl Default for CertificatesConfig {
-    /// A host that is partitioned until its certificate expires must rejoin with a token. A week
-    /// outlasts most outages, and revocation takes effect immediately.
+    /// Certificates last a week by default, longer than most outages, because a host whose
+    /// certificate expires during a partition must rejoin with a token. Revocation does not depend
+    /// on expiry and takes effect immediately.
     fn default() -> Self {
         Self { ttl_s: 7 * 24 * 3600 }
     }

@@ -26,7 +26,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const PROGRAM: &str = "novacron-controlplane";
 
-/// Exit status of a removed member. The systemd unit does not restart on it.
+/// Exit status of a member that was removed from the cluster. The systemd unit does not restart the
+/// process after this status.
 const REMOVED: u8 = 77;
 
 /// Run a control-plane member of a NovaCron cluster.
@@ -68,17 +69,17 @@ enum MemberCommand {
     /// Stop all remaining members of the old control plane first. Hosts reconnect automatically if
     /// this member has the address of a former member. VMs are not affected.
     Restore {
-        /// Read this backup from `novacron cluster backup`, or `-` for standard input
+        /// Restore from this file, written by `novacron cluster backup`; `-` reads standard input
         backup: PathBuf,
         /// Decrypt with this key file instead of prompting for a passphrase
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
-        /// Restore the state at this log index instead of the last; `novacron cluster verify`
-        /// prints the range
+        /// Restore the cluster state as of this Raft log index instead of the backup's last entry;
+        /// `novacron cluster verify` prints the valid range
         #[arg(long, value_name = "INDEX")]
         to_index: Option<LogIndex>,
     },
-    /// Run the member
+    /// Run this control-plane member in the foreground
     Run,
     /// Inspect the configuration
     Config {

@@ -45,8 +45,8 @@ impl PeerSessions {
         self.sessions.read().expect("no panics under this lock").values().cloned().collect()
     }
 
-    /// Returns the largest minimum RTT to another member. The minimum excludes queueing and stalls,
-    /// which must not lengthen the election timeout.
+    /// Returns the RTT to the most distant connected member. Uses each session's minimum RTT,
+    /// because queueing and stalls must not lengthen the election timeout.
     pub fn slowest_member(&self) -> Duration {
         let sessions = self.sessions.read().expect("no panics under this lock");
         let members = sessions.iter().filter(|(peer, _)| matches!(peer, Peer::Member(_)));

@@ -7,7 +7,8 @@ use std::num::NonZero;
 
 use tokio::runtime::{Builder, Handle};
 
-/// With more API threads than this, Raft is the bottleneck.
+/// Maximum number of API threads. More would not raise throughput, because Raft becomes the
+/// bottleneck.
 const API_THREADS_MAX: usize = 4;
 
 /// Starts the API runtime with one thread per CPU, minus one for Raft. Oversubscribing the CPUs

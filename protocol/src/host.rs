@@ -23,8 +23,8 @@ pub struct HostInventory {
     pub cpu: HostCpu,
     /// The named storage pools that are currently usable.
     pub pools: BTreeMap<Name, PoolCapacity>,
-    /// `None` if the agent cannot list all networks, as with Open vSwitch. Placement then skips its
-    /// network check for this host.
+    /// The host's bridges and libvirt networks; `None` if the agent cannot list them all, as with
+    /// Open vSwitch. The scheduler then does not check that this host has a VM's networks.
     pub networks: Option<HostNetworks>,
     /// Labels from the agent's configuration.
     pub labels: Labels,
@@ -37,7 +37,8 @@ pub struct HostInventory {
 crate::impl_tagged!(HostInventory);
 
 impl HostInventory {
-    /// Creates an inventory with all other fields empty or unknown.
+    /// Creates a host inventory with only a name and capacity; all other fields are empty or
+    /// unknown.
     pub fn new(name: Name, capacity: HostCapacity) -> Self {
         Self {
             name,
@@ -79,7 +80,8 @@ pub struct HostCpu {
 /// Allocatable size of the file system that holds a storage pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolCapacity {
-    /// Pools with the same number share a file system. 0 is that of the default disk location.
+    /// Identifies the pool's file system: pools with the same number share one. 0 is the file
+    /// system of the host's default disk location.
     pub file_system: u32,
     pub disk: ByteCount,
 }
@@ -101,11 +103,11 @@ impl HostNetworks {
     }
 }
 
-/// Resources that the scheduler may allocate, excluding the host's reserve.
+/// Resources that the scheduler may allocate to VMs, excluding those reserved for the host itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostCapacity {
-    /// Virtual CPUs, overcommit included.
+    /// Number of vCPUs that may be allocated to VMs, including CPU overcommit.
     pub cpus: VcpuCount,
     pub memory: ByteCount,
     /// Size of the file system that holds VM disks by default.
@@ -116,7 +118,7 @@ pub struct HostCapacity {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostSummary {
-    /// Utilization of all CPUs, from 0 to 1000.
+    /// Utilization of all host CPUs in thousandths, from 0 (idle) to 1000 (fully busy).
     pub cpu_busy_permille: u16,
     pub memory_used: ByteCount,
     pub disk_used: ByteCount,

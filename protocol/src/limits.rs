@@ -4,13 +4,14 @@
 pub use crate::types::name::{LABEL_LEN_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_LEN_MAX};
 use crate::types::unit::{Bitrate, ByteCount, Millis};
 
-/// Maximum frame size. A larger frame closes the session. 4 MiB holds a desired set of 1,000 VMs of
-/// 4 KiB each.
+/// Maximum size in bytes of one message frame between NovaCron processes. A larger frame closes the
+/// session. 4 MiB holds the desired state of a host with 1,000 VMs of 4 KiB each.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Maximum encoded size of all VMs on one host, so that its desired set fits in a frame. At the
 /// limit, placement treats the host as full.
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
-/// Upper bound of a desired set entry's encoded size, excluding its spec and image metadata.
+/// Upper bound on the bytes that one VM adds to its host's encoded desired set, in addition to the
+/// VM's spec and image metadata.
 pub const DESIRED_VM_OVERHEAD_BYTES: usize = 512;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
@@ -41,13 +42,13 @@ pub const TOKENS_MAX: usize = 1_000;
 /// Maximum number of API users.
 pub const USERS_MAX: usize = 1_000;
 
-/// Number of user-initiated events retained; as many other events are retained separately. The
+/// Number of events retained in each of two categories: user-initiated events and all others. The
 /// oldest are evicted first, and a client that resumes from an evicted event gets an error.
 pub const EVENTS_RETAINED: usize = 10_000;
 /// Number of finished operations retained. The oldest are evicted first.
 pub const OPERATIONS_RETAINED: usize = 10_000;
-/// Maximum number of running operations. An operation that supersedes another is accepted at the
-/// limit.
+/// Maximum number of running operations. At the limit, a new operation is accepted only if it
+/// replaces a running one.
 pub const OPERATIONS_OPEN_MAX: usize = 20_000;
 /// Number of results retained for idempotent retries. After eviction, a retry counts as a new
 /// request.
@@ -92,11 +93,13 @@ pub const CLOUD_INIT_BYTES_MAX: usize = 16 << 10;
 pub const SSH_KEYS_MAX: usize = 32;
 /// Maximum length of an SSH public key line, enough for a 16,384-bit RSA key with a comment.
 pub const SSH_KEY_LEN_MAX: usize = 4096;
-/// Minimum delay of the `stop-after` policy. Neither an election (2 s) nor a member restart (10 s)
-/// should stop a guest.
+/// Shortest allowed delay of the `stop-after` policy, which stops a VM when its host loses contact
+/// with the control plane. A leader election (2 s) or a member restart (10 s) must not trigger the
+/// policy.
 pub const STOP_AFTER_MIN: Millis = Millis(30_000);
 
-/// Minimum disk replication interval. Every round reads all of the VM's disks.
+/// Minimum interval between updates of a VM's disk replica, because each update reads all of the
+/// VM's disks.
 pub const REPLICATE_MIN: Millis = Millis(60_000);
 /// Maximum disk replication interval. An older replica is too stale for failover.
 pub const REPLICATE_MAX: Millis = Millis(7 * 86_400_000);
@@ -107,8 +110,9 @@ pub const REPLICA_ERROR_LEN_MAX: usize = 512;
 /// Maximum number of files in a replica: the root disk, the data disks and the UEFI NVRAM.
 pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 2;
 
-/// Length of an image's chunks; the last may be shorter. Small enough that a resumed transfer on
-/// a 1 Mbit/s link repeats under 10 s, large enough that the manifest of 1 TiB stays under 40 MiB.
+/// Size in bytes of the chunks that image files are split into; a file's last chunk may be shorter.
+/// Small enough that resending an interrupted chunk takes under 10 s at 1 Mbit/s, and large enough
+/// that the manifest of a 1 TiB image stays under 40 MiB.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum number of chunks per image file, which limits a file to 1 TiB.
 pub const CHUNKS_MAX: usize = 1 << 20;
@@ -117,7 +121,8 @@ pub const IMAGE_FILES_MAX: usize = 3;
 
 /// Maximum size of an API request body. Larger requests get status 413.
 pub const API_BODY_BYTES_MAX: usize = 1 << 20;
-/// Largest body of an uploaded blob: a chunk that did not compress, or a manifest.
+/// Maximum size in bytes of an uploaded blob, enough for an incompressible image chunk or an image
+/// manifest.
 pub const BLOB_BYTES_MAX: usize = 64 << 20;
 /// Default page size of list responses.
 pub const PAGE_LIMIT_DEFAULT: u32 = 100;
@@ -149,5 +154,6 @@ pub const CAP_RULES_MAX: usize = 64;
 /// Maximum number of concurrent migrations during a drain.
 pub const DRAIN_PARALLEL_MAX: u32 = 16;
 
-/// Minimum bandwidth cap. Below it, not even lease renewals would get through.
+/// Lowest configurable bandwidth cap. A lower cap would not even let a host renew its lease to run
+/// HA VMs.
 pub const CAP_MIN: Bitrate = Bitrate::kbit(8);

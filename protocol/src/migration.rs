@@ -31,8 +31,8 @@ pub enum MigrationRole {
     Destination { attempt: u32, from: HostId },
     /// The source has handed the VM over to this host, which must resume it.
     Received,
-    /// The VM was handed over to another host. This host must not run it, regardless of its
-    /// journal.
+    /// The VM was handed over to another host. This host must not run the VM, even if the agent's
+    /// journal says otherwise.
     HandedOver(MigrationTarget),
 }
 
@@ -106,7 +106,8 @@ pub enum MigrationSocket {
 }
 
 impl MigrationSocket {
-    /// The connections that have their own socket file.
+    /// The migration connections that have their own socket file. Multifd channels share the socket
+    /// of `Memory`.
     pub const ALL: [Self; 3] = [Self::Control, Self::Memory, Self::Disks];
 
     /// Returns the name of the socket file.

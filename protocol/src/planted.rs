@@ -15,11 +15,11 @@ pub enum InjectedBug {
     ForgetVote,
     /// A linearizable read skips the quorum check (ReadIndex).
     ReadWithoutQuorum,
-    /// `apply` does not validate the leader's placement decision.
+    /// The Raft state machine applies the leader's VM placement decision without validating it.
     SkipValidation,
     /// An agent accepts a desired set older than its current one.
     AcceptLowerGeneration,
-    /// The result of `apply` depends on hash map iteration order.
+    /// The result of applying a Raft entry depends on hash map iteration order.
     HashOrder,
     /// A learner votes before it has caught up.
     PromoteEarly,

@@ -67,7 +67,7 @@ pub enum TargetState {
     Stopped,
     /// Deleted, including the domain and disks.
     Absent,
-    /// Suspended in memory. A stopped VM is not started to be paused.
+    /// The guest is suspended in memory. A VM that is stopped remains stopped.
     Paused,
 }
 
@@ -141,8 +141,8 @@ pub enum OneShotKind {
     /// Reverts the disks, and the memory if it was saved, to a snapshot.
     Revert(Name),
     DeleteSnapshot(Name),
-    /// Applies spec changes to the running guest. `complete` is set if no other change needs a
-    /// restart.
+    /// Applies spec changes to the running guest. `complete` is true if no spec change remains that
+    /// needs a VM restart.
     LiveUpdate {
         complete: bool,
     },
@@ -154,12 +154,13 @@ pub enum OneShotKind {
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
-    /// Generation of the desired set in which this entry last changed. Reports echo it, so that a
-    /// stale failure is not attributed to a newer request.
+    /// Generation of the desired set in which this VM's desired state last changed. The agent's
+    /// reports echo the revision, so that an old failure is not attributed to a newer request.
     pub revision: Generation,
     pub target: TargetState,
     pub stop_mode: StopMode,
-    /// Number of restarts requested. The agent restarts the VM when this exceeds its own count.
+    /// Total number of restarts requested for the VM. The agent restarts the VM when this number
+    /// exceeds the number of restarts that it has handled.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restarts: u32,
     pub spec: VmSpec,
@@ -208,7 +209,8 @@ pub enum DiskOrigin {
 /// Which disks of a VM stay on its host as volumes when the VM is removed there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskRetention {
-    /// Deletes all disks in the spec, which are stale copies. Disks detached earlier are retained.
+    /// Retains only disks that were detached earlier. The disks in the VM's spec are stale copies
+    /// and are deleted.
     #[default]
     DetachedOnly,
     /// Retains disks that were attached from volumes, and disks detached earlier.
@@ -241,7 +243,8 @@ pub struct ObservedVm {
     /// The [`DesiredVm::revision`] that the agent acted on.
     pub revision: Generation,
     pub state: VmState,
-    /// Number of requested restarts that were completed or superseded by a pause.
+    /// Number of the VM's restart requests that the agent has completed, or dropped because of a
+    /// later pause request.
     pub restarts: u32,
     /// Why the VM is `Failed` or still `Preparing`, or how it has drifted; may be empty. At most
     /// `TEXT_LEN_MAX` bytes.
@@ -252,8 +255,8 @@ pub struct ObservedVm {
     pub actions: u32,
     /// Error of the last one-shot action, empty on success. At most `TEXT_LEN_MAX` bytes.
     pub action_failure: String,
-    /// The revision from which the domain was last defined. Later spec changes have not reached the
-    /// guest.
+    /// The [`DesiredVm::revision`] from which the libvirt domain was last defined. Spec changes in
+    /// later revisions have not reached the guest.
     pub defined: Generation,
     /// Whether the VM has internal snapshots, which prevent migration.
     pub has_snapshots: bool,

@@ -39,14 +39,14 @@ pub enum Victim {
     Libvirtd(usize),
 }
 
-/// One round of requests and one killed process.
+/// One iteration of the chaos test: concurrent VM requests, and a process to kill while they run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Round {
     pub requests: Vec<VmRequest>,
     pub victim: Victim,
-    /// Delay between the first request and the kill.
+    /// Delay between sending the VM requests and killing the victim process.
     pub kill_after: Duration,
-    /// Delay between the kill and the restart.
+    /// Delay between killing the victim process and restarting it.
     pub dead_for: Duration,
 }
 
@@ -61,7 +61,7 @@ pub enum RequestOutcome {
 /// Expected state of one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ExpectedVm {
-    /// [`Target::Absent`] for a deleted VM.
+    /// The VM's expected power state; [`TargetState::Absent`] for a deleted VM.
     target: TargetState,
     /// How often the guest has booted since it was created.
     boots: u32,
@@ -71,13 +71,14 @@ struct ExpectedVm {
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     vms: BTreeMap<String, ExpectedVm>,
-    /// Alternative valid states of VMs whose last response was lost.
+    /// For each VM whose last request got no response, the state that is expected if the request
+    /// did take effect.
     also: BTreeMap<String, ExpectedVm>,
     acknowledged: usize,
     lost: usize,
 }
 
-/// State of the fleet observed after a round has settled.
+/// State of the fleet as observed after an iteration of the chaos test.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedFleet {
     /// VMs listed by the control plane, by name.
@@ -97,12 +98,13 @@ pub struct ObservedVm {
     pub uuid: String,
     /// Whether the control plane reports the VM as running.
     pub is_running: bool,
-    /// Boots counted on its serial console; `None` when the console was not read.
+    /// Number of boots in the VM's serial console log; `None` if the log was not read.
     pub boots: Option<u32>,
 }
 
 impl Round {
-    /// Generates a round of requests that are valid in the current model state.
+    /// Picks random VM requests that are valid for the VM states in `model`, and a random process
+    /// to kill.
     pub fn draw(rng: &mut StdRng, model: &Model, hosts: usize) -> Self {
         let mut requests = Vec::new();
         let mut names: Vec<String> = (1..=VMS).map(|number| format!("chaos-{number}")).collect();
@@ -257,9 +259,11 @@ impl fmt::Display for VmRequest {
 /// Number of VMs: enough for concurrent requests, few enough to emulate on two cores.
 const VMS: usize = 5;
 const REQUESTS_MAX: usize = 3;
-/// Requests are acknowledged in about 50 ms and complete in about 3 s, so kills hit every phase.
+/// Maximum delay between sending VM requests and killing a process. Requests are acknowledged in
+/// about 50 ms and complete in about 3 s, so a kill can hit any phase of a request.
 const KILL_AFTER_MAX: Duration = Duration::from_millis(2_500);
-/// Downtimes range from below to above the election, session and reconnect timeouts.
+/// Maximum time until a killed process is restarted, chosen so that outages can be shorter or
+/// longer than the election, session and reconnect timeouts.
 const DEAD_FOR_MAX: Duration = Duration::from_secs(4);
 
 #[cfg(test)]
@@ -323,7 +327,8 @@ mod tests {
         assert_eq!(model.clone().check(&found(true, 1)), Vec::<String>::new());
         let gone = ObservedFleet { operations_ended: 2, ..ObservedFleet::default() };
         assert_eq!(model.check(&gone), Vec::<String>::new());
-        // The outcome is now resolved, so the VM must not reappear.
+        // The model has now seen that the unacknowledged delete took effect, so the VM must not
+        // reappear.
         let back = ObservedFleet { operations_ended: 2, ..found(true, 1) };
         assert_eq!(model.check(&back), ["chaos-1: should be gone"]);
     }

@@ -25,6 +25,9 @@ pub enum Ending {
 }
 
 /// Runs the whole demo.
+///
+/// # Errors
+/// If a step of the demo fails or times out.
 pub fn run(ending: Ending) -> Result<()> {
     let started = Instant::now();
     let mut narrator = Narrator::new();
@@ -45,6 +48,9 @@ pub fn run(ending: Ending) -> Result<()> {
 }
 
 /// Tears down the demo fleet and removes its CLI wrapper.
+///
+/// # Errors
+/// If the fleet's namespaces or files cannot be removed.
 pub fn down() -> Result<()> {
     teardown::down(NAME)?;
     let _ = fs::remove_dir_all(wrapper()?.parent().context("the wrapper has no parent directory")?);
@@ -52,6 +58,9 @@ pub fn down() -> Result<()> {
 }
 
 /// Returns the path of the script that runs the CLI against the demo fleet.
+///
+/// # Errors
+/// If Cargo's target directory cannot be derived from the executable's path.
 pub fn wrapper() -> Result<PathBuf> {
     Ok(binaries::target_dir()?.join(NAME).join("novacron"))
 }
@@ -253,7 +262,7 @@ fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
-/// The heading of a table with its last `count` lines.
+/// Returns the header line of `table` followed by its last `count` rows.
 fn newest_lines(table: &str, count: usize) -> String {
     let lines: Vec<&str> = table.lines().collect();
     let skipped = lines.len().saturating_sub(count).max(1);
@@ -261,13 +270,13 @@ fn newest_lines(table: &str, count: usize) -> String {
     kept.fold(String::new(), |text, line| text + line + "\n")
 }
 
-/// The lab that the demo runs in.
+/// Name of the demo's test fleet.
 pub const NAME: &str = "demo";
 const IMAGE: &str = "tiny";
 const VMS: [&str; 4] = ["web-1", "web-2", "db-1", "cache-1"];
 const AFTER: &str = "after-1";
 const METRIC_LINES: usize = 5;
-/// Timeout of each step, sized for two busy cores.
+/// Timeout of each demo step, long enough for a loaded machine with two cores.
 const LIMIT: Duration = Duration::from_secs(90);
 
 #[cfg(test)]

@@ -45,10 +45,11 @@ use network::Network;
 
 use crate::wait;
 
-/// Size and hypervisor of a lab.
+/// Name, size and hypervisor of a test fleet (lab).
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// 1 to 10 lower-case letters and digits: part of namespace names.
+    /// Name of the test fleet, used in its network namespace names: 1 to 10 lower-case letters and
+    /// digits.
     pub name: String,
     /// Number of members, 1 to [`MEMBERS_MAX`].
     pub members: u8,
@@ -57,7 +58,7 @@ pub struct Plan {
     pub driver: Driver,
 }
 
-/// A provisioned lab.
+/// A test fleet of real members and hosts, running in namespaces on this machine.
 #[derive(Debug)]
 pub struct Lab {
     pub plan: Plan,
@@ -68,7 +69,8 @@ pub struct Lab {
     pub members: Vec<Member>,
     pub hosts: Vec<Host>,
     dir: PathBuf,
-    /// Whether the lab was explicitly removed or detached. Otherwise a drop counts as a failure.
+    /// Whether [`Self::take_down`] or [`Self::leave_running`] was called. If not, dropping the lab
+    /// assumes that the test failed and saves the logs.
     is_settled: bool,
     /// Keeps concurrent test runs from using the same lab name.
     _name_lock: Option<File>,
@@ -108,19 +110,27 @@ impl Lab {
     }
 
     /// Waits until no other test uses the same lab name, then creates and starts the lab.
+    ///
+    /// # Errors
+    /// If the lab cannot be created or started.
     pub fn for_test(plan: Plan) -> Result<Self> {
         let name_lock = lock(&plan.name)?;
         let mut lab = Self::lay_out(plan)?;
         lab._name_lock = Some(name_lock);
         for member in &lab.members {
-            // Slower ticks save CPU time, and avoid spurious elections while labs compete for it.
+            // Slower Raft ticks save CPU time and avoid spurious elections while parallel tests
+            // compete for the CPU.
             member.append_config("[raft]\ntick_ms = 60\n")?;
         }
         lab.start()?;
         Ok(lab)
     }
 
-    /// Starts everything and waits until the fleet is complete.
+    /// Starts libvirtd, the members and the agents, and waits until all members are voters and all
+    /// hosts are connected.
+    ///
+    /// # Errors
+    /// If a daemon fails to start or join, or the wait times out.
     pub fn start(&mut self) -> Result<()> {
         self.start_hypervisors()?;
         self.start_members()?;
@@ -128,8 +138,11 @@ impl Lab {
         self.fleet().wait_complete(self.plan.members, self.plan.hosts, START_LIMIT)
     }
 
-    /// Starts libvirtd on each host. The first starts alone, to fill the shared QEMU capability
-    /// cache.
+    /// Starts libvirtd on each host. The first host starts before the others, to fill the shared
+    /// QEMU capability cache.
+    ///
+    /// # Errors
+    /// If a libvirtd does not start or respond.
     pub fn start_hypervisors(&mut self) -> Result<()> {
         if self.plan.driver != Driver::Qemu {
             return Ok(());
@@ -142,6 +155,9 @@ impl Lab {
     }
 
     /// Initializes the cluster and starts every member.
+    ///
+    /// # Errors
+    /// If a member fails to initialize, join or start.
     pub fn start_members(&mut self) -> Result<()> {
         self.start_first_member()?;
         for at in 1..self.members.len() {
@@ -150,6 +166,10 @@ impl Lab {
         Ok(())
     }
 
+    /// Initializes the cluster on the first member, starts the member and waits for its API.
+    ///
+    /// # Errors
+    /// If initialization fails or the API does not respond in time.
     pub fn start_first_member(&mut self) -> Result<()> {
         self.members[0].init()?;
         self.members[0].daemon.start()?;
@@ -159,14 +179,20 @@ impl Lab {
         })
     }
 
-    /// Enrols and starts `members[at]`.
+    /// Joins `members[at]` to the cluster and starts it.
+    ///
+    /// # Errors
+    /// If the member fails to join or start.
     pub fn start_further_member(&mut self, at: usize) -> Result<()> {
         let token = member::member_token(&self.cli())?;
         self.members[at].join(&token)?;
         self.members[at].daemon.start()
     }
 
-    /// Enrols and starts the agent of every host.
+    /// Joins every host to the cluster and starts its agent.
+    ///
+    /// # Errors
+    /// If an agent fails to join or start.
     pub fn start_agents(&mut self) -> Result<()> {
         for at in 0..self.hosts.len() {
             self.start_agent(at)?;
@@ -174,7 +200,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Enrols and starts the agent of `hosts[at]`.
+    /// Joins `hosts[at]` to the cluster and starts its agent.
+    ///
+    /// # Errors
+    /// If the agent fails to join or start.
     pub fn start_agent(&mut self, at: usize) -> Result<()> {
         let token = agent::host_token(&self.cli())?;
         self.hosts[at].join(&token)?;
@@ -192,23 +221,34 @@ impl Lab {
         Cli::new(&self.network.net, &self.binaries.cli, &context)
     }
 
-    /// Returns a typed view of the cluster.
+    /// Returns a client that queries and changes the cluster through the CLI.
     pub fn fleet(&self) -> Fleet {
         Fleet::new(self.cli())
     }
 
     /// Creates a VM from a TOML spec.
+    ///
+    /// # Errors
+    /// If the spec file cannot be written or `vm create` fails.
     pub fn create_vm(&self, spec: &str) -> Result<()> {
         let file = self.dir.join("vm.toml");
         fs::write(&file, spec)?;
         self.cli().run(&["vm", "create", "-f", &file.to_string_lossy()]).map(drop)
     }
 
+    /// Looks up a host of the test fleet by name.
+    ///
+    /// # Errors
+    /// If no host has the name.
     pub fn host(&self, name: &str) -> Result<&Host> {
         let found = self.hosts.iter().find(|host| host.name() == name);
         found.with_context(|| format!("no host is called {name}"))
     }
 
+    /// Looks up a member of the test fleet by name.
+    ///
+    /// # Errors
+    /// If no member has the name.
     pub fn member_mut(&mut self, name: &str) -> Result<&mut Member> {
         let found = self.members.iter_mut().find(|member| member.name() == name);
         found.with_context(|| format!("no member is called {name}"))
@@ -218,13 +258,17 @@ impl Lab {
         &self.dir
     }
 
-    /// Lets the lab outlive this program.
+    /// Leaves the test fleet running after this process exits.
     pub fn leave_running(mut self) {
         interrupt::release(&self.plan.name);
         self.is_settled = true;
     }
 
-    /// Removes the lab after a successful run. Dropping it instead also saves the logs.
+    /// Removes the test fleet after a successful run. Unlike dropping the `Lab`, this does not save
+    /// the logs.
+    ///
+    /// # Errors
+    /// If a namespace or the data directory cannot be removed.
     pub fn take_down(mut self) -> Result<()> {
         self.is_settled = true;
         interrupt::release(&self.plan.name);
@@ -311,8 +355,9 @@ fn in_parallel<T: Send>(all: &mut [T], action: fn(&mut T) -> Result<()>) -> Resu
 const LOCK_DIR: &str = "/run/lock/novacron-labs";
 pub const MEMBERS_MAX: u8 = 5;
 pub const HOSTS_MAX: u8 = 20;
-/// Interface and namespace names stay short, and so do the paths of unix sockets.
+/// Maximum length of a lab name, which keeps interface names, namespace names and Unix socket paths
+/// short.
 const LAB_NAME_LEN_MAX: usize = 10;
-/// From the first process to a complete fleet takes about 5 s; a machine that builds meanwhile
-/// may need much longer.
+/// Timeout for starting a test fleet. Startup takes about 5 s, but much longer while the machine is
+/// compiling.
 const START_LIMIT: Duration = Duration::from_secs(60);

@@ -39,6 +39,9 @@ pub fn until<T>(
 }
 
 /// Like [`until`], for a boolean condition.
+///
+/// # Errors
+/// If the condition does not become true within `limit`.
 pub fn for_true(
     description: &str,
     limit: Duration,

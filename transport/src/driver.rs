@@ -2,7 +2,7 @@
 //!
 //! quinn's own driver copies writes straight into its send buffers, where later data cannot
 //! overtake them, and its pacing cannot be replaced. This driver holds data until it can be sent.
-//! On each turn, congestion control (ACP) sets a byte budget, the stream scheduler (ASS) picks the
+//! For each send, congestion control (ACP) sets a byte budget, the stream scheduler (ASS) picks the
 //! streams, and only those bytes go to quinn-proto. Urgent data therefore waits behind at most one
 //! burst of bulk data, which is sent in one system call.
 //!

@@ -117,7 +117,7 @@ struct EndpointInner {
     incoming_rx: Mutex<mpsc::Receiver<IncomingPeer>>,
 }
 
-/// State shared by the connecting and accepting halves.
+/// Endpoint state shared by the code that opens sessions and the task that accepts them.
 #[derive(Debug)]
 struct EndpointContext {
     quic: driver::QuicEndpoint,
@@ -149,7 +149,8 @@ impl Endpoint {
         let entered = options.members_runtime.as_ref().map(runtime::Handle::enter);
         let quic = driver::QuicEndpoint::new(
             config::endpoint_config(&identity.current()),
-            // QUIC uses the lower of both sides' idle timeouts, so this lets the client decide.
+            // Advertise the longest idle timeout in use. QUIC applies the lower of both sides'
+            // values, so the client's value takes effect.
             Some(config::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
             config::socket(listen)?,
         )?;
@@ -190,8 +191,9 @@ impl Endpoint {
 
     /// Opens a dedicated session for a large transfer, such as a migration.
     ///
-    /// To a nearby peer that listens on TCP it uses the TCP fast path, which halves the CPU time.
-    /// To any other peer it survives a 30 s outage.
+    /// If the peer accepts TCP within LAN latency, the session uses the TCP fast path, which halves
+    /// the CPU time. Otherwise the session gets an idle timeout long enough to survive a 30 s
+    /// outage.
     ///
     /// # Errors
     /// As for [`Self::connect`].

@@ -47,7 +47,8 @@ pub async fn join(
     )
 }
 
-/// Tries the token's members in order until one responds with anything but `Unavailable`.
+/// Sends the join request to each member listed in the token, in order, until one gives a response
+/// other than `Unavailable`.
 ///
 /// # Errors
 /// The last [`JoinError`] if no member responded.

@@ -25,7 +25,8 @@ use crate::session::{Session, SessionError};
 #[derive(Debug)]
 pub enum LinkEvent {
     Up(MemberId, Session),
-    /// The session ended. The link reconnects unless the member was removed from the set.
+    /// The session to the member ended. It is reopened unless [`Links::set_members`] removed the
+    /// member.
     Down(MemberId, SessionError),
     /// A connection attempt failed. The link retries after a backoff.
     Failed(MemberId, ConnectError),
@@ -36,26 +37,29 @@ pub enum LinkEvent {
 pub struct Links {
     endpoint: Endpoint,
     events_tx: mpsc::Sender<LinkEvent>,
-    /// Every member that was ever in the set. Links to removed members are idle.
+    /// Connection task of every member ever passed to [`Self::set_members`]. The tasks of removed
+    /// members stay idle.
     links: Mutex<BTreeMap<MemberId, LinkHandle>>,
-    /// Changes whenever a link comes up.
+    /// Signalled whenever a session to any member is established, so that other members are retried
+    /// at once.
     came_up_tx: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 struct LinkHandle {
-    /// The member's address, or `None` if it was removed from the set.
+    /// The member's address, or `None` if the latest [`Links::set_members`] call omitted the
+    /// member.
     wanted_tx: watch::Sender<Option<SocketAddr>>,
     session: SessionSlot,
 }
 
-/// The session of a link while it is up.
+/// Shared reference to the current session with one member, or `None` while disconnected.
 type SessionSlot = Arc<Mutex<Option<Session>>>;
 
-/// A connection attempt older than this restarts when another link comes up, because its handshake
-/// retransmissions have backed off to seconds.
+/// Age above which a pending connection attempt is restarted when a session to another member is
+/// established. By this age, the attempt's handshake retransmissions are seconds apart.
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
-/// Capacity of the event queue. Links block while it is full.
+/// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;
 
 impl Links {
@@ -122,7 +126,7 @@ fn live(slot: &SessionSlot) -> Option<Session> {
 
 type DialFuture = Pin<Box<dyn Future<Output = Result<Session, ConnectError>> + Send>>;
 
-/// Drives one link's state machine.
+/// Task that connects to one member and reconnects with backoff.
 struct LinkTask {
     member: MemberId,
     endpoint: Endpoint,
@@ -140,7 +144,7 @@ struct LinkTask {
 }
 
 impl LinkTask {
-    /// Runs until the links are dropped.
+    /// Keeps a session open to the member, reconnecting as needed, until [`Links`] is dropped.
     async fn run(mut self) {
         self.follow_wanted();
         loop {
@@ -186,7 +190,8 @@ impl LinkTask {
         self.follow_wanted();
     }
 
-    /// Retries early when another link comes up, which suggests that an outage has ended.
+    /// Retries connecting early when a session to another member is established, which suggests
+    /// that a network outage has ended.
     async fn handle_other_link_up(&mut self) {
         self.link.handle_other_link_up();
         if self.dial.is_some() && self.dial_started.elapsed() >= STALE_DIAL_AGE {
@@ -244,7 +249,8 @@ impl LinkTask {
         std::mem::replace(&mut *self.slot.lock().unwrap_or_else(PoisonError::into_inner), session)
     }
 
-    /// Sends an event. The link keeps running if the receiver was dropped.
+    /// Reports a connection event to the owner of [`Links`]. The task keeps running if the event
+    /// receiver was dropped.
     async fn emit(&mut self, event: LinkEvent) {
         let _ = self.events_tx.send(event).await;
     }

@@ -111,7 +111,8 @@ pub enum SessionError {
     /// The peer dropped the call. It may or may not have processed the request.
     #[error("the peer sent no response")]
     NoResponse,
-    /// A body ended early, is longer than allowed, or could not be read at its source.
+    /// A request or response body ended early, exceeded its size limit, or could not be read by its
+    /// sender.
     #[error("body transfer failed: {0}")]
     BadBody(String),
 }
@@ -259,7 +260,7 @@ impl Session {
         self.shared.inbox.recv(&[class]).await.map(|(_, frame)| frame)
     }
 
-    /// Sends a request and waits up to 10 s for the response. The body may be dropped unread.
+    /// Sends a request and waits up to 10 s for the response. Its body may be dropped unread.
     ///
     /// # Errors
     /// [`SessionError`] on a timeout, if the peer drops the call, or if the session ends.

@@ -26,9 +26,10 @@ pub struct SessionStats {
     pub sent_packets: u64,
     pub lost_packets: u64,
     pub congestion_window_bytes: u64,
-    /// This session's estimated share of the path; zero before the first sample.
+    /// Estimated bandwidth available to this session on its network path; zero before the first
+    /// measurement.
     pub bandwidth: Bitrate,
-    /// The send rate while the sender is not application-limited.
+    /// Rate at which the congestion controller paces packets while data is waiting.
     pub pacing_rate: Bitrate,
     /// The state of the congestion controller (ACP).
     pub congestion: AcpState,
@@ -66,7 +67,7 @@ pub struct ClassStats {
     pub queued_bytes: u64,
     /// Bytes that the class is expected to send in the next second.
     pub allocated: ByteCount,
-    /// Why the class was last allowed to send.
+    /// Reason for which the stream scheduler last selected this traffic class to send.
     pub reason: Option<GrantReason>,
     /// Why the class cannot send right now, if it cannot.
     pub hold: HoldReason,

@@ -15,9 +15,9 @@ use novacron_protocol::{Generation, VmId};
 /// Result of validating a desired set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceptance {
-    /// The set replaces the current one once it is journaled.
+    /// The offered desired set replaces the agent's current set once it is written to the journal.
     Accepted,
-    /// The set equals the current one.
+    /// The offered desired set equals the agent's current set.
     Unchanged,
 }
 
@@ -39,7 +39,8 @@ pub struct JournalState {
     pub counts: BTreeMap<VmId, VmProgress>,
     /// Final outcome of each VM's last migration from this host.
     pub outcomes: BTreeMap<VmId, MigrationOutcome>,
-    /// Active local overrides.
+    /// Active local overrides: power states requested on this host instead of through the control
+    /// plane.
     pub overrides: BTreeMap<VmId, LocalOverride>,
 }
 
@@ -52,7 +53,7 @@ pub struct VmProgress {
     pub actions_started: u32,
     /// Sequence number of the last one-shot action that has finished.
     pub actions_finished: u32,
-    /// The revision from which the domain was last defined.
+    /// The revision of the VM's desired state from which its libvirt domain was last defined.
     pub defined: Generation,
 }
 

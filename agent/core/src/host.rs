@@ -54,10 +54,10 @@ pub enum HostAction {
 pub struct HostReconciler {
     /// The journaled desired set that is being reconciled.
     desired: Arc<DesiredSet>,
-    /// A newer desired set that is accepted but not yet journaled.
+    /// A desired set that the agent has accepted but not yet written to its journal.
     incoming: Option<Arc<DesiredSet>>,
     vms: BTreeMap<VmId, ManagedVm>,
-    /// Journaled local overrides.
+    /// Power states requested on this host (local overrides) that are already in the journal.
     overrides: BTreeMap<VmId, LocalOverride>,
     /// Changes queued for the next journal write.
     unwritten: JournalUpdate,
@@ -75,9 +75,10 @@ pub struct HostReconciler {
 #[derive(Debug)]
 struct ManagedVm {
     reconciler: VmReconciler,
-    /// Number of the latest hypervisor poll when a task of this VM last started or finished.
+    /// Sequence number of the latest hypervisor poll when a task of this VM last started or
+    /// finished. Results of polls up to this number may be stale and are ignored for this VM.
     last_task_poll: u64,
-    /// When an existing VM began to require a lease.
+    /// Time at which the VM began to require the host's lease, if it previously needed none.
     protected_since: Option<Duration>,
 }
 
@@ -90,10 +91,11 @@ pub enum OverrideRejection {
     Deleting,
 }
 
-/// Hypervisor poll interval while a guest shuts down, when a lost event would keep a user waiting.
+/// Hypervisor poll interval while a guest shuts down. It is short so that a lost libvirt event
+/// barely delays the user's stop request.
 const POLL_INTERVAL_STOPPING: Duration = Duration::from_secs(1);
-/// How long a starting agent waits for the current desired set. A distant member responds within a
-/// second; an offline host starts its VMs after this delay.
+/// How long a starting agent waits for the control plane's desired set before it acts on its
+/// journaled copy. Even a distant control-plane member responds within a second.
 const STARTUP_HOLD: Duration = Duration::from_secs(5);
 
 impl HostReconciler {
@@ -161,14 +163,15 @@ impl HostReconciler {
             self.hold_until = self.hold_until.filter(|_| self.incoming.is_some());
             return Ok(Acceptance::Unchanged);
         }
-        // The journaled set is stale, so extend the startup hold until the new one is written.
+        // The journaled desired set is stale. If reconciliation is suspended, keep it suspended
+        // until the new set is written.
         self.hold_until = self.hold_until.map(|_| Duration::MAX);
         let set = Arc::new(set);
         let vms = &self.vms;
         let is_new = |vm: &&DesiredVm| !contains_vm(&current, vm.id) && !vms.contains_key(&vm.id);
         for vm in set.vms.iter().filter(is_new) {
-            // A VM without counters is new here or has lost them. In both cases, earlier restarts
-            // and actions must not be replayed.
+            // A VM without journaled progress counters is new on this host or has lost them. In
+            // both cases, its earlier restarts and one-shot actions must not be replayed.
             self.unwritten.counts.entry(vm.id).or_insert_with(|| VmProgress::settled(vm));
         }
         self.unwritten.desired = Some(Arc::clone(&set));
@@ -305,8 +308,8 @@ impl HostReconciler {
         self.changed();
     }
 
-    /// Handles the request of host `from` to migrate `vm` here. This host never revokes an
-    /// acceptance by itself.
+    /// Handles the request of host `from` to migrate `vm` here, and returns whether this host is
+    /// ready. Once ready, this host never withdraws from the migration on its own.
     pub fn handle_prepare_migration(
         &mut self,
         now: Duration,
@@ -439,7 +442,7 @@ impl HostReconciler {
         self.vms.values().map(|entry| (&**entry.reconciler.desired(), entry.reconciler.state()))
     }
 
-    /// Returns a VM's desired entry and reconciler state.
+    /// Returns the desired state of `vm` and the current phase of its reconciler.
     pub fn vm(&self, vm: VmId) -> Option<(&Arc<DesiredVm>, VmPhase)> {
         self.vms.get(&vm).map(|entry| (entry.reconciler.desired(), entry.reconciler.state()))
     }
@@ -459,8 +462,8 @@ impl HostReconciler {
         self.vms.contains_key(&vm)
     }
 
-    /// Iterates over the VMs that require a lease. The time says when the requirement began, for
-    /// VMs that ran without a lease before.
+    /// Iterates over the VMs that may run only while the host holds a lease. A VM that previously
+    /// needed no lease is paired with the time at which it began to need one.
     pub fn protected(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
         let all = self.vms.values();
         all.map(|entry| (&**entry.reconciler.desired(), entry.protected_since))
@@ -544,7 +547,8 @@ impl HostReconciler {
         }
     }
 
-    /// Updates each VM's permission to run, and computes the next lease deadline.
+    /// Marks VMs whose lease or `stop-after` delay has run out as not allowed to run, and computes
+    /// the earliest stop deadline of the other VMs.
     fn review_leases(&mut self) {
         let now = self.poller.now();
         self.lease_ends = None;
@@ -569,7 +573,7 @@ impl HostReconciler {
             if entry.reconciler.poll_abandon() {
                 return Some(HostAction::Abandon { vm: *vm });
             }
-            // A VM without a lease must stop even during the startup hold.
+            // A VM whose lease has run out must be stopped even while reconciliation is suspended.
             if self.hold_until.is_some() && !entry.reconciler.is_held() {
                 continue;
             }

@@ -1,8 +1,8 @@
 //! Computes how long VMs may run while the control plane is unreachable.
 //!
-//! Time counts from the sending of the latest heartbeat that the leader acknowledged. A protected
-//! VM may run for the lease's TTL, a `stop-after` VM for its configured delay, and any other VM
-//! indefinitely.
+//! Time counts from the sending of the latest heartbeat that the leader acknowledged. A VM that
+//! needs a lease may run for the lease's TTL, a `stop-after` VM for its configured delay, and any
+//! other VM indefinitely.
 
 use std::time::Duration;
 
@@ -34,10 +34,12 @@ impl HostLease {
         self.granted = self.granted.max(Some(sent));
     }
 
-    /// Returns when and how a VM must be stopped, or `None` if it may run indefinitely.
+    /// Returns when and how a VM must be stopped if the control plane stays unreachable, or `None`
+    /// if the VM may run indefinitely.
     ///
-    /// A VM that became protected at `protected_since` gets its first lease from that time. This is
-    /// safe because it cannot fail over before the agent has acknowledged the change.
+    /// If the VM began to need a lease at `protected_since`, its first lease counts from that time.
+    /// This is safe because the VM cannot fail over before the agent has acknowledged that it needs
+    /// a lease.
     pub fn stop_deadline(
         &self,
         spec: &VmSpec,

@@ -15,7 +15,7 @@
 //! - A VM has at most one task in flight.
 //! - No action refers to a VM outside the desired set.
 //! - A VM's state comes from the hypervisor and is never guessed.
-//! - A protected VM starts only under a lease, and begins to stop before the lease expires.
+//! - An HA VM starts only under a lease, and begins to stop before the lease expires.
 
 mod backoff;
 pub mod desired;

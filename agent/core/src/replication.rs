@@ -39,14 +39,14 @@ impl ReplicationSchedule {
         }
     }
 
-    /// Makes `vm` due immediately, for example because its replica host changed.
+    /// Schedules the replication of `vm` immediately, for example because its replica host changed.
     pub fn schedule_now(&mut self, now: Duration, vm: VmId) {
         if let Some(entry) = self.0.get_mut(&vm) {
             (entry.next, entry.failures) = (now, 0);
         }
     }
 
-    /// Returns the most overdue VM, if any is due.
+    /// Returns the VM whose replication is most overdue, or `None` if no replication is due.
     pub fn due(&self, now: Duration) -> Option<VmId> {
         let due = self.0.iter().filter(|(_, entry)| entry.next <= now);
         due.min_by_key(|(_, entry)| entry.next).map(|(vm, _)| *vm)

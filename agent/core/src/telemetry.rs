@@ -17,7 +17,7 @@ pub struct VmCounters {
     pub net_tx_bytes: u64,
 }
 
-/// Computes VM rates from the counters of the previous sample.
+/// Computes each VM's CPU and I/O rates from two consecutive samples of its cumulative counters.
 #[derive(Debug, Default)]
 pub struct VmRates {
     last: Option<(Duration, BTreeMap<VmId, VmCounters>)>,

@@ -7,7 +7,7 @@
 //! - A step with an unavailable dependency, such as an image source, is retried soon.
 //! - A guest that stops unexpectedly is restarted with exponential backoff.
 //! - Drift is reverted, unless the VM's policy adopts it as a local override.
-//! - A VM whose lease or `stop-after` delay ran out is held off, regardless of any backoff.
+//! - A VM whose lease or `stop-after` delay ran out is kept stopped, regardless of any backoff.
 //! - A restart is journaled while the VM is off, so a crash never repeats it. A pause cancels it.
 //! - A one-shot action waits for the target state, and is journaled before it runs.
 
@@ -42,15 +42,17 @@ pub struct VmReconciler {
     desired: Arc<DesiredVm>,
     /// Whether the VM was dropped from the desired set. No new task starts then.
     unlisted: bool,
-    /// Set while the VM must not run because the control plane is unreachable; says how to stop it.
+    /// How to stop the VM while it must not run because the control plane is unreachable. `None` if
+    /// the VM may run.
     hold: Option<StopMode>,
     state: VmPhase,
     /// The last known state, which is also reported while the current state is unknown.
     reported_state: VmState,
-    /// The progress counters in the journal; `counts` has the current values.
+    /// The VM's restart and one-shot action counters as stored in the journal. `counts` has the
+    /// current values.
     journaled: VmProgress,
     counts: VmProgress,
-    /// The progress counters last submitted for journaling.
+    /// The VM's restart and one-shot action counters as last submitted for a journal write.
     submitted: VmProgress,
     /// A one-shot action that is counted as started but has not been dispatched yet.
     action: Option<OneShotAction>,
@@ -66,11 +68,13 @@ pub struct VmReconciler {
     /// Whether the migration role changed during the current task. The hypervisor must then be
     /// polled before the next step.
     role_changed: bool,
-    /// The revision that the running task is applying to the domain.
+    /// The revision of the VM's desired state that the running task is applying to the libvirt
+    /// domain.
     defining: Generation,
     has_snapshots: bool,
     shutoff_reason: ShutoffReason,
-    /// Whether a drift check is running and no task has invalidated it.
+    /// Whether the domain definition is being checked for external changes. Starting a VM task
+    /// clears the flag, which discards the check's result.
     is_checking_drift: bool,
     /// Description of external changes to the domain definition; empty if there are none.
     drift_message: String,
@@ -114,7 +118,7 @@ const CRASHED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration:
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
 /// Reason reported when the hypervisor connection fails during a step.
 const UNREACHABLE: &str = "the hypervisor did not respond";
-/// Reason reported for a VM that is held off by its lease or disconnect policy.
+/// Reason reported for a VM that is kept stopped by an expired lease or by its disconnect policy.
 const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
 /// Error reported for a one-shot action with an unknown result.
 const INTERRUPTED: &str = "interrupted: the action may or may not have completed";
@@ -162,7 +166,7 @@ impl VmReconciler {
         }
     }
 
-    /// Updates the VM's desired state. An identical entry has no effect.
+    /// Updates the VM's desired state. Passing an unchanged desired state has no effect.
     pub fn handle_desired(&mut self, desired: Arc<DesiredVm>) {
         self.unlisted = false;
         if *self.desired == *desired {
@@ -190,7 +194,8 @@ impl VmReconciler {
         self.drift.handle_desired(&self.desired, &desired);
         self.desired = desired;
         if self.state == VmPhase::Starting {
-            // The state reported for `Starting` depends on the target, so recompute it.
+            // The state reported for a starting VM depends on its target power state, which may
+            // just have changed.
             self.enter(VmPhase::Starting);
         }
     }
@@ -216,7 +221,8 @@ impl VmReconciler {
             return DestinationReadiness::Unexpected;
         }
         if self.hold.is_some() {
-            // The VM could not run here while it is held off.
+            // Delay the migration: the VM may not run on this host until the host reaches the
+            // control plane.
             return DestinationReadiness::Preparing;
         }
         let readiness = self.handover.handle_prepare(&mut self.state);
@@ -252,8 +258,8 @@ impl VmReconciler {
         }
     }
 
-    /// Holds the VM off with the given stop mode, or lets it run for `None`. Returns whether the
-    /// hold changed.
+    /// Keeps the VM stopped, using the stop mode in `hold`, or lets the VM run if `hold` is `None`.
+    /// Returns whether this setting changed.
     pub fn handle_hold(&mut self, hold: Option<StopMode>) -> bool {
         if self.hold == hold {
             return false;
@@ -269,12 +275,13 @@ impl VmReconciler {
         true
     }
 
-    /// Discards pending drift, because a local override supersedes it.
+    /// Forgets any external power state change that is not adopted yet, because the user's local
+    /// override supersedes it.
     pub fn handle_override(&mut self) {
         self.drift.forget();
     }
 
-    /// Returns whether the VM is held off by its lease or disconnect policy.
+    /// Returns whether an expired lease or the VM's disconnect policy forbids the VM to run.
     pub fn is_held(&self) -> bool {
         self.hold.is_some()
     }
@@ -316,8 +323,8 @@ impl VmReconciler {
         let event = match seen {
             None => VmEvent::SeenAbsent,
             Some(DomainState::Off) => VmEvent::SeenOff,
-            // Do not report an inbound guest as running: the control plane would treat that as
-            // proof of the handover.
+            // Do not report an incoming migration's guest as running yet: the control plane would
+            // conclude that the source has transferred ownership.
             Some(DomainState::On) if self.handover.is_awaiting(self.role()) => VmEvent::SeenPaused,
             Some(DomainState::On) => VmEvent::SeenOn,
             Some(DomainState::Paused) => VmEvent::SeenPaused,
@@ -447,7 +454,8 @@ impl VmReconciler {
         }
         let mut counts = self.counts;
         if matches!(self.state, VmPhase::Defined | VmPhase::Starting) {
-            // Journal the defined revision only after the start, which saves a write.
+            // Delay journaling the domain definition's revision until the VM has started, which
+            // saves a journal write.
             counts.defined = self.submitted.defined;
         }
         let has_changed = counts != self.submitted;
@@ -455,7 +463,8 @@ impl VmReconciler {
         has_changed.then_some(counts)
     }
 
-    /// Returns adopted drift as the target of a new local override.
+    /// Returns a power state that was set outside NovaCron and should now be recorded as a local
+    /// override.
     pub fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         self.drift.poll_override(now)
     }
@@ -572,8 +581,8 @@ impl VmReconciler {
         let action = self.desired.action.as_ref()?;
         let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
-        // Run no action while the VM is held off: reverting to a live snapshot would start the
-        // guest.
+        // Run no one-shot action while the VM must stay stopped: reverting to a live snapshot would
+        // start the guest.
         (is_new && at_rest && self.hold.is_none()).then(|| action.clone())
     }
 
@@ -613,7 +622,8 @@ impl VmReconciler {
     fn goal(&self) -> VmGoal {
         let mode = match (self.desired.stop_mode, self.hold) {
             (StopMode::Force, _) | (_, Some(StopMode::Force)) => StopMode::Force,
-            // The length of the grace period does not affect the steps.
+            // All graceful stop modes lead to the same reconciliation steps, whatever their
+            // timeout.
             _ => StopMode::Graceful,
         };
         let goal = match (self.desired.target, self.hold) {
@@ -630,10 +640,12 @@ impl VmReconciler {
         let is_up = self.state.is_up();
         let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
         match self.handover.goal(self.role(), goal) {
-            // Never recreate a migrated VM that is missing. Reporting it as stopped would make the
-            // source delete the only real disks.
+            // If a VM that migrated here has lost its domain, never recreate it. The VM would be
+            // reported as stopped, and the migration source would then delete the only valid copy
+            // of its disks.
             VmGoal::Stop(_) | VmGoal::Restart(_) | VmGoal::Pause if is_missing => VmGoal::Resume,
-            // A VM without a lease is forced off before its migration is resolved.
+            // If the lease has run out, force the VM off first and determine the migration's
+            // outcome afterwards.
             VmGoal::Migrate if is_up && self.hold == Some(StopMode::Force) => goal,
             goal => goal,
         }
@@ -643,7 +655,8 @@ impl VmReconciler {
         let next = self.state.after(event);
         self.enter(next);
         self.on_since = (next == VmPhase::On).then(|| self.on_since.unwrap_or(now));
-        // A hold's stop mode takes precedence over the mode of the last stop request.
+        // When the VM is stopped because the control plane is unreachable, use the stop mode for
+        // that case instead of the mode of the user's last stop request.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
         let grace_over = now + Duration::from(mode.grace());
         self.grace_until =
@@ -708,15 +721,17 @@ impl VmReconciler {
     }
 }
 
-/// Maps a reconciler state to the reported state; `None` keeps the previous one.
+/// Maps a reconciler phase to the VM state reported to the control plane. `None` leaves the
+/// reported state unchanged.
 const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
     Some(match state {
         VmPhase::Unknown | VmPhase::Migrating | VmPhase::InAction => return None,
-        // The guest runs on the destination, which must not be reported before the outcome is
-        // journaled.
+        // The guest has moved to the destination, but the move must not be reported until the
+        // migration outcome is journaled.
         VmPhase::Migrated | VmPhase::Confirming => return None,
         VmPhase::Removed if matches!(target, TargetState::Absent) => VmState::Absent,
-        // Files may remain without a domain. Reporting `Absent` now would leak them.
+        // The VM's files can exist without a domain. Reporting `Absent` before they are removed
+        // would leak them.
         VmPhase::Absent if matches!(target, TargetState::Absent) => VmState::Stopped,
         VmPhase::Absent | VmPhase::Removed => VmState::Preparing,
         VmPhase::Preparing | VmPhase::Prepared | VmPhase::Defining => VmState::Preparing,

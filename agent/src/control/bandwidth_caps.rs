@@ -18,9 +18,10 @@ use novacron_transport::pba::{BandwidthCaps, QuotaMeter, divide};
 
 use crate::files;
 
-/// Interval at which the sessions' shares are recomputed.
+/// Interval at which the bandwidth cap is divided again among the control-plane sessions.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Intervals between saves of the usage meter. A crash loses at most a minute of accounting.
+/// Number of one-second ticks between saves of the bandwidth usage to disk. A crash loses at most a
+/// minute of accounting.
 const TICKS_PER_SAVE: u32 = 60;
 const FILE: &str = "link.bin";
 
@@ -30,7 +31,7 @@ pub(crate) struct CappedLink {
     caps: BandwidthCaps,
     meter: QuotaMeter,
     path: PathBuf,
-    /// Counters at the last rebalance, by session id.
+    /// Each session's byte counters when the bandwidth cap was last divided, by session id.
     usages: BTreeMap<u64, SessionUsage>,
     ticks: u32,
 }
@@ -41,13 +42,14 @@ struct SessionUsage {
     /// Bytes sent since the session started.
     sent: u64,
     received: u64,
-    /// The inbound rate limit last sent to the member.
+    /// The rate limit that the control-plane member was last asked to apply when sending to this
+    /// host.
     announced_rate: Option<Bitrate>,
 }
 
 impl CappedLink {
-    /// Loads the saved usage meter. An unreadable meter is logged and reset, because it must not
-    /// keep the agent from starting.
+    /// Loads the saved bandwidth usage. If the file is unreadable, logs the error and counts from
+    /// zero, so that the agent can still start.
     pub(crate) fn open(data_dir: &Path, caps: BandwidthCaps) -> Self {
         let path = data_dir.join(FILE);
         let meter = match fs::read(&path) {
@@ -87,7 +89,8 @@ impl CappedLink {
         }
         let inward = shares(rate_max, &received);
         for ((session, usage), rate) in sessions.iter().zip(&mut usages).zip(inward) {
-            // If the send queue is full, the next rebalance sends the limit again.
+            // If the send queue is full, the next call to `rebalance` retries sending the rate
+            // limit to the member.
             if usage.announced_rate != rate
                 && session.try_send(TrafficClass::Command, &FromAgent::RateMax(rate)).is_ok()
             {
@@ -102,7 +105,7 @@ impl CappedLink {
         }
     }
 
-    /// Saves the usage meter to disk.
+    /// Saves the bandwidth quota usage to disk.
     pub(crate) fn save(&self) {
         if let Err(error) = files::replace(&self.path, &self.meter.encode(), files::Fsync::No) {
             tracing::error!(path = %self.path.display(), %error, "cannot save bandwidth usage file");
@@ -110,7 +113,8 @@ impl CappedLink {
     }
 }
 
-/// Returns each session's rate limit for one direction.
+/// Divides `rate_max` among the sessions, based on the bytes that each recently `carried` in one
+/// direction.
 fn shares(rate_max: Option<Bitrate>, carried: &[ByteCount]) -> Vec<Option<Bitrate>> {
     let Some(rate_max) = rate_max else { return vec![None; carried.len()] };
     let carried: Vec<Bitrate> = carried.iter().map(|bytes| *bytes / REBALANCE_INTERVAL).collect();

@@ -11,7 +11,7 @@ use novacron_protocol::wire::join::MemberAddress;
 
 use crate::files;
 
-/// The list of members on disk.
+/// The file that stores the addresses of the control-plane members.
 #[derive(Debug)]
 pub struct MembersFile {
     path: PathBuf,
@@ -31,7 +31,8 @@ const FILE: &str = "members.bin";
 const FORMAT: u16 = 1;
 
 impl MembersFile {
-    /// Returns whether a pre-release build wrote `data_dir`. Every joined host has a member list.
+    /// Returns whether a pre-release build wrote `data_dir`. Checks the format of the member list
+    /// file, because every joined host has that file.
     pub fn is_pre_release(data_dir: &Path) -> bool {
         fs::read(data_dir.join(FILE)).is_ok_and(|bytes| record::is_pre_release(&bytes))
     }
@@ -62,8 +63,9 @@ impl MembersFile {
         &self.members
     }
 
-    /// Saves a new list and returns whether it changed. An empty or oversized list is ignored,
-    /// because it could cut the agent off permanently.
+    /// Saves a new list of control-plane members and returns whether it changed. An empty or
+    /// oversized list is ignored, because it could permanently disconnect the agent from the
+    /// cluster.
     ///
     /// # Errors
     /// If the file cannot be written.

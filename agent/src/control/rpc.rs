@@ -24,7 +24,8 @@ use crate::hypervisor::workers::{CALL_TIMEOUT, DriverCall, HypervisorWorkers};
 use crate::migration::{MigrationSource, tunnel};
 use crate::storage::layout::VmFiles;
 
-/// Serves RPCs from this host's files, its hypervisor and the event loop.
+/// Handles control-plane RPCs by using this host's VM files, its hypervisor and the agent's event
+/// loop.
 #[derive(Debug, Clone)]
 pub struct RpcHandler {
     vms: VmFiles,
@@ -44,10 +45,11 @@ pub enum LoopQuery {
     Owns(VmId, oneshot::Sender<Option<bool>>),
 }
 
-/// Maximum concurrent calls that may hang on a guest or disk. libvirtd serves five calls per client
-/// at once, and VM lifecycle operations need the rest.
+/// Maximum concurrent libvirt calls that may hang on a guest or disk. libvirtd serves only five
+/// calls per client at once, and the other three are kept for VM lifecycle operations.
 const SLOW_CALLS_MAX: usize = 2;
-/// Time to wait for a slow-call permit before reporting that the agent is busy.
+/// How long an RPC waits while [`SLOW_CALLS_MAX`] slow hypervisor calls are running before it is
+/// rejected as busy.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 
@@ -201,7 +203,8 @@ impl RpcHandler {
             Err(blockers) => return Err(CallRejection::Rejected(blockers.join("; "))),
         };
         for disk in &mut spec.disks {
-            // As a volume, the disk is never recreated empty and survives deletion of the VM.
+            // Give the adopted disk a volume id, so that it is never recreated empty and survives
+            // deletion of the VM.
             disk.volume = Some(VolumeId::from_uuid(Uuid::now_v7()));
         }
         let files = spec.disks.iter().zip(&domain.disks);

@@ -54,7 +54,8 @@ pub struct ControlMessage {
 const MESSAGES_MAX: usize = 64;
 /// Maximum concurrent RPCs per member; further ones wait in its session.
 const CONCURRENT_CALLS_MAX: usize = 8;
-/// Timeout after which a blob is requested from another member: 1 MiB at 150 kbit/s.
+/// Timeout after which an image blob is requested from another control-plane member. It allows for
+/// 1 MiB at 150 kbit/s.
 const BLOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for closing sessions gracefully at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,7 +131,7 @@ impl Uplink {
         &self.endpoint
     }
 
-    /// Returns the links to the members.
+    /// Returns the manager of this agent's connections to the control-plane members.
     pub(crate) fn links(&self) -> Arc<Links> {
         Arc::clone(&self.links)
     }
@@ -180,7 +181,8 @@ impl Uplink {
 #[derive(Debug)]
 pub struct MemberBlobs {
     links: Arc<Links>,
-    /// Round-robin counter, which spreads load and routes around a member with a corrupt copy.
+    /// Round-robin counter that selects the first member to ask for a blob. Rotating spreads the
+    /// load and lets a retry avoid a member whose copy is corrupt.
     next_member: AtomicUsize,
 }
 
@@ -219,8 +221,8 @@ impl BlobSource for MemberBlobs {
     }
 }
 
-/// Fetches a chunk either compressed or as a delta against `base`, whichever the member finds
-/// smaller.
+/// Fetches an image chunk from a control-plane member, either compressed or as a delta against the
+/// local data `base`, whichever is smaller.
 async fn fetch_delta(
     session: Session,
     chunk: ImageChunk,
@@ -248,7 +250,8 @@ async fn fetch_delta(
     }
 }
 
-/// Computes the signature of `base`, against which the member encodes a delta.
+/// Computes the block hashes of the local data `base`, so that a control-plane member can send only
+/// the differences from it.
 async fn signature_of(base: Bytes) -> Vec<u8> {
     let key = Uuid::new_v4().as_u64_pair().0;
     let sign =
@@ -281,7 +284,7 @@ async fn receive_messages(
     messages_tx: mpsc::Sender<ControlMessage>,
 ) {
     loop {
-        // A link event reports the end of the session.
+        // Ignore the receive error: the event loop learns of the closed session from a `LinkEvent`.
         let Ok((_, bytes)) = session.recv().await else { return };
         match codec::decode::<ToAgent>(&bytes, FRAME_BYTES_MAX) {
             Ok(message) => {
@@ -298,8 +301,8 @@ async fn receive_messages(
     }
 }
 
-/// Serves another agent's RPCs. Only the session limits concurrency, because migration channels are
-/// long-lived.
+/// Serves another agent's RPCs. Adds no concurrency limit beyond the session's own, because
+/// migration RPCs stay open for a long time and would block the others.
 async fn serve_host(
     host: HostId,
     session: Session,
@@ -323,7 +326,8 @@ async fn serve_host(
         });
     }
     inbound.close(id);
-    // Calls in flight may still register a migration, so close again after they end.
+    // RPCs that are still running may register an incoming migration, so clean up this session's
+    // migrations again after they end.
     calls.close();
     calls.wait().await;
     inbound.close(id);

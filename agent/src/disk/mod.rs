@@ -30,7 +30,7 @@ pub type StorageResult<T> = Result<T, StorageError>;
 pub struct DiskCopy {
     pub from: PathBuf,
     pub to: PathBuf,
-    /// The backing image of both disks.
+    /// The backing image shared by the source and destination disks.
     pub base: Option<(ImageFile, PathBuf)>,
 }
 

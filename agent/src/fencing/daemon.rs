@@ -34,14 +34,15 @@ pub(crate) use watchdog::is_watchdog;
 
 /// Lock file that the fencer holds while it runs.
 const LOCK: &str = "fencer.lock";
-/// Polling interval for the lease file; shorter than the margin between the kill and lease expiry.
+/// Interval at which the fencer reads the lease file. It must be shorter than the time between a
+/// VM's kill deadline and the expiry of the lease.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Fences the VMs of the agent in `data_dir` until `stop` completes. Blocks while another fencer
-/// holds the lock.
+/// Runs the fencer, which kills VMs before their lease expires, for the agent in `data_dir` until
+/// `stop` completes. Blocks while another fencer holds the lock file.
 ///
-/// Shutdown is delayed while the watchdog is deliberately not fed, because closing the device would
-/// postpone the reset.
+/// While the fencer is letting the hardware watchdog expire, it delays its exit, because closing
+/// the device would postpone the host's reset.
 ///
 /// # Errors
 /// If the lock or lease file cannot be opened, or the watchdog cannot be disarmed.
@@ -87,7 +88,8 @@ fn due(held: &LeaseRecord, at: Duration) -> BTreeSet<VmId> {
     held.protected.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
 }
 
-/// Whether the leases of all running guests last until `reset`.
+/// Whether the lease of every running lease-protected guest lasts until `reset`, the time at which
+/// the watchdog would reset the host.
 fn may_live_until(pids_dir: &Path, held: &LeaseRecord, reset: Duration) -> bool {
     guests(pids_dir, &due(held, reset.saturating_sub(KILL_MARGIN))).next().is_none()
 }

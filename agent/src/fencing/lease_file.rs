@@ -34,13 +34,14 @@ pub struct LeaseRecord {
     pub protected: Vec<ProtectedVm>,
 }
 
-/// A VM that needs a lease.
+/// A VM that may run only while its host holds a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ProtectedVm {
     pub id: VmId,
     /// The VM's name, stored only for debugging.
     pub name: Name,
-    /// When protection was enabled for an already running VM. Its first lease starts then.
+    /// Time since boot at which an existing VM began to require a lease. The VM's first lease
+    /// counts from that time.
     pub since: Option<Millis>,
 }
 
@@ -75,8 +76,8 @@ impl LeaseFile {
         let mut lease_record: LeaseRecord = match record::decode(FORMAT, &bytes) {
             Ok(lease_record) => lease_record,
             Err(error @ RecordError::Version { .. }) => return Err(io::Error::other(error)),
-            // The file is not fsynced, so a power loss may truncate it; the lease is void then
-            // anyway.
+            // Treat a corrupt lease file as empty. The file is not fsynced, so a power loss can
+            // truncate it, but the reboot invalidates the lease anyway.
             Err(_) => return Ok(LeaseRecord::default()),
         };
         if lease_record.boot != self.boot {

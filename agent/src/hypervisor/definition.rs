@@ -8,8 +8,8 @@ use roxmltree::{Document, Node};
 
 use super::xml::{element, elements};
 
-/// One digest per element type in libvirt's XML (`memory`, `disk`, `interface`), and one per type
-/// that can be hot-plugged with `virsh --live` (`live disk`).
+/// Hashes of a domain's XML: one per element type (`memory`, `disk`, `interface`), and one per
+/// hot-pluggable device type of the running guest (`live disk`).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct DefinitionDigest(BTreeMap<String, Digest>);
 
@@ -24,7 +24,8 @@ const PLUGGED: [(&str, &str, &str); 3] =
     [("disk", "target", "dev"), ("hostdev", "alias", "name"), ("interface", "mac", "address")];
 
 impl DefinitionDigest {
-    /// Digests domain XML from libvirt, whose output is stable for unchanged parts.
+    /// Hashes each part of the domain XML. Hashing the raw text is sufficient because libvirt
+    /// formats unchanged parts identically.
     ///
     /// # Errors
     /// If `xml` is malformed.
@@ -67,8 +68,8 @@ impl DefinitionDigest {
         Ok(self)
     }
 
-    /// Returns the tags of the parts that differ from `before`. Live parts are compared only if
-    /// both sides have them.
+    /// Returns the names of the domain XML elements that changed since `before`. The running
+    /// guest's devices are compared only if both digests include them.
     pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<&'a str> {
         let tags = self.0.keys().chain(before.0.keys().filter(|tag| !self.0.contains_key(*tag)));
         let has_changed = |tag: &&String| match (self.0.get(*tag), before.0.get(*tag)) {

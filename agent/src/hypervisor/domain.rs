@@ -1,4 +1,5 @@
-//! The host-local description of a domain, with images resolved to paths and networks to links.
+//! The description of a domain on this host, with images resolved to file paths and NICs to host
+//! networks.
 
 use std::path::PathBuf;
 
@@ -28,8 +29,8 @@ pub struct DomainSpec {
     pub kernel: Option<KernelBoot>,
     /// The domain's disks, starting with the root disk.
     pub disks: Vec<DomainDisk>,
-    /// Managed disks to detach. Any other extra disk was attached outside NovaCron and is left
-    /// alone.
+    /// Paths of NovaCron-managed disks to detach. An attached disk that is in neither this list nor
+    /// `disks` was added outside NovaCron and is left alone.
     pub detaching: Vec<PathBuf>,
     pub nics: Vec<DomainNic>,
     /// Log file for the serial console, or `None` for no console.
@@ -52,7 +53,7 @@ pub struct DomainDisk {
     pub cache: DiskCache,
     /// Name exposed to the guest as the disk's serial number.
     pub name: Option<Name>,
-    /// Virtual size, if the spec sets one.
+    /// Virtual size of the disk, if the VM's spec sets one.
     pub size: Option<ByteCount>,
 }
 

@@ -49,7 +49,7 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     xml.leaf("vcpu", &vcpu, &spec.cpus_max.max(spec.cpus).to_string());
     render_boot(&mut xml, spec, domain_type);
     xml.open("features", &[]);
-    // Without ACPI there is no power button.
+    // Enable ACPI, so that the guest can be shut down with the virtual power button.
     xml.empty("acpi", &[]);
     if cfg!(not(target_arch = "aarch64")) {
         xml.empty("apic", &[]);
@@ -132,7 +132,8 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
 fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     xml.open("devices", &[]);
     if has_pcie(spec) {
-        // Each PCIe root port takes one device, and ports cannot be hot-plugged.
+        // Create spare PCIe root ports now: each device needs its own port, and ports cannot be
+        // hot-plugged.
         xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
         for _ in 0..spec.disks.len() + spec.nics.len() + OTHER_DEVICES + SPARE_PORTS {
             xml.empty("controller", &[("type", "pci"), ("model", "pcie-root-port")]);

@@ -52,7 +52,8 @@ impl ImportedDomain {
         for part in elements(domain) {
             match part.tag_name().name() {
                 "name" | "uuid" | "title" | "description" | "metadata" | "resource" => {}
-                // NovaCron sets its own lifecycle actions and labels.
+                // Ignore these elements, because NovaCron sets its own lifecycle actions and
+                // security labels.
                 "on_poweroff" | "on_reboot" | "on_crash" | "pm" | "seclabel" => {}
                 "memory" => self.spec.memory = size(part),
                 "currentMemory" => {
@@ -89,7 +90,8 @@ impl ImportedDomain {
     fn read_os(&mut self, os: Node<'_, '_>) {
         self.allow("os", os, &["type", "boot"]);
         if os.has_attribute("firmware") {
-            // The UEFI variables, including the boot entries, would be reset.
+            // A UEFI domain cannot be adopted, because its UEFI variables, including the boot
+            // entries, would be reset.
             self.blockers.push("os firmware".to_owned());
         }
         if let Some(kind) = element(os, "type") {
@@ -176,7 +178,8 @@ impl ImportedDomain {
             Some("unsafe") => Some(DiskCache::Unsafe),
             other => self.refuse(device, "cache", other),
         };
-        // The disk name becomes the serial number, which the guest may rely on.
+        // NovaCron exposes a disk's name as its serial number. Name the disk after its existing
+        // serial number, which the guest may rely on.
         let name: Option<Name> =
             self.parse(device, element(disk, "serial").map(text).or(Some(device)));
         let size = measure(Path::new(file));
@@ -218,13 +221,15 @@ impl ImportedDomain {
         self.spec.networks.push(nic);
     }
 
-    /// Records a blocker for each child of `node` that is not in `known`.
+    /// Records each child element of `node` that is not in `known` as a reason why the domain
+    /// cannot be adopted.
     fn allow(&mut self, context: &str, node: Node<'_, '_>, known: &[&str]) {
         let others = elements(node).map(|it| it.tag_name().name()).filter(|it| !known.contains(it));
         self.blockers.extend(others.map(|tag| format!("{context}: {tag}")));
     }
 
-    /// Records a blocker if the attribute is present with a value that is not in `known`.
+    /// Records a reason why the domain cannot be adopted if attribute `name` has a value that is
+    /// not in `known`.
     fn expect(&mut self, context: &str, node: Node<'_, '_>, name: &str, known: &[&str]) {
         if let Some(value) = node.attribute(name).filter(|value| !known.contains(value)) {
             self.refuse::<()>(context, name, Some(value));

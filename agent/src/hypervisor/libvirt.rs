@@ -149,8 +149,8 @@ impl Libvirt {
             _ if self.uri.starts_with("test:") => DomainType::Test,
             Acceleration::Kvm => DomainType::Kvm,
             Acceleration::Tcg => DomainType::Tcg,
-            // Probe without a lock: a duplicate probe is cheap, while waiting for a hung one is
-            // not.
+            // Probe KVM without holding a lock: running the probe twice is cheap, but a hung probe
+            // would block every caller that waits for the lock.
             Acceleration::Auto => match why_no_kvm(connection)? {
                 None => DomainType::Kvm,
                 Some(why) => {
@@ -381,7 +381,7 @@ impl std::fmt::Debug for Libvirt {
     }
 }
 
-/// Failure of a call on a libvirt connection, before classification.
+/// Failure of a libvirt call, before its conversion to a [`HypervisorError`].
 #[derive(Debug)]
 enum CallError {
     Libvirt(Error),

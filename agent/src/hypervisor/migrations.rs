@@ -47,7 +47,8 @@ pub trait MigrationDriver: Send + Sync {
     /// migration back.
     fn has_arrived(&self, vm: VmId) -> HypervisorResult<bool>;
 
-    /// Makes [`Self::send`] fail, unless the switchover has already happened.
+    /// Aborts the outgoing migration, so that [`Self::send`] fails. Has no effect after the
+    /// switchover.
     fn abort(&self, vm: VmId) -> HypervisorResult<()>;
 
     /// Sets the maximum downtime of the migration.
@@ -93,9 +94,10 @@ pub trait MigrationDriver: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GuestLocation {
     Source,
-    /// Paused on the source while the last pages are sent.
+    /// The guest is paused on the migration source while its last memory pages are sent.
     Switchover,
-    /// Off on the source; complete and paused on the destination.
+    /// The guest is off on the migration source, and fully transferred but paused on the
+    /// destination.
     Destination,
 }
 
@@ -105,13 +107,15 @@ pub struct MigrationRoute {
     /// Directory of the tunnel sockets, named by [`MigrationSocket::as_str`]. It has the same path
     /// on both hosts because libvirt passes one URI to both.
     pub dir: PathBuf,
-    /// Pairs of source path and destination path.
+    /// Pairs of a path on the migration source and the corresponding path on the destination.
     pub path_map: Vec<(String, String)>,
-    /// The links that the destination chose for NICs, by MAC address.
+    /// The bridge or network to which each listed NIC attaches on the migration destination, by MAC
+    /// address.
     pub nics: Vec<(MacAddress, NicLink)>,
     /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.
     pub disks: Vec<DomainDisk>,
-    /// Number of parallel memory connections, or `None` to use only the main one.
+    /// Number of parallel (multifd) connections for guest memory, or `None` to use only QEMU's main
+    /// migration connection.
     pub multifd: Option<NonZeroU8>,
 }
 

@@ -239,7 +239,7 @@ pub type EventSink = Arc<dyn Fn(HypervisorEvent) + Send + Sync>;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Acceleration {
-    /// KVM if a probe guest runs on it, else TCG.
+    /// Use KVM if a test guest runs successfully with it, and software emulation (TCG) otherwise.
     #[default]
     Auto,
     Kvm,

@@ -1,7 +1,8 @@
 //! Maps a migrating guest's NICs to the destination's networks.
 //!
-//! A bridge or network named in the spec has the same name on every host. Other NICs use the host's
-//! default network, which the destination reports along with its paths.
+//! A bridge or network named in the VM's spec has the same name on every host. Other NICs use the
+//! host's default network, which the destination reports to the source together with its storage
+//! paths.
 
 use novacron_protocol::vm::MacAddress;
 use roxmltree::{Document, Node};
@@ -9,13 +10,15 @@ use roxmltree::{Document, Node};
 use crate::hypervisor::xml::{element, elements};
 use crate::hypervisor::{DomainNic, NicLink, domain_xml};
 
-/// Key of the default network in the destination's list of paths.
+/// Key under which the migration destination reports its default network, in the same key-value
+/// list as its storage paths.
 const DEFAULT: &str = "default-network";
-/// Child elements of `interface` that describe the host-side link.
+/// Child elements of libvirt's `interface` element that describe the NIC's attachment to a host
+/// network.
 const OF_LINK: [&str; 3] = ["source", "target", "virtualport"];
 
-/// Encodes the default `link` as an entry of the path list. Returns `None` for user-mode
-/// networking, which a NIC cannot be moved to.
+/// Encodes this host's default network as a key-value pair for the migration source. Returns `None`
+/// for user-mode networking, to which a migrating NIC cannot switch.
 pub(crate) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
     let text = match link {
         NicLink::Bridge(name) => format!("bridge {name}"),
@@ -26,7 +29,8 @@ pub(crate) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
     Some((DEFAULT.to_owned(), text))
 }
 
-/// Pairs each NIC that uses the host default with the destination's default link.
+/// Pairs the MAC address of each NIC on the host's default network with the migration destination's
+/// default network.
 pub(crate) fn moves(nics: &[DomainNic], places: &[(String, String)]) -> Vec<(MacAddress, NicLink)> {
     let Some(link) = default_of(places) else { return Vec::new() };
     let on_default = nics.iter().filter(|nic| nic.link == NicLink::HostDefault);
@@ -45,8 +49,9 @@ fn default_of(places: &[(String, String)]) -> Option<NicLink> {
     name.parse().ok().map(link)
 }
 
-/// Rewrites domain `xml` so that the NICs in `moves` use their new links. Only NICs currently on
-/// `from`, this host's default, are changed; others await a restart or use user-mode networking.
+/// Rewrites domain `xml` so that the NICs in `moves` attach to the migration destination's
+/// networks. Changes only NICs currently on `from`, this host's default network. Any other NIC in
+/// `moves` uses user-mode networking or has a network change that awaits a restart.
 pub(crate) fn replug(
     xml: &str,
     from: &str,

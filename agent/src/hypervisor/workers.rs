@@ -1,9 +1,9 @@
 //! Async access to the hypervisor, with a concurrency limit and a timeout per call.
 //!
 //! Hypervisor calls block, and libvirt's client can hang forever if its daemon is killed during a
-//! call. A call that times out is abandoned and frees its slot, so that a hung VM does not block
-//! the others. Calls beyond the limit wait in FIFO order; that queue is bounded because each VM has
-//! one task at a time.
+//! call. A call that times out is abandoned and stops counting towards the limit, so that a hung VM
+//! does not block the others. Calls beyond the limit wait in FIFO order; that queue is bounded
+//! because each VM has one task at a time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,11 +16,13 @@ use super::migrations::MigrationDriver;
 use super::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::blocking;
 
-/// Maximum concurrent calls. libvirt gains no throughput from more.
+/// Maximum concurrent hypervisor calls. A higher limit does not increase libvirt's throughput.
 const CALLS_MAX: usize = 4;
-/// Maximum abandoned calls, each of which keeps a thread. Further hung calls keep their slots.
+/// Maximum number of hung hypervisor calls that are exempt from the concurrency limit. The number
+/// is bounded because each hung call occupies a thread.
 const HUNG_MAX: usize = 28;
-/// Default timeout; longer than the 30 s that libvirt itself waits for a busy domain.
+/// Default timeout of a hypervisor call; longer than the 30 s that libvirt itself waits for a busy
+/// domain.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A closure that calls the hypervisor on a worker thread.
@@ -51,23 +53,26 @@ impl HypervisorWorkers {
         }
     }
 
-    /// Sets the timeout per call, which excludes the time spent waiting for a slot.
+    /// Sets the timeout of each hypervisor call. Time spent queued behind other calls does not
+    /// count.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Returns the driver, for its methods that do not block.
+    /// Returns the hypervisor driver. Async code may call only its non-blocking methods directly.
     pub(crate) fn hypervisor(&self) -> &Arc<dyn Hypervisor> {
         &self.hypervisor
     }
 
-    /// Runs `call` once a slot is free. Fails with [`HypervisorError::TimedOut`] if it hangs.
+    /// Runs the hypervisor call `call` as soon as the concurrency limit allows. Fails with
+    /// [`HypervisorError::TimedOut`] if the call hangs.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         call: impl DriverCall<T>,
     ) -> HypervisorResult<T> {
         let (result_tx, result_rx) = oneshot::channel();
-        // A separate task keeps the slot and the timeout in force if the caller is cancelled.
+        // Run the call in a separate task, so that the concurrency limit and timeout still apply if
+        // the caller is cancelled.
         tokio::spawn(self.clone().supervise(call, result_tx));
         result_rx.await.unwrap_or(Err(HypervisorError::TimedOut))
     }
@@ -103,7 +108,8 @@ impl HypervisorWorkers {
         let hung = self.hung.try_acquire();
         let _ = result_tx.send(Err(HypervisorError::TimedOut));
         if hung.is_ok() {
-            // Reset the connection first, so that the next call in this slot does not hang on it too.
+            // Drop the hung hypervisor connection before admitting the next call, which could
+            // otherwise hang on the same connection.
             let hypervisor = Arc::clone(&self.hypervisor);
             let _ = blocking::run_long(move || hypervisor.handle_hang()).await;
             drop(slot);
@@ -123,7 +129,8 @@ mod tests {
     use crate::hypervisor::Simulated;
     use crate::hypervisor::testing::recorded;
 
-    /// Returns workers with `count` timed-out calls, which hang until the senders are dropped.
+    /// Returns a worker pool with `count` timed-out hypervisor calls, which hang until the returned
+    /// channel senders are dropped.
     async fn with_hung_calls(count: usize) -> (HypervisorWorkers, Vec<Sender<()>>) {
         let dir = tempfile::tempdir().unwrap();
         let simulated = Simulated::open("sim://", dir.path(), recorded().0).unwrap();

@@ -19,7 +19,7 @@ pub struct Ballast {
 
 const FILE: &str = "ballast";
 const LEN: u64 = 8 << 20;
-/// Bytes released at a time; more than one journal update needs.
+/// Bytes of reserved disk space released at a time; enough for a journal update.
 const PIECE_LEN: u64 = 512 << 10;
 
 impl Ballast {
@@ -28,7 +28,8 @@ impl Ballast {
         Self { path: dir.join(FILE) }
     }
 
-    /// Restores the ballast to its full size if the disk has at least twice that much free.
+    /// Restores the space-reserving ballast file to its full size, if the disk has at least twice
+    /// that size free.
     pub fn fill(&self) {
         if let Err(error) = self.try_fill() {
             // Some file systems do not support fallocate.
@@ -36,15 +37,17 @@ impl Ballast {
         }
     }
 
-    /// Releases one chunk. Returns `false` if the ballast is used up.
+    /// Frees disk space by shrinking the ballast file by 512 KiB. Returns `false` if the file
+    /// cannot shrink further.
     pub fn release_chunk(&self) -> bool {
         self.try_release_chunk().unwrap_or(false)
     }
 
-    /// Runs `work`, releasing a chunk and retrying each time it fails on a full disk.
+    /// Runs `work`. Each time it fails because the disk is full, releases some reserved space and
+    /// retries.
     ///
     /// # Errors
-    /// The last error of `work`, if it has another cause or the ballast is used up.
+    /// The last error of `work`, if the cause is not a full disk or the reserved space is used up.
     pub fn retry_while_full<T, E>(
         &self,
         is_full: impl Fn(&E) -> bool,

@@ -36,7 +36,7 @@ use crate::journal::ballast::Ballast;
 pub struct JournalStore {
     dir: PathBuf,
     db: sled::Db,
-    /// In-memory copy of the persisted content.
+    /// In-memory copy of the journal's content on disk.
     persisted: JournalState,
     sequence: u64,
     /// The desired set exactly as the cluster signed it.
@@ -195,7 +195,8 @@ impl JournalStore {
         Ok(())
     }
 
-    /// Builds a batch with the changed records of `next` and a new header.
+    /// Builds an atomic sled write with the journal records that differ in `next`, and a new
+    /// journal header.
     fn batch(
         &self,
         next: &JournalState,
@@ -240,8 +241,8 @@ fn put_changes<T: Encode + PartialEq>(
     Ok(())
 }
 
-/// Opens sled, retrying while its lock is held by the previous instance's threads or by a child
-/// between fork and exec.
+/// Opens the sled database, retrying while its file lock is held. The lock can linger in the
+/// threads of a database handle that was just dropped, or in a child process between fork and exec.
 fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
@@ -368,7 +369,8 @@ mod tests {
         let change = set(1, &[1]);
         let desired = change.desired.as_deref().unwrap();
         let mut signed = SignedDesiredSet::unsigned(desired);
-        // Add one entry to the VM's CBOR map: a default value that this release omits.
+        // Mimic another release's encoding: add a field with its default value, which this release
+        // omits, to the VM's CBOR map.
         let vm = signed.vms.values_mut().next().unwrap();
         vm[0] += 1;
         vm.extend(b"\x68restarts\0");

@@ -10,7 +10,8 @@ use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::{Generation, HostId};
 use novacron_transport::Identity;
 
-/// Verifies signatures for this host and holds signed sets until they are journaled.
+/// Verifies the cluster's signature on this host's desired sets, and keeps each signed set until it
+/// is journaled.
 #[derive(Debug)]
 pub struct SignatureVerifier {
     host: HostId,
@@ -28,12 +29,12 @@ impl SignatureVerifier {
         self.identity.verify_ca_signature(&set.signing_input(self.host), &set.signature)
     }
 
-    /// Keeps the signed form of an accepted set for the journal.
+    /// Stores the signed form of an accepted desired set until it is written to the journal.
     pub fn admit(&mut self, generation: Generation, set: SignedDesiredSet) {
         self.admitted.insert(generation, set);
     }
 
-    /// Removes and returns the signed set of `generation`, discarding older ones.
+    /// Removes and returns the signed desired set of `generation`, discarding older generations.
     pub fn take(&mut self, generation: Generation) -> Option<SignedDesiredSet> {
         self.admitted = self.admitted.split_off(&generation);
         self.admitted.remove(&generation)

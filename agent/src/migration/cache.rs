@@ -48,17 +48,17 @@ use extension::CacheExtension;
 use large_file::LargeFile;
 use pages::PageFile;
 
-/// The migration cache of this host.
+/// This host's cache of memory and disk pages from VMs that migrated away.
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationCache {
     dir: PathBuf,
     bytes_max: ByteCount,
     buffers: Arc<BufferPool>,
-    /// VMs whose entries are being written, listed once per writer.
+    /// VMs whose migration cache files are being written, listed once per writer.
     unfinished: watch::Sender<Vec<VmId>>,
 }
 
-/// Marks a VM's entry as being written until dropped.
+/// Guard that marks a VM's migration cache file as being written.
 #[derive(Debug)]
 struct WriteGuard {
     all: watch::Sender<Vec<VmId>>,
@@ -71,7 +71,8 @@ pub(crate) struct CacheEntry {
     file: Arc<LargeFile>,
     /// Bytes of page data in `file`.
     len: u64,
-    /// Pages added during the incoming migration, addressed after those in `file`.
+    /// Pages added to this cache entry during the incoming migration. Their offsets continue after
+    /// the pages in `file`.
     extension: Arc<CacheExtension>,
 }
 
@@ -85,15 +86,16 @@ pub(crate) struct PendingEntry {
     buffers: Arc<BufferPool>,
 }
 
-/// Records one memory stream of an outgoing migration.
+/// Records one memory stream of an outgoing migration in the migration cache.
 #[derive(Debug)]
 pub(crate) struct CacheWriter {
     batches_tx: SyncSender<StreamBatch>,
-    /// The batch being filled.
+    /// Memory stream data that has not been passed to the cache's writer thread yet.
     batch: StreamBatch,
 }
 
-/// A run of stream data and its offset. Its memory returns to `buffers` on drop.
+/// A contiguous part of a migration's memory stream, with its byte offset in the stream. Its memory
+/// returns to the pool `buffers` on drop.
 #[derive(Debug)]
 struct StreamBatch {
     stream: u32,
@@ -105,30 +107,38 @@ struct StreamBatch {
 
 /// File mode of cache entries, which contain guest memory.
 const MODE: u32 = 0o600;
-/// Batch size. Waking the writer thread for every read would cost more than forwarding the data.
+/// Bytes of migration data passed to the cache's writer thread at a time. Waking the thread for
+/// every socket read would cost more than forwarding the data.
 const BATCH_BYTES: usize = 1 << 20;
-/// Maximum queued batches, about half a second of a fast link. Further data is dropped so that the
-/// migration is not slowed.
+/// Maximum number of 1 MiB batches queued for the cache's writer thread, about half a second of
+/// data on a fast link. Further data is not cached, so that the migration is not slowed.
 const BATCHES_MAX: usize = 52;
-/// Batches may occupy the host's RAM divided by this number before they are written to disk.
+/// Migration data waiting to be written to the cache may use up to `1 / BUFFER_DIVISOR` of the
+/// host's RAM.
 const BUFFER_DIVISOR: u64 = 64;
-/// Delay before writing the entry, so that disk I/O does not compete with the switchover.
+/// Delay between the end of a migration and writing its cache file, so that disk I/O does not
+/// compete with the switchover.
 const SWITCHOVER_DELAY: Duration = Duration::from_secs(1);
-/// Maximum age of an entry; covers a maintenance day and the following night.
+/// Maximum age of a migration cache entry; long enough for a VM to return after a day and night of
+/// host maintenance.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The cache leaves the file system's size divided by this number free, up to [`FREE_MAX`].
+/// The migration cache leaves `1 / FREE_DIVISOR` of its file system free, or [`FREE_MAX`] if that
+/// is less.
 const FREE_DIVISOR: u64 = 10;
-/// Upper bound of the free-space reserve; more than a fast disk can write between two checks.
+/// Upper bound on the disk space that the migration cache must leave free; more than a fast disk
+/// can write between two free-space checks.
 const FREE_MAX: ByteCount = ByteCount::gib(8);
-/// Growth of an entry between fsyncs and free-space checks. Smaller than the batch queue, and small
-/// enough not to delay other fsyncs during downtime.
+/// Bytes by which a cache file grows between fsyncs and free-space checks. This is less than the
+/// writer thread's queue holds, and small enough not to delay other fsyncs during a migration's
+/// downtime.
 const GROWTH_BYTES: u64 = 16 << 20;
-/// Maximum page data that a signature can cover.
+/// Maximum bytes of pages in one cache entry, limited by the number of page hashes that its
+/// signature can hold.
 const PAGES_BYTES_MAX: u64 = (SIGNATURE_HASHES_MAX * PAGE_BYTES) as u64;
-/// Interval for asking the members which cached VMs were deleted. Thousands of hosts may ask after
-/// a maintenance window.
+/// Interval for asking the control plane which VMs in the migration cache were deleted. It is long
+/// because thousands of hosts may be asking after a maintenance window.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between free-space checks while an entry is recorded.
+/// Interval between checks of free disk space while a migration is being recorded in the cache.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PART_BYTES: usize = 256 << 10;
 
@@ -144,8 +154,8 @@ impl MigrationCache {
         migration_cache
     }
 
-    /// Starts recording an entry for `vm`, whose disk files are `disks`. Returns `None` if the
-    /// cache is disabled or unwritable.
+    /// Starts recording the outgoing migration of `vm`, whose disk files are `disks`, in the cache.
+    /// Returns `None` if the cache is disabled or unwritable.
     pub(crate) fn begin(&self, vm: VmId, disks: Vec<PathBuf>) -> Option<PendingEntry> {
         if self.bytes_max == ByteCount::ZERO {
             return None;
@@ -187,7 +197,7 @@ impl MigrationCache {
                 }
                 Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
             }
-            // Remove the temporary file unless it was published.
+            // Remove the temporary file, unless it was already renamed to the VM's cache file.
             let _ = files::remove(&temp_path);
             drop(unfinished);
         };
@@ -199,8 +209,8 @@ impl MigrationCache {
         }
     }
 
-    /// Publishes `temp_path` as the entry of `vm`, unless a larger one exists. Returns its length
-    /// in bytes.
+    /// Makes `temp_path` the migration cache entry of `vm`, unless the existing entry is at least
+    /// as large. Returns the bytes of usable page data in `temp_path`.
     fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
         fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
         let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());
@@ -212,13 +222,13 @@ impl MigrationCache {
         Ok(len)
     }
 
-    /// Maximum page data of one entry, leaving space for its signature.
+    /// Returns the maximum bytes of pages in one cache entry, leaving space for the pages' hashes.
     fn pages_bytes_max(&self) -> u64 {
         (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX)
     }
 
-    /// Appends the signature of the first `len` bytes of `path`, fsyncs the file and renames it to
-    /// the entry of `vm`.
+    /// Appends the page hashes of the first `len` bytes of `path`, fsyncs the file, and renames it
+    /// to the cache file of `vm`.
     fn publish(&self, vm: VmId, path: &Path, len: u64) -> io::Result<()> {
         let file = File::options().read(true).write(true).open(path)?;
         file.set_len(len)?;
@@ -238,13 +248,13 @@ impl MigrationCache {
         fs::rename(path, self.path(vm))
     }
 
-    /// Waits until no entry of `vm` is being written.
+    /// Waits until no thread is writing a migration cache entry for `vm`.
     pub(crate) async fn finished(&self, vm: VmId) {
         // The channel cannot close, because `self` holds a sender.
         let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
     }
 
-    /// Opens the entry of `vm`.
+    /// Opens the migration cache entry of `vm`.
     pub(crate) fn find(&self, vm: VmId) -> io::Result<CacheEntry> {
         let file = File::open(self.path(vm))?;
         let (len, signature) = read_signature(&file)?;
@@ -253,14 +263,14 @@ impl MigrationCache {
         Ok(CacheEntry { file: Arc::new(file.into()), len, extension })
     }
 
-    /// Removes the entry of `vm`, if any.
+    /// Removes the migration cache entry of `vm`, if any.
     pub(crate) fn remove(&self, vm: VmId) {
         if let Err(error) = files::remove(&self.path(vm)) {
             tracing::warn!(%vm, %error, "cannot remove migration cache entry");
         }
     }
 
-    /// Removes all entries and temporary files.
+    /// Removes all files of the migration cache, including temporary ones.
     pub(crate) fn clear(&self) {
         for (path, _) in self.entries() {
             if let Err(error) = files::remove(&path) {
@@ -269,9 +279,9 @@ impl MigrationCache {
         }
     }
 
-    /// Periodically evicts entries that are old, over the limit or of deleted VMs, and frees idle
-    /// buffers. `existing` filters VM ids down to those that still exist, or returns `None` if that
-    /// is unknown.
+    /// Periodically evicts cache entries that are too old, exceed the size limit or belong to
+    /// deleted VMs, and frees idle buffers. `existing` filters VM ids down to those that still
+    /// exist, or returns `None` if it cannot tell.
     pub(crate) async fn run_cleanup(&self, existing: impl AsyncFn(Vec<VmId>) -> Option<Vec<VmId>>) {
         loop {
             sleep(CLEANUP_INTERVAL).await;
@@ -370,7 +380,7 @@ impl Drop for WriteGuard {
     }
 }
 
-/// Reads an entry's page data length and signature.
+/// Reads a cache file's trailer: the length of its page data in bytes, and the encoded page hashes.
 fn read_signature(file: &File) -> io::Result<(u64, Vec<u8>)> {
     let truncated = || io::Error::new(ErrorKind::InvalidData, "the cache entry is truncated");
     let mut len = [0; 8];
@@ -385,13 +395,13 @@ fn read_signature(file: &File) -> io::Result<(u64, Vec<u8>)> {
 }
 
 impl CacheEntry {
-    /// Reads the encoded signature of the entry's pages.
+    /// Reads this cache entry's signature, the encoded list of its page hashes.
     pub(crate) fn signature(&self) -> io::Result<Vec<u8>> {
         Ok(read_signature(&self.file)?.1)
     }
 
-    /// Subscribes to the hashes of the entry's extension, which grows only while it has a
-    /// subscriber.
+    /// Subscribes to the hashes of pages added to this cache entry during an incoming migration.
+    /// Pages are added only while there is a subscriber.
     pub(crate) fn follow(&self) -> watch::Receiver<Vec<u64>> {
         self.extension.follow()
     }
@@ -418,22 +428,22 @@ impl DeltaBase for CacheEntry {
 }
 
 impl PendingEntry {
-    /// Creates a writer for another memory stream.
+    /// Creates a writer that records one of the migration's memory streams in this cache entry.
     pub(crate) fn cache_writer(&self) -> CacheWriter {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let batch = StreamBatch::new(stream, 0, Arc::clone(&self.buffers));
         CacheWriter { batches_tx: self.batches_tx.clone(), batch }
     }
 
-    /// Marks the migration as completed, so that the entry is published.
+    /// Marks the migration as completed, so that the recorded cache entry is kept.
     pub(crate) fn commit(&self) {
         self.has_left.store(true, Ordering::Release);
     }
 }
 
 impl CacheWriter {
-    /// Records the next stream data without blocking. The data is dropped if the disk cannot keep
-    /// up.
+    /// Records the next part of the memory stream in the cache, without blocking. The data is not
+    /// cached if the disk cannot keep up.
     pub(crate) fn record(&mut self, content: &Bytes) {
         self.batch.pieces.push(content.clone());
         self.batch.len += content.len();
@@ -442,7 +452,7 @@ impl CacheWriter {
         }
     }
 
-    /// Returns a pooled buffer for the next read.
+    /// Returns a pooled buffer for the next read from QEMU's migration socket.
     pub(crate) fn buffer(&self) -> BytesMut {
         self.batch.buffers.take()
     }
@@ -480,27 +490,29 @@ struct EntryBuilder {
     file: PageFile,
     /// Bytes of pages written so far.
     len: u64,
-    /// Length that may be reached before the next free-space check.
+    /// Size in bytes to which the cache entry may grow before free disk space is checked again.
     len_max: u64,
-    /// Limit for memory pages. It leaves space for disk pages, which are more likely to be
-    /// unchanged when the VM returns.
+    /// Maximum bytes of guest memory pages in the cache entry. The limit leaves space for disk
+    /// pages, which are more likely to be unchanged when the VM migrates back.
     memory_bytes_max: u64,
-    /// Bytes reserved at each free-space check, or 0 once the cache is full.
+    /// Bytes by which the cache entry may grow after each free-space check, or 0 once the cache is
+    /// full.
     growth: u64,
     checked_at: Instant,
     streams: BTreeMap<u32, StreamCursor>,
 }
 
-/// Parser state of one recorded stream.
+/// State of the parser that extracts guest pages from one QEMU memory stream.
 #[derive(Default)]
 struct StreamCursor {
     finder: PageFinder,
-    /// Expected stream offset of the next batch.
+    /// Byte offset in the memory stream at which the next data should start. A different offset
+    /// means that data was dropped.
     position: u64,
 }
 
-/// Returns how much data is buffered in RAM until the switchover, because disk writes take CPU time
-/// from the migration.
+/// Returns how many bytes of migration data the cache may hold in RAM until the switchover. Writing
+/// them to disk earlier would take CPU time from the migration.
 fn buffered_bytes_max() -> usize {
     usize::try_from(rustix::system::sysinfo().totalram / BUFFER_DIVISOR).unwrap_or(usize::MAX)
 }
@@ -545,12 +557,12 @@ impl EntryBuilder {
             }
             Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
         }
-        // Remove the temporary file unless it was published.
+        // Remove the temporary file, unless it was already renamed to the VM's cache file.
         let _ = files::remove(&self.path);
     }
 
-    /// Receives batches until the migration ends, writing those that exceed the RAM limit. Returns
-    /// the rest.
+    /// Receives memory stream data until the migration ends, and writes the oldest data to disk
+    /// whenever the RAM limit is exceeded. Returns the data that is still in RAM.
     fn write(&mut self, batches_rx: &Receiver<StreamBatch>) -> io::Result<VecDeque<StreamBatch>> {
         let buffered_max = buffered_bytes_max();
         let (mut buffered, mut buffered_bytes) = (VecDeque::new(), 0);
@@ -576,14 +588,16 @@ impl EntryBuilder {
     }
 
     fn take(&mut self, batch: &StreamBatch) -> io::Result<()> {
-        // The batch may complete a page that started in the previous one.
+        // Allow for one extra page, because this data may complete a guest page that began earlier
+        // in the stream.
         let bytes = batch.len + PAGE_BYTES;
         if self.len + bytes as u64 > self.memory_bytes_max || !self.has_space(bytes)? {
             return Ok(());
         }
         let stream = self.streams.entry(batch.stream).or_default();
         if stream.position != batch.position {
-            // Data was dropped, possibly including a page header, so resynchronize the parser.
+            // Part of the memory stream was dropped, possibly including a page header, so reset the
+            // stream parser.
             stream.finder = PageFinder::default();
         }
         stream.position = batch.position + batch.len as u64;
@@ -612,7 +626,8 @@ impl EntryBuilder {
         Ok(())
     }
 
-    /// Whether `bytes` more fit in the entry. Pages beyond the limit are skipped.
+    /// Returns whether `bytes` more bytes fit in the cache entry, reserving more disk space if
+    /// needed.
     fn has_space(&mut self, bytes: usize) -> io::Result<bool> {
         let len = self.len + bytes as u64;
         if len > self.len_max && self.growth > 0 {
@@ -621,16 +636,17 @@ impl EntryBuilder {
         Ok(len <= self.len_max)
     }
 
-    /// Fsyncs the entry and reserves space for its next growth step.
+    /// Fsyncs the cache file and reserves disk space for up to [`GROWTH_BYTES`] of further pages.
     fn reserve_space(&mut self) -> io::Result<()> {
         self.checked_at = Instant::now();
-        // Stop if the file was unlinked, because it would grow without being accounted for.
+        // Stop if the cache file was deleted, because further writes would use disk space that the
+        // cache's size limit does not count.
         fs::metadata(&self.path)?;
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
-        // Extend the file to its next maximum, including the signature, so that eviction accounts
-        // for it.
+        // Extend the cache file now to the size that it may reach before the next check, including
+        // page hashes, so that eviction makes enough room.
         let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
         reserve(self.len + self.growth)?;
         if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
@@ -669,7 +685,8 @@ mod tests {
         assert_eq!(migration_cache.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
     }
 
-    /// Records `pages` pages of `vm`, and commits the entry if `has_left`.
+    /// Records a migration of `vm` with `pages` pages in the cache, and marks it as completed if
+    /// `has_left`.
     fn write_entry(migration_cache: &MigrationCache, vm: VmId, pages: u8, has_left: bool) {
         let pending = migration_cache.begin(vm, Vec::new()).unwrap();
         let mut cache_writer = pending.cache_writer();
@@ -827,7 +844,7 @@ mod tests {
         cache_entry.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
         assert_eq!(end, [3; 9]);
         salvage(vm_id(2), 300);
-        // The older entry is evicted, and the oversized disk is truncated.
+        // VM 1's cache entry is evicted, and VM 2's disk is truncated to fit in the cache.
         wait(|| cached(&migration_cache) == [vm_id(2)]);
     }
 

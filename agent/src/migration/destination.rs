@@ -53,10 +53,11 @@ pub(crate) struct SourceAttempt {
 #[derive(Debug)]
 struct IncomingMigration {
     from: SourceAttempt,
-    /// The session that carries the migration; the state is dropped when it ends.
+    /// Id of the session that carries the migration. The migration is forgotten when that session
+    /// ends.
     session_id: u64,
     socket_dir: SocketDir,
-    /// The cache entry whose signature was sent to the source.
+    /// The VM's migration cache entry, whose page hashes were sent to the migration source.
     cache_entry: Option<CacheEntry>,
     /// Bytes delivered to QEMU per socket. Flow control is per socket, because QEMU may stall one
     /// connection while it waits for data on another.
@@ -75,20 +76,23 @@ pub(crate) enum MigrationQuery {
     HandOver(oneshot::Sender<bool>),
 }
 
-/// How long a response may wait for this host to become ready. The source times out after 10 s and
-/// retries.
+/// How long the migration destination waits to become ready before it answers the source's request.
+/// The source times out after 10 s and retries.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a response may wait for the VM's cache entry to be written.
+/// How long the source's request for cached page hashes may wait while the VM's migration cache
+/// entry is still being written.
 const CACHE_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Polling interval for the guest's arrival; short because it adds to downtime.
+/// Interval for polling whether the migrating guest has fully arrived. It is short because the
+/// delay adds to downtime.
 const ARRIVAL_POLL: Duration = Duration::from_millis(2);
-/// Consumption is reported to the source after this many bytes, or after [`ACK_DELAY`].
+/// The destination sends the migration source a flow-control update after delivering this many
+/// bytes to QEMU, or after [`ACK_DELAY`].
 const ACK_BYTES: u64 = 1 << 20;
 const ACK_DELAY: Duration = Duration::from_millis(2);
 /// Polling interval while this host prepares for the VM.
 const PREPARE_POLL: Duration = Duration::from_millis(10);
-/// Send buffer towards QEMU, capped by `net.core.wmem_max`. It holds a whole disk write, which
-/// avoids five wakeups per write.
+/// Send buffer size of the socket to QEMU, in bytes; the kernel caps it at `net.core.wmem_max`. The
+/// buffer holds a whole disk write, which avoids five wakeups per write.
 const SOCKET_BYTES: usize = 1 << 20;
 
 const UNEXPECTED: &str = "the destination does not expect this VM";
@@ -162,7 +166,8 @@ impl MigrationDestination {
                 unavailable(NOT_CACHED)
             }
             CallRequest::CacheExtension { vm, attempt } => {
-                // Drop the entry before streaming, because the stream ends only when the entry is gone.
+                // Hold only the subscription, not the cache entry: the hash stream ends only when
+                // the last handle to the entry is dropped.
                 let hashes = self.cache_entry(from(vm, attempt)).map(|cached| cached.follow());
                 if let Some(hashes) = hashes {
                     let (_, writer) = call.open_channel(&CallResponse::Done).await?.split();
@@ -214,8 +219,8 @@ impl MigrationDestination {
         let default = self.resolve_links(nics).await.map_err(no_network)?;
         let mut paths = self.vms.migration_paths(vm, &self.images);
         paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
-        // The source repeats the request if the response was lost. Keep the cache entry, because
-        // the source may already have its signature.
+        // The migration source repeats its prepare request if the response was lost. Keep the same
+        // cache entry, because the source may already have the entry's page hashes.
         let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
         let cache_entry = before.and_then(|before| before.cache_entry);
         let socket_dir = SocketDir::create(socket_dir)
@@ -225,12 +230,14 @@ impl MigrationDestination {
             .lock()
             .insert(vm, IncomingMigration { from, session_id, socket_dir, cache_entry, consumed });
         self.opened.notify_waiters();
-        // Best effort: the marker only lets a retry reuse the disk data of an aborted migration.
+        // Ignore errors: marking the VM as arriving only lets a later attempt reuse the received
+        // disk data if this migration aborts.
         let _ = self.vms.mark_arriving(vm);
         Ok(DestinationStatus::Ready(paths))
     }
 
-    /// Activates the networks of `nics`. Returns this host's default link if any NIC uses it.
+    /// Activates the networks of `nics`. Returns this host's default bridge or network if any NIC
+    /// uses it.
     async fn resolve_links(&self, nics: Vec<DomainNic>) -> HypervisorResult<Option<NicLink>> {
         let resolved = self.workers.call_unlimited(move |hypervisor| {
             let mut default = None;
@@ -253,7 +260,8 @@ impl MigrationDestination {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let status = self.query_loop(from, MigrationQuery::Prepare).await?;
-            // The desired set that assigns the VM may still be in flight.
+            // Keep waiting even if the VM is unexpected: the desired set that assigns it to this
+            // host may not have arrived yet.
             if status.0 == DestinationReadiness::Ready || Instant::now() >= until {
                 return Some(status);
             }
@@ -301,7 +309,7 @@ impl MigrationDestination {
         done(self.vms.save_console_history(from.vm, before))
     }
 
-    /// Whether `from` is the attempt that this host has prepared for.
+    /// Whether `from` is the migration attempt that this host has prepared for.
     fn expects(&self, from: SourceAttempt) -> bool {
         self.with_migration(from, |_| ()).is_some()
     }
@@ -351,18 +359,19 @@ impl MigrationDestination {
         self.with_migration(from, |migration| migration.cache_entry.clone()).flatten()
     }
 
-    /// Returns the signature of the VM's cache entry, which migration streams may then reference.
-    /// The source sends this request in parallel with the prepare request.
+    /// Returns the hashes of the VM's cached pages, so that the migration source can send
+    /// references instead of those pages. The source requests the hashes in parallel with its
+    /// prepare request.
     async fn find_cache_entry(&self, from: SourceAttempt) -> Option<Vec<u8>> {
         let (vm, started) = (from.vm, Instant::now());
         timeout(PREPARE_TIMEOUT, self.await_prepared(from)).await.ok()?;
-        // The entry of a VM that just left may still be being written. On timeout, all pages are
-        // sent.
+        // If the VM has only just migrated away, its cache entry may still be being written. If the
+        // wait times out, the source sends all pages.
         let _ = timeout_at(started + CACHE_WRITE_TIMEOUT, self.migration_cache.finished(vm)).await;
         let migration_cache = self.migration_cache.clone();
         let found = blocking::run(move || migration_cache.find(vm)).await.ok()?;
-        // Keep the first entry on a repeated request, because the source may reference its
-        // extension.
+        // On a repeated request, keep the cache entry that was opened first, because the source may
+        // reference pages that have since been added to it.
         let first = self.with_migration(from, |it| it.cache_entry.get_or_insert(found).clone())?;
         blocking::run(move || first.signature()).await.ok()
     }
@@ -383,7 +392,8 @@ impl MigrationDestination {
         blocking::detach(move || migration_cache.remove(vm));
     }
 
-    /// Runs `access` on the incoming migration of a VM. Returns `None` unless it comes from `from`.
+    /// Runs `access` on the state of the incoming migration attempt `from`. Returns `None` if this
+    /// host has not prepared for that attempt.
     fn with_migration<T>(
         &self,
         from: SourceAttempt,
@@ -425,7 +435,8 @@ impl MigrationDestination {
     }
 }
 
-/// Streams the count of consumed bytes to the source, for flow control, until the migration ends.
+/// Streams the number of bytes delivered to QEMU to the migration source, for flow control, until
+/// the migration ends.
 async fn report_consumed(
     call: IncomingCall,
     consumed: Option<watch::Sender<u64>>,
@@ -433,7 +444,8 @@ async fn report_consumed(
     let Some(mut consumed) = consumed.map(|consumed| consumed.subscribe()) else {
         return call.respond(&unavailable(UNEXPECTED)).await;
     };
-    // Report immediately, because the source may already have exhausted its window.
+    // Send the first byte count immediately, because the migration source may already have
+    // exhausted its flow-control window.
     consumed.mark_changed();
     let (_, mut writer) = call.open_channel(&CallResponse::Done).await?.split();
     let mut reported = 0;

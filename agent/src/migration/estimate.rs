@@ -36,8 +36,8 @@ pub(super) struct ConvergenceEstimator {
 
 /// How long the link must be saturated before its throughput is trusted.
 const SATURATION_MIN: Duration = Duration::from_secs(3);
-/// Noise floor of the dirty rate: four sampled pages. QEMU samples 512 pages per GiB, so each
-/// represents 2 MiB/s.
+/// Lowest memory dirty rate that is not treated as measurement noise (8 MiB/s). QEMU samples 512
+/// pages per GiB for one second, so this rate equals only four dirty sample pages.
 const DIRTY_RATE_MIN: Bitrate = Bitrate(4 * (2 << 20) * 8);
 
 impl ConvergenceEstimator {
@@ -104,8 +104,9 @@ impl ConvergenceEstimator {
     /// the guest.
     pub(super) fn check_convergence(&mut self, progress: &MigrationProgress) -> Option<String> {
         let link = link(&self.session);
-        // An unsaturated link is not the bottleneck, and after the first round the guest may
-        // already be throttled.
+        // Judge convergence only while the link is saturated, since otherwise it is not the
+        // bottleneck, and only in the first pre-copy iteration, since QEMU may throttle the guest
+        // afterwards.
         if self.is_non_convergent || link == Bitrate::ZERO || progress.rounds > 1 {
             self.saturated_since = None;
             return None;
@@ -126,7 +127,8 @@ impl ConvergenceEstimator {
         })
     }
 
-    /// Returns the disk mirror's lag if it calls for write-blocking mode.
+    /// Returns a status if the disk mirror lags so far behind the guest's writes that it should
+    /// switch to write-blocking mode.
     pub(super) async fn lag(
         &mut self,
         workers: &HypervisorWorkers,
@@ -156,7 +158,8 @@ fn sent(seen: &MigrationProgress) -> ByteCount {
     seen.disk_total.saturating_sub(seen.disk_left) + seen.memory_sent
 }
 
-/// Returns the uncompressed disk throughput, an estimate for memory, which compresses similarly.
+/// Returns the migration's disk throughput before compression. It predicts the memory throughput,
+/// because memory and disk data compress similarly.
 fn disk_throughput(seen: &MigrationProgress) -> Bitrate {
     match seen.disk_total.saturating_sub(seen.disk_left) {
         ByteCount::ZERO => Bitrate::ZERO,

@@ -8,14 +8,15 @@ use bytes::Buf as _;
 /// Incremental scanner of libvirt RPC message headers.
 #[derive(Debug, Default)]
 pub(super) struct PrepareDetector {
-    /// The bytes of the next header received so far.
+    /// The bytes of the next libvirt RPC header received so far.
     header: Vec<u8>,
-    /// Bytes of the current payload that remain to be skipped.
+    /// Bytes of the current libvirt RPC payload that remain to be skipped.
     payload_len: usize,
 }
 
 const HEADER_BYTES: usize = 28;
-/// `REMOTE_PROGRAM`, `REMOTE_PROC_DOMAIN_MIGRATE_PREPARE3_PARAMS`, `VIR_NET_REPLY` and `VIR_NET_OK`.
+/// Header fields of libvirt's successful reply to a migration's Prepare call: `REMOTE_PROGRAM`,
+/// `REMOTE_PROC_DOMAIN_MIGRATE_PREPARE3_PARAMS`, `VIR_NET_REPLY` and `VIR_NET_OK`.
 const PREPARED: [u32; 4] = [0x2000_8086, 303, 1, 0];
 
 impl PrepareDetector {

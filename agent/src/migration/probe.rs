@@ -22,18 +22,19 @@ use crate::hypervisor::DiskKind;
 /// Duration of the bandwidth probe; enough for congestion control to ramp up on an intercontinental
 /// link.
 const PROBE_DURATION: Duration = Duration::from_secs(2);
-/// Round trips during which the sender may still be ramping up.
+/// Number of round trips at the start of the bandwidth probe during which congestion control may
+/// still be ramping up.
 const START_ROUND_TRIPS: u32 = 8;
-/// Maximum probe size. A link that carries it within the probe duration is fast enough for any
-/// guest.
+/// Maximum bytes that a bandwidth probe sends. A link that carries this much within
+/// [`PROBE_DURATION`] is fast enough to migrate any guest.
 const PROBE_BYTES: u64 = 256 << 20;
 /// Timeout for the dirty-rate measurement, which normally takes a second.
 const DIRTY_RATE_TIMEOUT: Duration = Duration::from_secs(3);
 const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 
 impl MigrationSource {
-    /// Estimates the initial progress values of migrating `desired`. Compression is ignored, so the
-    /// implied duration is an upper bound.
+    /// Estimates the data size, bandwidth and dirty rate for migrating `desired`. Compression is
+    /// ignored, so a duration computed from the result is an upper bound.
     pub(crate) async fn probe(
         &self,
         desired: &DesiredVm,

@@ -66,7 +66,8 @@ struct OutgoingMigration {
     progress: Option<MigrationProgress>,
     /// Notified on each libvirt event for the domain.
     changed: Arc<Notify>,
-    /// Set after the transfer: its session, and the time at which downtime began.
+    /// The session to the destination and the time at which the guest's downtime began. Set once
+    /// the guest has been transferred.
     sent: Option<(Session, Instant)>,
 }
 
@@ -75,10 +76,11 @@ const DIALS: u32 = 3;
 /// How long the destination may keep rejecting the prepare request, for example before it receives
 /// its desired set.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between prepare requests. The destination holds each one for seconds unless it is ready.
+/// Delay between prepare requests to the migration destination. It can be short, because a
+/// destination that is not ready waits several seconds before it responds.
 const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Delays before each attempt to hand the VM over. If all fail, the control plane completes the
-/// handover.
+/// Delay before each attempt to tell the migration destination that it owns the VM. If all attempts
+/// fail, the control plane transfers the ownership.
 const CONFIRM_DELAYS: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(50),
@@ -268,8 +270,8 @@ impl MigrationSource {
         (tunnel, estimator): (MigrationTunnel, ConvergenceEstimator),
         cancellation: &CancellationToken,
     ) -> HypervisorResult<()> {
-        // Some hypervisors reject this before the migration starts and use their default limit at
-        // first.
+        // Ignore errors: some hypervisors reject a downtime limit before the migration starts, and
+        // begin with their default limit.
         let _ = self.workers.call_migration(move |it| it.allow_downtime(vm, downtime_max(0))).await;
         let (workers, route) = (self.workers.clone(), tunnel.route.clone());
         let mut sending = tokio::spawn(async move {
@@ -304,8 +306,8 @@ impl MigrationSource {
             self.begin_mirrors(vm, tunnel).await?;
             Ok(self.await_left(vm, tunnel).await)
         };
-        // Watch concurrently, because libvirt does not respond for about 200 ms while it reaps the
-        // QEMU process.
+        // Wait for the guest to leave in parallel with polling progress, because libvirt calls
+        // block for about 200 ms while libvirt reaps the QEMU process.
         tokio::select! {
             downtime = left => downtime,
             error = self.monitor_progress(vm, estimator, cancellation, &rejection) => Err(error),
@@ -316,7 +318,8 @@ impl MigrationSource {
         }
     }
 
-    /// Opens the tunnel in stages, so that no guest write is missed while the disk mirrors start.
+    /// Lets the migration's disk mirrors start, then its memory transfer. If this QEMU version
+    /// could miss guest writes while the mirrors start, pauses the guest for that time.
     async fn begin_mirrors(&self, vm: VmId, tunnel: &MigrationTunnel) -> HypervisorResult<()> {
         let started = Instant::now();
         tunnel.await_prepared().await;
@@ -342,7 +345,8 @@ impl MigrationSource {
         Ok(())
     }
 
-    /// Waits until the guest has left, and returns how long it has been paused.
+    /// Waits until the guest has moved to the migration destination, and returns how long it has
+    /// been paused.
     async fn await_left(&self, vm: VmId, tunnel: &MigrationTunnel) -> Duration {
         let changed = Arc::clone(&self.active.lock().entry(vm).or_default().changed);
         let mut halted: Option<Instant> = None;
@@ -374,8 +378,9 @@ impl MigrationSource {
         halted.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Polls progress and raises the downtime limit as rounds pass. Aborts the migration on
-    /// `cancellation` or once `rejection` is set. Returns only if the migration job disappears.
+    /// Polls migration progress and raises the downtime limit as pre-copy iterations accumulate.
+    /// Aborts the migration on `cancellation` or once `rejection` is set. Returns only if libvirt's
+    /// migration job disappears.
     async fn monitor_progress(
         &self,
         vm: VmId,
@@ -387,8 +392,8 @@ impl MigrationSource {
         while idle_polls <= IDLE_POLLS_MAX {
             sleep(PROGRESS_INTERVAL).await;
             if cancellation.is_cancelled() || rejection.get().is_some() {
-                // An abort fails before the job starts and after the switchover, so repeat it on
-                // every poll.
+                // libvirt cannot abort a migration before its job starts or after the switchover,
+                // so ignore errors and retry on every poll.
                 let _ = self.workers.call_migration(move |hypervisor| hypervisor.abort(vm)).await;
             }
             let seen = self.workers.call_migration(move |hypervisor| hypervisor.progress(vm)).await;
@@ -421,7 +426,8 @@ impl MigrationSource {
     /// lacks that mode.
     async fn throttle_disk_writes(&self, vm: VmId, lag: Option<MirrorLag>) -> Result<(), String> {
         let Some(lag) = lag else { return Ok(()) };
-        // Repeat on every poll, because another disk's mirror may have started.
+        // Request write-blocking mode again each time, because another disk's mirror may have
+        // started since the last request.
         match (self.workers.call_migration(move |it| it.write_through(vm)).await, lag) {
             (Ok(()), MirrorLag::Started) => {
                 tracing::info!(%vm, "disk mirror lags behind the guest; switched to write-blocking mode");
@@ -510,8 +516,9 @@ impl MigrationSource {
     }
 }
 
-/// Waits until the destination is prepared, which may include downloading the image. Returns its
-/// paths and its offer of cached pages.
+/// Waits until the migration destination is prepared, which may include downloading the VM's image.
+/// Returns the destination's storage paths and, if it has cached pages of the VM, a stream of their
+/// hashes.
 async fn prepare_destination(
     session: &Session,
     vm: VmId,

@@ -42,13 +42,14 @@ pub(super) struct MigrationTunnel {
     _tunnels: JoinSet<()>,
 }
 
-/// The stages in which a tunnel opens, in order.
+/// Stages of a migration tunnel, in order. The stage determines which libvirt and QEMU connections
+/// are forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TunnelStage {
     /// Only the libvirt control connection is forwarded.
     Negotiating,
-    /// The destination has replied to Prepare. The reply is held back, because it makes the source
-    /// start the disk mirrors.
+    /// The destination's libvirt has replied to the migration's Prepare call. The tunnel delays the
+    /// reply, because the source's libvirt starts the disk mirrors as soon as it arrives.
     Prepared,
     /// Disk streams are forwarded. Memory is held back, so the switchover cannot happen yet.
     Disks,
@@ -67,20 +68,24 @@ struct SocketForwarder {
     stage: watch::Sender<TunnelStage>,
     /// Whether the main memory connection has reached the destination's QEMU.
     is_memory_open: watch::Sender<bool>,
-    /// Index of the pages in the destination's migration cache, once its signature has arrived.
+    /// Index of the pages in the destination's migration cache; `None` until their hashes have
+    /// arrived.
     known: watch::Receiver<Option<Arc<ChunkIndex>>>,
 }
 
-/// The destination's offer of cached pages, with the signature still to be read.
+/// The migration destination's response that it has cached pages of the VM, with the still unread
+/// stream of their hashes.
 pub(super) struct CacheOffer {
     signature_len: usize,
     signature: Body,
 }
 
-/// Time allowed for receiving the cache signature while the guest keeps running. At 10 Mbit/s this
-/// fits the largest signature, which saves hours.
+/// Time allowed for receiving the hashes of the destination's cached pages; the guest keeps running
+/// meanwhile. This is enough for the largest hash list at 10 Mbit/s, a speed at which the cache
+/// saves hours.
 const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A signature up to this size (256 MiB of pages) is read while the libvirt daemons negotiate.
+/// Largest list of cached page hashes, in bytes, that is read while the libvirt daemons negotiate
+/// the migration. It covers 256 MiB of pages. Larger lists are read before the migration starts.
 const SMALL_SIGNATURE_BYTES: usize = 512 << 10;
 
 impl MigrationTunnel {
@@ -99,8 +104,9 @@ impl MigrationTunnel {
         if let Some(offer) = offer {
             let is_short = offer.signature_len <= SMALL_SIGNATURE_BYTES;
             let read = async move { drop(known_tx.send_replace(offer.read(vm).await)) };
-            // The guest stalls while QEMU waits for a disk connection, so a large signature is read
-            // up front instead of delaying that connection.
+            // Read a large list of page hashes before the migration starts. Reading it later would
+            // delay QEMU's disk connection, and the guest stalls while QEMU waits for that
+            // connection.
             if is_short {
                 tunnels.spawn(read);
             } else {
@@ -137,9 +143,11 @@ impl MigrationTunnel {
     }
 
     /// Waits for the paused guest's QEMU `process` to exit, and returns whether the migration
-    /// completed. That requires the destination to have the whole guest and the control connection
-    /// to be intact; otherwise libvirt may have resumed the guest here. libvirt reports the same
-    /// about 200 ms later.
+    /// completed. This detects completion about 200 ms before libvirt reports it.
+    ///
+    /// The migration counts as completed only if the destination has the whole guest and the
+    /// connection between the libvirt daemons is intact. Otherwise libvirt may have resumed the
+    /// guest on this host.
     pub(super) async fn await_end(&self, vm: VmId, process: OwnedFd) -> bool {
         let request = CallRequest::AwaitTransfer { vm, attempt: self.forwarder.attempt };
         let arrived = self.session.call(TrafficClass::Command, &request);
@@ -207,10 +215,12 @@ impl SocketForwarder {
             reached(&self.stage, TunnelStage::Memory).await;
         }
         if matches!(socket, MigrationSocket::Multifd(_)) {
-            // QEMU before 8.0 tells its connections apart by their order.
+            // Open multifd connections only after the main memory connection, because QEMU before
+            // 8.0 identifies them by arrival order.
             let _ = self.is_memory_open.subscribe().wait_for(|is_open| *is_open).await;
         }
-        // Control messages are small and add to downtime, so they get the higher priority.
+        // libvirt's control messages are small, and delaying them adds to downtime, so they get a
+        // higher priority than guest data.
         let class =
             if socket.is_compressed() { TrafficClass::Migration } else { TrafficClass::Command };
         let known = self.known.borrow().clone().filter(|_| socket.is_compressed());
@@ -260,8 +270,8 @@ impl SocketForwarder {
         .await
     }
 
-    /// Forwards the destination libvirt's replies, holding back the Prepare reply until the disk
-    /// stage.
+    /// Forwards replies from the destination's libvirt. Delays the reply to the migration's Prepare
+    /// call until the disk mirrors may start.
     async fn carry_replies(
         &self,
         mut remote: ChannelReader,
@@ -312,14 +322,16 @@ impl SocketForwarder {
                 }
             }
         }
-        // Without further reports, disable flow control so that the stream cannot stall.
+        // The destination has stopped reporting consumed bytes, so disable flow control to keep the
+        // memory stream from stalling.
         consumed_tx.send_replace(u64::MAX);
     }
 }
 
 impl CacheOffer {
-    /// Requests the destination's cache signature, which it sends once prepared. `None` means that
-    /// all pages are sent.
+    /// Requests the hashes of the VM's pages in the destination's migration cache; the destination
+    /// responds once it is prepared. Returns `None` if no hashes are available, in which case all
+    /// pages must be sent.
     pub(super) async fn request(session: &Session, vm: VmId, attempt: u32) -> Option<Self> {
         let result = session
             .call(TrafficClass::Migration, &CallRequest::MigrationCache { vm, attempt })

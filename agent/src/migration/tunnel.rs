@@ -15,10 +15,11 @@ use tokio::sync::watch;
 pub(crate) use compressed::{StreamContext, receive, send};
 use sink::SocketSink;
 
-/// Size of one read, equal to the default buffer of a Unix socket.
+/// Maximum bytes per socket read, equal to the default buffer size of a Unix socket.
 const PIECE_BYTES: usize = 208 << 10;
 
-/// Forwards both directions until both end or one fails.
+/// Forwards bytes between `local` and `remote` in both directions, until both directions end or one
+/// fails.
 pub(crate) async fn forward(local: UnixStream, remote: Channel) -> io::Result<()> {
     let (from_remote, to_remote) = remote.split();
     let (from_local, to_local) = local.into_split();

@@ -26,7 +26,7 @@ const BYTES_PER_S_MAX: f64 = 1e10;
 const GROWTH: f64 = 1.25;
 const UNBLOCKED_SEND_MAX: Duration = Duration::from_millis(1);
 
-/// A local file that a delta references.
+/// The previous version of a replicated file, from which delta decoding copies unchanged blocks.
 #[derive(Debug)]
 struct FileBase {
     file: File,
@@ -43,8 +43,9 @@ impl DeltaBase for FileBase {
     }
 }
 
-/// Computes the signature of the file at `path` for a new version of `len` bytes, or an empty
-/// signature without a file. Fails once `is_wanted` returns false.
+/// Computes the block hashes (signature) of the file at `path`, against which a new version of
+/// `len` bytes will be delta-encoded. The signature is empty if `path` is `None`. Fails once
+/// `is_wanted` returns false.
 pub(super) fn sign(
     path: Option<&Path>,
     len: ByteCount,
@@ -72,8 +73,9 @@ pub(super) fn measure(path: &Path) -> io::Result<(ByteCount, Digest)> {
     Ok((ByteCount(len), Digest(*hasher.finalize().as_bytes())))
 }
 
-/// Encodes the file at `path` against `signature` and passes the stream to `put`, which blocks on
-/// the link. `measured_rate` is the link's speed in bytes per second. Returns the encoded size.
+/// Delta-encodes the file at `path` against `signature`, the block hashes of its previous version.
+/// Passes the output to `put`, which blocks while the link is busy. `measured_rate` is the link's
+/// speed in bytes per second. Returns the encoded size in bytes.
 pub(super) fn encode(
     path: &Path,
     signature: BaseSignature,
@@ -141,7 +143,8 @@ fn rebuild(
     while let Some(bytes) = next() {
         receiver.push(bytes);
         while let Some(content) = receiver.poll().map_err(io::Error::other)? {
-            // Check inside the loop, because a few input bytes can expand to a whole disk.
+            // Check for cancellation after each output block, because a few bytes of delta can
+            // expand to a whole disk.
             check_wanted(is_wanted())?;
             output.write_all(&content)?;
         }

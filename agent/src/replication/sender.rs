@@ -1,7 +1,7 @@
 //! Replicates the disks of this host's VMs, one VM at a time.
 //!
-//! The core's [`Schedule`] decides when. An aborted run leaves no files here, and the next run
-//! reuses the data that already reached the replica host.
+//! [`ReplicationSchedule`] decides when each VM is due. An aborted replication leaves no files on
+//! this host, and the next one reuses the data that already reached the replica host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,16 +75,18 @@ enum ReplicationError {
     Failed(String),
 }
 
-/// Delay before retrying the startup cleanup while the hypervisor is unreachable.
+/// Delay between attempts to abort the disk copies of a previous agent process while the hypervisor
+/// is unreachable.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time allowed for the replica host to receive its desired set and scan its files.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time allowed for the replica host to hash its copy: 1 TiB on slow disks.
+/// Time allowed for the replica host to hash its copy of a disk; enough for 1 TiB on slow storage.
 const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
-/// Upper bound for sending one file. The session detects a stalled link much earlier.
+/// Timeout for sending one file to the replica host. It can be this long because the session
+/// detects a stalled link much earlier.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
-/// Buffer between the encoder thread and the network task.
+/// Size in bytes of the pipe from the delta encoder's thread to the task that sends its output.
 const PIPE_BYTES: usize = 1 << 20;
 
 impl Replicator {
@@ -146,7 +148,7 @@ impl Replicator {
         }
     }
 
-    /// Aborts copies left by a previous agent process, retrying until that succeeds.
+    /// Aborts disk copy jobs left by a previous agent process, retrying until it succeeds.
     async fn abort_stale_copies(&self) {
         loop {
             let copier = self.copier.clone();
@@ -220,7 +222,8 @@ impl Replicator {
         }
         let (copier, desired, clock) = (self.copier.clone(), Arc::clone(&job.vm), self.clock);
         let token = cancellation.clone();
-        // Create the guard first, so that the files are removed even if this future is cancelled.
+        // Create the cleanup guard before copying the disks, so that the copies are removed even if
+        // this future is cancelled.
         let _removal = CopyCleanup { copier: self.copier.clone(), vm };
         let taken =
             blocking::run_long(move || copier.take_replication_copy(&desired, clock, &token)).await;
@@ -316,7 +319,8 @@ async fn send(
     let request = CallRequest::ReplicaFile { vm, file: file.clone(), len, digest };
     let response =
         session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
-    // If the call failed, the encoder ends with a broken pipe.
+    // Waiting for the delta encoder cannot hang: if the RPC failed, the encoder stops with a broken
+    // pipe.
     let coded = coded.await;
     expect_done(response.map_err(failed)?.0)?;
     coded.map_err(io)

@@ -6,7 +6,7 @@
 //! - `<number>.disk.qcow2`: a file of the replica; each version has a new number
 //! - `new.disk.qcow2`: received, verified and fsynced, but not committed
 //! - `draft.disk.qcow2`: being received
-//! - `part.disk.qcow2`: data of an aborted transfer, the delta base of the next
+//! - `part.disk.qcow2`: data of an aborted transfer, which the next transfer reuses
 //!
 //! The manifest is replaced atomically, so a crash leaves the old replica or the new one. Promotion
 //! renames the files into the VM's directory and removes the manifest last, so it resumes after a
@@ -57,25 +57,28 @@ pub(crate) struct ReplicaStore {
 /// storage are omitted.
 pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<Timestamp>>;
 
-/// In-memory state. Never hold its lock during I/O, because the event loop takes it too.
+/// In-memory state of the replica store. Never hold its lock during I/O, because the event loop
+/// takes the same lock.
 #[derive(Debug, Default)]
 struct StoreState {
     /// The host that may send replicas of each VM.
     wanted: BTreeMap<VmId, Option<HostId>>,
-    /// Local VMs whose replicas still have to be promoted.
+    /// VMs that failed over to this host and whose replicas must still be turned into their disks.
     promoting: BTreeSet<VmId>,
     /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
-    /// VMs whose manifests have been read. The others may be on unmounted storage.
+    /// VMs whose replica manifests have been read. Replicas of other VMs may be on unmounted
+    /// storage.
     loaded: BTreeSet<VmId>,
     manifests: BTreeMap<VmId, ReplicaManifest>,
-    /// VMs whose replicas lack files, as after an interrupted promotion.
+    /// VMs whose replicas lack files, for example because a failover was interrupted while moving
+    /// them.
     incomplete: BTreeSet<VmId>,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
 struct ReplicaManifest {
-    /// When the copy was taken, by the sender's clock.
+    /// When the disks were copied, by the clock of the host that sent the replica.
     at: Timestamp,
     /// When the replica was committed, by this host's clock.
     received_at: Timestamp,
@@ -97,11 +100,12 @@ const DRAFT: &str = "draft";
 const PART: &str = "part";
 /// Maximum received chunks queued for the disk writer.
 const PIECES_MAX: usize = 16;
-/// Rejection for a sender that the desired set does not name.
+/// Error message for a host that sends a replica which this host's desired set does not expect from
+/// it.
 const UNEXPECTED: &str = "no replica of this VM is expected from this host";
-/// Interval for checking that a running transfer is still wanted.
+/// Interval for checking that the desired set still allows an incoming replica transfer.
 const EXPECTED_POLL: Duration = Duration::from_secs(1);
-/// Interval for retrying replicas on unmounted storage.
+/// Interval between attempts to load replicas whose storage was not mounted.
 const MOUNT_POLL: Duration = Duration::from_secs(5);
 
 impl ReplicaStore {
@@ -171,7 +175,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Loads the VM's manifest if needed. The caller must have exclusive access to its files.
+    /// Loads the manifest of the VM's replica if needed. The caller must have exclusive access to
+    /// the replica's files.
     fn load(&self, vm: VmId) -> StorageResult<()> {
         if self.state.lock().loaded.contains(&vm) {
             return Ok(());
@@ -260,7 +265,8 @@ impl ReplicaStore {
                 let written =
                     blocking::run(move || store.write((host, vm), &file, (len, digest), bytes_rx));
                 let fed = async {
-                    // A broken stream lacks its final chunk and fails verification.
+                    // Stream errors can be ignored here, because a truncated file fails digest
+                    // verification.
                     let fed = async {
                         while let Ok(Some(bytes)) = call.body().chunk().await {
                             if bytes_tx.send(bytes).await.is_err() {
@@ -306,14 +312,14 @@ impl ReplicaStore {
         self.try_lock(vm, |_| true).ok_or_else(busy)
     }
 
-    /// Whether `host` may send replicas of `vm`. Long operations poll this, because a failover must
-    /// wait for them to release the lock.
+    /// Whether `host` may send replicas of `vm`. Long transfers poll this so that they abort early,
+    /// because they hold the replica lock that a failover needs.
     fn expects(&self, host: HostId, vm: VmId) -> bool {
         self.state.lock().wanted.get(&vm) == Some(&Some(host))
     }
 
-    /// Completes once `host` may no longer send replicas of `vm`. Polls, because the next chunk of
-    /// a mostly unchanged disk can be minutes away.
+    /// Completes once `host` may no longer send replicas of `vm`. Checks on a timer instead of per
+    /// received chunk, because chunks of a mostly unchanged disk can arrive minutes apart.
     async fn unexpected(&self, host: HostId, vm: VmId) {
         while self.expects(host, vm) {
             sleep(EXPECTED_POLL).await;
@@ -331,8 +337,8 @@ impl ReplicaStore {
         is_free.then(|| ReplicaLock { store: self.clone(), vm })
     }
 
-    /// Starts a transfer: turns uncommitted files into delta bases, and returns the current
-    /// replica's age.
+    /// Starts receiving a replica. Keeps the files of an aborted transfer so that their data can be
+    /// reused, and returns the current replica's age.
     fn begin(&self, vm: VmId) -> StorageResult<CallResponse> {
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
@@ -360,8 +366,8 @@ impl ReplicaStore {
         signed.map_err(disk)
     }
 
-    /// Returns the delta base for `file`: its committed version, or the data of an aborted
-    /// transfer.
+    /// Returns the local file against which a new version of `file` is delta-encoded: the committed
+    /// version, or else the data of an aborted transfer.
     fn base(&self, vm: VmId, file: &ReplicaFile) -> StorageResult<Option<PathBuf>> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         let number = self.manifest(vm)?.and_then(|manifest| manifest.number(file));
@@ -459,8 +465,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Turns the replica of `vm` into its disks. Idempotent: a repeated call never overwrites the
-    /// guest's later writes.
+    /// Turns the replica of `vm` into the VM's disks during a failover. Idempotent: a repeated call
+    /// never overwrites the guest's later writes.
     pub(crate) fn promote(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<()> {
         let targets = self.files.copied_files(vm)?;
         let busy = || StorageError::Unavailable("the VM's replica is in use".to_owned());
@@ -496,7 +502,8 @@ impl StoreState {
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()
     }
 
-    /// Returns the wanted VMs whose manifests have not been read yet.
+    /// Returns the VMs whose replicas this host should store but whose replica manifests have not
+    /// been read yet.
     fn unloaded(&self) -> Vec<VmId> {
         self.wanted.keys().filter(|vm| !self.loaded.contains(vm)).copied().collect()
     }
@@ -517,7 +524,7 @@ impl ReplicaManifest {
         self.files.iter().find(|(its, _)| its == file).map(|(_, number)| *number)
     }
 
-    /// Returns the time since the commit, or `None` if the clock has gone backwards.
+    /// Returns the time since the replica was committed, or `None` if the clock has gone backwards.
     fn age(&self, now: Timestamp) -> Option<Millis> {
         (self.received_at <= now).then(|| now - self.received_at)
     }
@@ -562,7 +569,8 @@ fn move_into_place(
     files::rename_durably(from, to).map_err(disk)
 }
 
-/// Reads a VM's manifest. A corrupt one counts as missing, so that a new replica is sent.
+/// Reads the manifest of a VM's replica. A corrupt manifest counts as missing, so that a new
+/// replica is sent.
 fn read(files: &VmFiles, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
     match fs::read(files.replica_dir(vm, None)?.join(MANIFEST)) {
         Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok()),

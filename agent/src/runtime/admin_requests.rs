@@ -34,7 +34,8 @@ pub(super) fn handle(
         }
         LocalRequest::Resume { vm } => match find(core, &vm) {
             Some(vm) if vm.state != VmState::Paused => refuse(&vm),
-            // The hypervisor paused the guest on its own, so no override is needed.
+            // The VM's target state is already `Running`, so the hypervisor paused the guest.
+            // Resume it directly, without a local override.
             Some(vm) if vm.target == TargetState::Running => {
                 return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
                     hypervisor.resume(vm)

@@ -18,8 +18,8 @@ use crate::files;
 
 /// File name of the admin socket in the agent's data directory.
 pub const SOCKET: &str = "local.sock";
-/// Maximum request size. Typical requests have 100 bytes; longer ones are truncated and fail to
-/// parse.
+/// Maximum size of an admin socket request in bytes; a typical one has 100. A request above the
+/// limit is truncated and fails to parse.
 const REQUEST_BYTES_MAX: u64 = 4 << 10;
 /// Time limit per request, so that an idle client cannot block later ones.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,7 +1,8 @@
 //! Hypervisor calls made by the event loop.
 //!
-//! Every call produces exactly one input, even if it hangs. A host-level call that times out marks
-//! the hypervisor as unreachable; a VM task that times out affects only that VM.
+//! Every call sends exactly one result back to the event loop, even if it hangs. A host-level call
+//! that times out marks the hypervisor as unreachable; a VM task that times out affects only that
+//! VM.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::copy::DiskCopier;
 
-/// Timeout for slow tasks: 64 GiB of memory at 100 MB/s, and less than the operation timeout.
+/// Timeout for slow VM tasks such as snapshots. It is enough to save 64 GiB of memory at 100 MB/s,
+/// and shorter than the control plane's operation timeout.
 const LONG_TASK_TIMEOUT: Duration = Duration::from_secs(700);
 
 /// Dispatches hypervisor calls and tracks which are in flight.
@@ -99,7 +101,8 @@ impl HypervisorCalls {
         self.submit(&self.workers, vm, |hypervisor| Ok(outcome(task(hypervisor))));
     }
 
-    /// Runs a VM task that waits for the guest or saves its memory.
+    /// Runs a slow VM task, such as a device unplug or memory snapshot, on separate workers with a
+    /// longer timeout.
     pub(super) fn long_task(&self, vm: VmId, task: impl DriverCall<()>) {
         self.submit(&self.slow, vm, |hypervisor| Ok(outcome(task(hypervisor))));
     }
@@ -129,7 +132,8 @@ impl HypervisorCalls {
         tokio::spawn(async move { then(workers.call(call).await) });
     }
 
-    /// Runs a VM task followed, on success, by slow file work in `rest`.
+    /// Runs the hypervisor call `task` for a VM and, if it succeeds, runs the slow file operation
+    /// `rest` without a timeout.
     pub(super) fn task_then(
         &self,
         vm: VmId,
@@ -139,7 +143,7 @@ impl HypervisorCalls {
         let workers = self.workers.clone();
         self.spawn(vm, async move {
             let done = match workers.call(task).await {
-                // Use a dedicated thread, because large files can take minutes.
+                // Use a dedicated thread, because operations on large disk files can take minutes.
                 Ok(()) => workers.call_unlimited(|_| rest()).await,
                 failed => failed,
             };
@@ -150,12 +154,14 @@ impl HypervisorCalls {
     fn submit(&self, workers: &HypervisorWorkers, vm: VmId, task: impl DriverCall<TaskOutcome>) {
         let workers = workers.clone();
         self.spawn(vm, async move {
-            // After a timeout, the next poll shows whether the task took effect.
+            // If the call times out, the next hypervisor poll shows whether the VM task took
+            // effect.
             workers.call(task).await.unwrap_or_else(HypervisorError::into_outcome)
         });
     }
 
-    /// Runs a host-level call and sends `input(result)`. A timeout counts as an unreachable hypervisor.
+    /// Runs a host-level hypervisor call and sends `input(result)` to the event loop. A timeout
+    /// counts as an unreachable hypervisor.
     fn query<T: Send + 'static>(
         &self,
         call: impl DriverCall<T>,
@@ -172,7 +178,7 @@ impl HypervisorCalls {
     }
 }
 
-/// Whether a deduplicated call was started.
+/// Whether a hypervisor call was started, or skipped because the same call is still running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallStatus {
     Started,
@@ -197,7 +203,7 @@ mod tests {
     use crate::hypervisor::{DomainSpec, HostInfo, Hypervisor};
     use crate::testing::vm_id;
 
-    /// A hypervisor whose calls block until the sender is dropped.
+    /// A test hypervisor whose calls block until the sending half of its channel is dropped.
     #[derive(Debug)]
     struct HungHypervisor(Mutex<Receiver<()>>);
 
@@ -262,7 +268,8 @@ mod tests {
         }
     }
 
-    /// Returns calls to a hung hypervisor, their input queue, and the sender that releases them.
+    /// Returns a call dispatcher for a hung hypervisor, the queue that receives its results, and a
+    /// channel sender that unblocks the calls when dropped.
     fn hung_calls() -> (HypervisorCalls, mpsc::Receiver<LoopInput>, Sender<()>) {
         let (release_tx, release_rx) = channel();
         let hypervisor: Arc<dyn Hypervisor> = Arc::new(HungHypervisor(Mutex::new(release_rx)));

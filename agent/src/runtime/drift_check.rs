@@ -12,21 +12,23 @@ use crate::storage::layout::VmFiles;
 #[derive(Debug, Default)]
 pub(super) struct DriftCheckQueue {
     wanted: BTreeSet<VmId>,
-    /// The last VM selected by the round robin.
+    /// The VM most recently queued for a periodic drift check. The round robin continues after this
+    /// VM.
     last: Option<VmId>,
 }
 
-/// Drift checks per domain poll, which covers a thousand VMs in about an hour.
+/// Number of VMs checked for external changes per hypervisor poll. At this rate, checking a
+/// thousand VMs takes about an hour.
 const CHECKS_PER_POLL: usize = 4;
 
 impl DriftCheckQueue {
-    /// Queues a VM for which the hypervisor reported a change.
+    /// Queues a drift check for a VM whose domain the hypervisor reported as changed.
     pub(super) fn push(&mut self, vm: VmId) {
         self.wanted.insert(vm);
     }
 
-    /// Queues the next few of the sorted `vms` in round-robin order, because libvirt does not
-    /// report every change.
+    /// Queues drift checks for the next few of the sorted `vms`, in round-robin order. Periodic
+    /// checks are needed because libvirt does not report every change.
     pub(super) fn handle_poll(&mut self, vms: &[VmId]) {
         let next = vms.partition_point(|vm| Some(*vm) <= self.last);
         let batch = vms[next..].iter().chain(&vms[..next]).take(CHECKS_PER_POLL);
@@ -41,17 +43,18 @@ impl DriftCheckQueue {
     }
 }
 
-/// Whether a guest has applied the agent's changes.
+/// Whether a running guest has finished applying the hardware changes that the agent requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LiveState {
-    /// All changes are applied, or will be at the next start.
+    /// The guest has applied all requested hardware changes, or will at its next start.
     Settled,
-    /// The guest may still release a disk or vCPU, which must not count as drift.
+    /// The guest may still complete a disk or vCPU unplug that the agent requested, which must not
+    /// count as an external change.
     Lagging,
 }
 
-/// Records the domain's current definition as the baseline. If that fails, the agent's own changes
-/// are later reported as drift.
+/// Records the domain's current definition as the reference for later drift checks. If recording
+/// fails, the agent's own changes are later reported as external changes.
 pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: LiveState) {
     let recorded = hypervisor.definition(vm).and_then(|defined| {
         let definition = match guest {
@@ -68,8 +71,8 @@ pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest
     }
 }
 
-/// Returns the tags of the parts that differ from the baseline. A domain without a baseline, as
-/// after a migration, gets its current definition as one.
+/// Returns the names of the domain XML elements that differ from the recorded definition. If none
+/// is recorded, as after a migration, records the current definition and reports no changes.
 pub(super) fn changes(
     vms: &VmFiles,
     hypervisor: &dyn Hypervisor,

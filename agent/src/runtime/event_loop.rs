@@ -32,10 +32,11 @@ use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::storage::capacity::{self, DiskCapacity};
 use crate::storage::layout;
 
-/// Maximum inputs handled per iteration, so that a burst produces one report.
+/// Maximum queued events handled per event loop iteration. Handling them together lets a burst
+/// produce only one status report to the leader.
 const INPUTS_PER_TURN: usize = 64;
-/// Interval for collecting unused images and refreshing host information. An unused image stays
-/// cached until then, because a new VM often needs it.
+/// Interval for deleting unused images and refreshing host information. Unused images are not
+/// deleted at once, because a new VM often needs them.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval for refreshing bridges, networks and disk capacity, so that new ones become usable
 /// quickly.
@@ -131,7 +132,8 @@ impl Agent {
             LoopInput::Persisted(result) => {
                 result?;
                 self.core.handle_persisted(now);
-                // Update the fencer before acting on the new desired set.
+                // Tell the fencer process which VMs need a lease before acting on the new desired
+                // set.
                 self.lease.sync_protected(&self.core).map_err(lease_file_error)?;
             }
             LoopInput::Observed(Ok(domains)) => {
@@ -202,7 +204,8 @@ impl Agent {
             MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);
                 if taken && !self.core.is_settled(vm) {
-                    // Respond once the guest has been resumed or stopped.
+                    // Delay the response to the migration source until the received guest has been
+                    // resumed or stopped.
                     self.handovers.insert(vm, response_tx);
                 } else {
                     let _ = response_tx.send(taken);
@@ -299,7 +302,8 @@ impl Agent {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
                 self.failures.remove(&member);
                 uplink.serve(member, session, self.executor.outbound.clone());
-                // The host may have had no route, and so no known address, before this connection.
+                // Fill in this host's address if it is unknown. The address comes from the route to
+                // the control plane, which may not have existed before this connection.
                 if let Some(inventory) = &mut self.inventory {
                     inventory.address = inventory.address.or_else(|| {
                         own_address(self.members.list())
@@ -366,7 +370,8 @@ impl Agent {
                 }
             }
             ToAgent::Members(members) => {
-                // A follower's list may be stale, so trust only the leader when there is one.
+                // A follower's member list may be stale, so accept the list only from the leader
+                // when one is known.
                 if self.reporter.leader().is_some_and(|leader| leader != from) {
                     return;
                 }
@@ -468,8 +473,9 @@ impl Agent {
     fn run_upkeep(&mut self) {
         self.describe();
         self.executor.collect(self.core.files_in_use());
-        // Remove cache entries that were published after their VM returned, and markers of
-        // handovers that the control plane completed.
+        // For VMs that are not migrating, remove migration leftovers: a cache entry that was
+        // written only after the VM had migrated back, and the incoming-migration marker that
+        // remains if the control plane completed the migration.
         let home =
             self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
         let (home, migration_cache, files) =

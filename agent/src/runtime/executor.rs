@@ -22,7 +22,7 @@ use crate::storage::copy::DiskCopier;
 use crate::storage::images::{BlobSource, ImageStore};
 use crate::storage::layout::VmFiles;
 
-/// Dispatches actions to worker threads and async tasks.
+/// Dispatches the host reconciler's actions to worker threads and async tasks.
 pub(super) struct Executor {
     pub(super) calls: HypervisorCalls,
     needs_images: bool,
@@ -142,7 +142,8 @@ impl Executor {
             VmTask::Remove(desired) => {
                 let (vms, migration_cache) =
                     (self.vms.clone(), self.outbound.migration_cache().clone());
-                // Remove files without the hypervisor timeout, because large ones take long.
+                // Delete the VM's files without the hypervisor call timeout, because deleting large
+                // disks is slow.
                 let remove = move || {
                     migration_cache.salvage(vm, &vms.partial_disks(&desired));
                     vms.release_retained(&desired)?;
@@ -180,12 +181,14 @@ impl Executor {
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
                         vms.make_new_disks(&desired)?;
-                        // Record the pending change in case the agent exits partway.
+                        // Record that the guest's devices are about to change, so that the changes
+                        // are not reported as drift if the agent exits partway.
                         drift_check::record(&vms, hypervisor, vm, LiveState::Lagging);
                     }
                     let adjusted = hypervisor.adjust(&spec);
                     if complete && adjusted.is_ok() {
-                        // A failure only makes the guest appear outdated after a snapshot revert.
+                        // Ignore errors: without the recorded spec revision, the guest merely
+                        // appears to have an outdated spec after a snapshot revert.
                         let _ = hypervisor.record_revision(&spec);
                     }
                     if !has_files {

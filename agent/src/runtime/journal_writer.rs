@@ -1,5 +1,6 @@
-//! The journal writer thread. Every action waits for the journal, so its writes never queue behind
-//! other disk work. On a full disk it waits for space.
+//! The journal writer thread. The agent acts on a change only after it is journaled, so a dedicated
+//! thread keeps journal writes from queuing behind other disk work. On a full disk, the thread
+//! waits for space.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -17,12 +18,13 @@ use crate::journal::{JournalError, JournalStore};
 /// Handle to the writer thread. Dropping it waits for the last write and closes the journal.
 #[derive(Debug)]
 pub(super) struct JournalWriter {
-    /// `None` only during drop.
+    /// Channel that sends updates to the journal writer thread; `None` only during drop.
     changes_tx: Option<Sender<(JournalUpdate, Option<SignedDesiredSet>)>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Retry interval on a full disk once the ballast is used up.
+/// Interval between journal write attempts on a full disk, once the agent's reserved space is used
+/// up.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
 
 impl JournalWriter {
@@ -84,7 +86,8 @@ fn reopen_with_space(
     drop(journal);
     let mut may_fit = Ballast::of(&dir).release_chunk();
     loop {
-        // No further change is queued until this one is written, so this only detects shutdown.
+        // No journal update is queued while a write is pending, so this receive acts as a sleep
+        // that ends early if the agent shuts down.
         if !may_fit && changes_rx.recv_timeout(DISK_FULL_RETRY) != Err(RecvTimeoutError::Timeout) {
             return None;
         }
@@ -114,7 +117,7 @@ mod tests {
     struct SmallDisk(tempfile::TempDir);
 
     impl SmallDisk {
-        /// Returns `None` without permission to mount.
+        /// Mounts a 32 MiB tmpfs, or returns `None` if the test lacks permission to mount.
         fn mount() -> Option<Self> {
             let dir = tempfile::tempdir().unwrap();
             let mut mount = Command::new("mount");
@@ -174,7 +177,7 @@ mod tests {
         assert_eq!(found.counts[&desired_vm(1).id].restarts, 11);
     }
 
-    /// Occupies the runtime's only blocking thread during a journal write.
+    /// A journal write must complete even while the runtime's only blocking thread is busy.
     #[test]
     fn the_journal_waits_for_no_other_work_on_the_disk() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();

@@ -14,12 +14,12 @@ use crate::fencing::lease_file::{LeaseFile, ProtectedVm};
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     file: LeaseFile,
-    /// `None` for simulated guests, which have no processes to fence.
+    /// Handle to the fencer process; `None` for simulated guests, which have no processes to kill.
     fencer: Option<FencerHandle>,
     /// Send time of the latest acknowledged heartbeat.
     renewed_at: Option<Duration>,
     protected: Vec<ProtectedVm>,
-    /// Whether the last renewal succeeded.
+    /// Whether the last lease renewal succeeded.
     is_renewed: bool,
 }
 

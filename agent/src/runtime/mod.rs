@@ -78,8 +78,8 @@ pub enum RunError {
     Config(String),
 }
 
-/// Capacity of the input queue. When it is full, workers wait and hypervisor events are dropped;
-/// the next poll catches up.
+/// Capacity of the event loop's input queue. When it is full, workers wait and hypervisor events
+/// are dropped; the next hypervisor poll detects the missed changes.
 const INPUTS_MAX: usize = 1024;
 
 /// Runs the agent until `stop` completes.
@@ -248,7 +248,8 @@ struct Agent {
     drift_checks: DriftCheckQueue,
     migration_cache: MigrationCache,
     members: MembersFile,
-    /// Handovers whose response is pending until the guest resumes.
+    /// Pending responses to migration sources that have handed a VM over to this host. Each is sent
+    /// once the guest has resumed.
     handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
     queries_rx: mpsc::Receiver<LoopQuery>,
     migrations_rx: mpsc::Receiver<MigrationRequest>,
@@ -261,7 +262,8 @@ struct Agent {
 
 fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {
     Arc::new(move |event| {
-        // Dropping an event on a full queue is safe, because the next poll sees the change.
+        // Dropping a hypervisor event on a full queue is safe, because the next hypervisor poll
+        // sees the change.
         let _ = inputs_tx.try_send(LoopInput::Hypervisor(event));
     })
 }

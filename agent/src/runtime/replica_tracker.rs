@@ -19,7 +19,7 @@ pub(super) struct ReplicationTracker {
     jobs_tx: watch::Sender<ReplicationJobs>,
     replicas_rx: watch::Receiver<ReplicaTimes>,
     errors_rx: watch::Receiver<ReplicationErrors>,
-    /// The reconciler's report version at the last sync.
+    /// Value of [`HostReconciler::report_version`] when the replication jobs were last recomputed.
     version: Option<u64>,
     generation: Option<Generation>,
     observed: Vec<ObservedReplica>,
@@ -44,7 +44,8 @@ impl ReplicationTracker {
         }
     }
 
-    /// Propagates changes of the desired set and returns the replica status to report.
+    /// Passes changes of the desired set to the replicator and the replica store, and returns the
+    /// replica status to report to the leader.
     pub(super) fn sync(&mut self, core: &HostReconciler) -> &[ObservedReplica] {
         let desired = core.desired();
         let is_new = self.generation != Some(desired.generation);

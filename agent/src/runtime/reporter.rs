@@ -26,7 +26,8 @@ pub(super) struct Reporter {
     reported: Option<ReportedState>,
 }
 
-/// The state last sent to the leader in one term and session.
+/// The inventory, VM states and replica status last sent to the leader in the current Raft term and
+/// session.
 #[derive(Debug)]
 struct ReportedState {
     term: Term,
@@ -34,19 +35,21 @@ struct ReportedState {
     inventory: Option<HostInventory>,
     report: Option<HostReport>,
     replicas: Option<Vec<ObservedReplica>>,
-    /// The reconciler's report version when it was last checked.
+    /// Value of [`HostReconciler::report_version`] when the VM states were last checked for changes
+    /// to report.
     version: Option<u64>,
-    /// Earliest time for the next report.
+    /// Earliest time at which the rate limit allows the next VM status report to the leader.
     next_report_at: Instant,
-    /// Whether a change is waiting for that time.
+    /// Whether a changed VM status report is being delayed until `next_report_at`.
     is_due: bool,
 }
 
-/// Minimum report interval per VM: 1 ms for ten VMs, 100 ms for a thousand.
+/// Time that each VM adds to the minimum interval between status reports to the leader: ten VMs
+/// give 1 ms, a thousand give 100 ms.
 const DELAY_PER_VM: Duration = Duration::from_micros(100);
 
 impl Reporter {
-    /// Records a member's leadership announcement and returns whether the leader or term changed.
+    /// Records a member's leadership announcement and returns whether the leader changed.
     pub(super) fn handle_leadership(&mut self, term: Term, leader: Option<MemberId>) -> bool {
         self.leadership.handle_announcement(term, leader)
     }
@@ -55,7 +58,8 @@ impl Reporter {
         self.leadership.leader()
     }
 
-    /// Sends the leader any state that changed since the last call.
+    /// Sends the leader this host's inventory, VM states and replica status, each only if it
+    /// changed.
     pub(super) fn send_changes(
         &mut self,
         uplink: &Uplink,

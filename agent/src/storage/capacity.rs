@@ -19,10 +19,11 @@ use parking_lot::Mutex;
 use crate::disk::{allocated_bytes, free_in, qemu_img};
 use crate::storage::layout::VmFiles;
 
-/// Smallest capacity change that is reported, because each report costs a Raft entry. Covered by
-/// the host's disk reserve.
+/// Disk capacity changes up to this size are not reported, because each report costs a Raft log
+/// entry. The disk space reserved for the host OS absorbs the inaccuracy.
 const CHANGE_MIN: ByteCount = ByteCount::gib(1);
-/// On small disks, a change of more than the capacity divided by this number is reported.
+/// On small disks, a capacity change is reported once it exceeds `1 / CHANGE_DIVISOR` of the
+/// capacity, even if it is below [`CHANGE_MIN`].
 const CHANGE_DIVISOR: u64 = 100;
 
 /// Disk capacity available to VMs on this host.
@@ -33,8 +34,8 @@ pub struct DiskCapacity {
     pub pools: BTreeMap<Name, PoolCapacity>,
 }
 
-/// Measures disk capacity on demand. If a file system hangs, as that of an adopted disk may, the
-/// previous measurement is used.
+/// Measures disk capacity on demand. If a file system hangs, for example one that holds an adopted
+/// domain's disk, the previous measurement is used.
 #[derive(Debug, Clone)]
 pub struct DiskGauge {
     files: VmFiles,
@@ -43,14 +44,15 @@ pub struct DiskGauge {
     is_measuring: Arc<AtomicBool>,
 }
 
-/// Time to wait for a new measurement before using the previous one.
+/// Time to wait for a new disk capacity measurement before using the previous one.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time to wait for the first measurement, without which the host reports no capacity.
+/// Time to wait for the first disk capacity measurement. It is long because the host reports zero
+/// capacity without a measurement.
 const FIRST_MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl DiskGauge {
-    /// Creates a gauge for the file systems of `files`. The `migration_cache` directory counts as
-    /// free space because it is evicted for VMs.
+    /// Creates a capacity gauge for the file systems of `files`. The `migration_cache` directory
+    /// counts as free space, because the cache is evicted when VMs need the space.
     pub fn new(files: VmFiles, migration_cache: PathBuf) -> Self {
         Self { files, migration_cache, latest: Arc::default(), is_measuring: Arc::default() }
     }
@@ -129,7 +131,7 @@ fn capacity_of<'a>(dirs: impl Iterator<Item = &'a Path>) -> io::Result<ByteCount
 
 fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
     let mut sum = 0;
-    // Volumes are one level deep, like VM disks; replicas are two levels deep.
+    // VM disks and volumes are one directory below `vms`, and replicas are two directories below.
     for dir in entries(vms)? {
         let files = entries(&dir).unwrap_or_default();
         let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();

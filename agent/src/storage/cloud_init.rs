@@ -8,12 +8,13 @@ mod iso9660;
 use novacron_protocol::Digest;
 use novacron_protocol::vm::{CloudInit, DesiredVm};
 
-/// Whether `vm` needs a seed. A directly booted kernel without cloud-init settings does not.
+/// Whether `vm` needs a cloud-init seed image. Only a VM with neither a boot disk nor cloud-init
+/// settings needs none.
 pub fn is_needed(vm: &DesiredVm) -> bool {
     vm.boot_disk().is_some() || vm.spec.cloud_init != CloudInit::default()
 }
 
-/// Returns the seed image of `vm`, if it needs one.
+/// Returns the cloud-init seed ISO of `vm`, or `None` if the VM needs no seed.
 pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
     if !is_needed(vm) {
         return None;
@@ -26,7 +27,7 @@ pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
     let settings =
         [hostname.as_str(), &keys.join("\n"), user_data, network_config.unwrap_or_default()];
     let version = Digest::of(settings.join("\0").as_bytes()).to_string();
-    // JSON is valid YAML.
+    // cloud-init parses `meta-data` as YAML, so JSON, a subset of YAML, is accepted.
     let meta_data = format!(
         "{{\"instance-id\": \"{}-{}\", \"local-hostname\": \"{hostname}\", \"public-keys\": [{}]}}\n",
         vm.id,

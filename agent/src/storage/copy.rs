@@ -27,7 +27,7 @@ use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
 use claims::{DiskClaim, DiskClaims};
 
-/// Copies disks on this host.
+/// Copies VM disks within this host, for cloning and replication.
 #[derive(Debug, Clone)]
 pub(crate) struct DiskCopier {
     pub(crate) hypervisor: Arc<dyn Hypervisor>,
@@ -41,7 +41,7 @@ pub(crate) struct DiskCopier {
 pub(crate) struct PointInTimeCopy {
     pub(crate) at: Timestamp,
     pub(crate) files: Vec<(ReplicaFile, PathBuf)>,
-    /// Stamps of the source disks, taken before the copy started.
+    /// Modification time and size of each source file, read before the copy started.
     pub(crate) file_stamps: Vec<FileStamp>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct FileStamp {
     len: ByteCount,
 }
 
-/// Status message of a VM whose start is delayed by a clone.
+/// Status message of a VM that cannot start yet because its disks are being cloned.
 const CLONE_IN_PROGRESS: &str = "VM is being cloned and will start when the clone completes";
 
 impl DiskCopier {
@@ -65,7 +65,8 @@ impl DiskCopier {
         Self { hypervisor: Arc::clone(hypervisor), vms, images, claims: DiskClaims::default() }
     }
 
-    /// Claims the VM's disks for a start. Fails with `Busy` while they are being cloned.
+    /// Locks the VM's disks against replication while the VM starts. Fails with `Busy` if the disks
+    /// are being cloned.
     pub(crate) fn hold_to_start(&self, vm: VmId) -> HypervisorResult<DiskClaim> {
         match self.claims.is_cloned(vm) {
             true => Err(HypervisorError::Busy(CLONE_IN_PROGRESS.to_owned())),
@@ -73,7 +74,8 @@ impl DiskCopier {
         }
     }
 
-    /// Cancels any replication copy of `vm` and blocks new ones until the claim is dropped.
+    /// Cancels any disk copy for the replication of `vm`, and blocks new copies until the returned
+    /// guard is dropped.
     pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
         self.claims.hold(vm)
     }
@@ -87,7 +89,7 @@ impl DiskCopier {
         cancellation: &CancellationToken,
     ) -> StorageResult<Option<PointInTimeCopy>> {
         let Some(_claim) = self.claims.copy(vm.id, cancellation) else { return Ok(None) };
-        // The destination files must be empty.
+        // Remove files left by an earlier copy, because the destination disks must start empty.
         self.vms.remove_outgoing(vm.id).map_err(disk)?;
         let point_in_time = self.copy_to_outgoing(vm, clock, cancellation);
         if cancellation.is_cancelled() || point_in_time.is_err() {
@@ -121,8 +123,8 @@ impl DiskCopier {
         Ok(PointInTimeCopy { at, files, file_stamps })
     }
 
-    /// Returns the current stamps of the VM's files. Replacing a file with an older one also
-    /// changes its stamp.
+    /// Returns the modification time and size of each replicated file of `vm`. Comparing two
+    /// results detects any change, including replacement by an older file.
     pub(crate) fn file_stamps(&self, vm: &DesiredVm) -> StorageResult<Vec<FileStamp>> {
         let files = self.vms.copied_files(vm)?.into_iter().filter(|(_, path)| path.exists());
         let stamp = |(file, path): (ReplicaFile, PathBuf)| {
@@ -138,7 +140,7 @@ impl DiskCopier {
         }
     }
 
-    /// Removes the replication copy of `vm`, unless the next copy has already started.
+    /// Deletes the temporary disk copies made to replicate `vm`, unless a new copy is in progress.
     pub(crate) fn remove_replication_copy(&self, vm: VmId) {
         if let Some(_claim) = self.claims.between_copies(vm) {
             let removed = self.vms.remove_outgoing(vm);
@@ -172,12 +174,13 @@ impl DiskCopier {
         copied.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
     }
 
-    /// Aborts an unfinished clone into `vm`, which is about to be removed.
+    /// Aborts any unfinished disk cloning whose destination is `vm`. Called before `vm` is removed.
     pub(crate) fn abort_clone(&self, vm: VmId) {
         if let Some(source) = self.vms.copied_from(vm)
             && !self.claims.is_cloned(source)
         {
-            // A failure is harmless: the leftover mirror job only delays a migration of the source.
+            // Ignore a failure to abort the disk mirror job: a leftover job only delays a migration
+            // of the source VM.
             let _ = self.hypervisor.copy_disks(source, &[], &|| false);
         }
     }
@@ -218,21 +221,23 @@ impl DiskCopier {
             filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_nvram(source, vm.id));
         let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(disk));
         if whole.is_err() {
-            // The likely cause is a full disk, so free the space of the partial copy.
+            // The clone probably failed because the disk is full, so delete its partial files.
             let _ = self.discard_partial_clone(vm.id, source);
         }
         whole.map(|()| TaskOutcome::Done)
     }
 
-    /// Discards a partial clone. The in-progress marker is removed last, so the cleanup is retried
-    /// while the source may still be paused.
+    /// Aborts the mirror jobs on `source` and deletes the partial clone `vm`. The clone's
+    /// in-progress marker file is removed last, so a failed cleanup, which may leave `source`
+    /// paused, is retried.
     fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
         self.vms.remove(vm)
     }
 
-    /// Fills `copies` from the disks of `source` and returns the time at which they are consistent.
+    /// Performs the disk `copies` from VM `source`, and returns the point in time that they
+    /// capture.
     fn fill(
         &self,
         copies: &[DiskCopy],
@@ -272,7 +277,8 @@ fn sync(copies: &[DiskCopy]) -> StorageResult<()> {
     copies.iter().try_for_each(sync).map_err(disk)
 }
 
-/// Rejects copies that do not fit, before they fill the file system and stall other guests.
+/// Fails if the disk copies exceed the free space, because a full file system would stall other
+/// guests.
 fn check_free_space(
     copies: &[DiskCopy],
     free_in: impl Fn(&Path) -> io::Result<u64>,
@@ -312,7 +318,8 @@ mod tests {
     use crate::hypervisor::{Acceleration, Libvirt};
     use crate::testing::{desired_vm, vm_files};
 
-    /// Two VMs with one data disk each. Only the first disk exists: 1 MiB filled with `7`.
+    /// Test fixture with a source VM and its clone, each with one data disk. Only the source's disk
+    /// file exists: 1 MiB of bytes with value 7.
     struct CopyFixture {
         copier: DiskCopier,
         vms: [DesiredVm; 2],
@@ -369,7 +376,7 @@ mod tests {
             );
         }
 
-        /// Returns the guest-visible content of the second VM's disk.
+        /// Returns the guest-visible content of the clone's disk.
         fn content(&self) -> Vec<u8> {
             let raw = self.dir.path().join("read");
             self.convert(&self.disk(1), "raw", &raw);

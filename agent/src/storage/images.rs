@@ -118,7 +118,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Downloads any missing files of `boot`. Cancel safe.
+    /// Downloads any missing files of the image `boot`. Cancel safe.
     ///
     /// # Errors
     /// [`StorageError::Unavailable`] if a blob is missing or corrupt; [`StorageError::Refused`] if
@@ -275,7 +275,8 @@ impl PartialDownload {
     fn finish(self, file: &ImageFile, path: &Path) -> StorageResult<()> {
         let found = Digest(*self.hasher.finalize().as_bytes());
         if found != file.digest {
-            // Every chunk was valid, so the manifest is inconsistent and a retry cannot help.
+            // Every chunk matched its digest but the whole file does not, so the image manifest is
+            // inconsistent and a retry cannot help.
             let _ = fs::remove_file(&self.path);
             let text = format!("the manifest's chunks do not match file digest {}", file.digest);
             return Err(StorageError::Refused(text));
@@ -289,8 +290,8 @@ impl PartialDownload {
     }
 }
 
-/// Returns a chunk from the local delta base if it is identical there, else fetches it from
-/// `source`.
+/// Returns an image chunk. Reads it from the cached file `delta_base` if that file has identical
+/// data at the same offset, and otherwise fetches it from `source`.
 async fn fetch_chunk(
     index: usize,
     chunk: ImageChunk,
@@ -333,7 +334,8 @@ fn decompress(digest: Digest, stored: &[u8], max: usize) -> StorageResult<Vec<u8
     Ok(content)
 }
 
-/// Returns a retryable error, because another member may have an intact copy.
+/// Builds the error for a corrupt blob. The error is retryable, because another control-plane
+/// member may have an intact copy.
 fn damaged(digest: Digest) -> StorageError {
     StorageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
 }

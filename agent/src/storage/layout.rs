@@ -33,24 +33,24 @@ use crate::{blocking, files};
 
 pub(crate) use replicas::file_name;
 
-/// The directories of all VMs.
+/// Manages the directories and files of all VMs on this host.
 #[derive(Debug, Clone)]
 pub struct VmFiles {
     dirs: Arc<StoragePools>,
     volumes: VolumeStore,
 }
 
-/// A larger console log is rotated before the next start. This is for hosts without virtlogd, which
-/// rotates at 2 MiB.
+/// Size above which a VM's console log is rotated before the VM starts. Only hosts without virtlogd
+/// reach it, because virtlogd rotates at 2 MiB.
 const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
 const DISK: &str = "disk.qcow2";
-/// Disk name used when a root disk becomes a volume.
+/// Suffix of the volume name that a root disk gets when it outlives its VM.
 const ROOT: &str = "root";
 const SEED: &str = "seed.iso";
 /// File name of the UEFI variable store.
 const NVRAM: &str = "nvram.fd";
 const CONSOLE: &str = "console.log";
-/// Console output from the VM's previous host.
+/// Name of the file that holds a migrated VM's console output from its previous host.
 const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
 const ADOPTED: &str = "adopted";
@@ -73,8 +73,8 @@ impl VmFiles {
         &self.dirs
     }
 
-    /// Checks that the VM's pools are mounted and records them. Must precede file creation, because
-    /// only recorded pools are searched later.
+    /// Checks that the VM's storage pools are mounted and adds them to the VM's `pools` file. Call
+    /// this before creating disks, because later lookups search only the pools in that file.
     fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
@@ -159,7 +159,7 @@ impl VmFiles {
         .await
     }
 
-    /// Creates the VM's disks and seed; its images must be cached. Idempotent.
+    /// Creates the VM's disks and cloud-init seed; its images must be cached. Idempotent.
     ///
     /// # Errors
     /// If a pool or volume is unavailable, or a file cannot be created.
@@ -221,7 +221,8 @@ impl VmFiles {
         if copies.iter().any(|copy| copy.to.exists()) {
             return Ok(Vec::new());
         }
-        // Wait for a missing source disk, or the clone would silently get an empty one.
+        // Return a retryable error while a source disk is missing. Otherwise the clone would
+        // silently get an empty disk.
         if let Some(missing) = copies.iter().find(|copy| !copy.from.exists()) {
             let path = missing.from.display();
             let text = format!("cannot clone: the source VM has no disk {path} yet");
@@ -379,7 +380,8 @@ impl VmFiles {
                 let text = format!("a VM with the same id already has a disk {name}");
                 return Err(StorageError::Refused(text));
             };
-            // Keep correct links from an earlier attempt, which may have succeeded.
+            // Keep symlinks that already point to the right disk: an earlier adoption attempt may
+            // have succeeded, so the VM may depend on them.
             if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
                 fs::remove_file(path).map_err(disk)?;
             }
@@ -394,7 +396,8 @@ impl VmFiles {
         linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(disk)
     }
 
-    /// Returns the source and destination path of each adopted disk, for a migration.
+    /// Returns the path on this host and on the migration destination of each disk that `vm`
+    /// inherited from an adopted libvirt domain.
     ///
     /// # Errors
     /// If a pool is unavailable.
@@ -415,10 +418,11 @@ impl VmFiles {
         Ok(linked_disk_paths)
     }
 
-    /// Turns data disks that are no longer in the VM's spec into volumes.
+    /// Turns data disks that are no longer in the VM's spec into detached volumes.
     ///
     /// # Errors
-    /// If the guest still has such a disk open; its name stays reserved until then.
+    /// If the guest still has such a disk open. The disk's name stays reserved until the guest
+    /// closes it.
     pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
         let mut in_use = Vec::new();
         for (pool, name, path) in self.detached(vm)? {
@@ -436,7 +440,8 @@ impl VmFiles {
         }
     }
 
-    /// Forgets pools in which `vm` has no files, so that it no longer depends on them.
+    /// Removes unused storage pools from the VM's `pools` file, so that their outages no longer
+    /// block the VM.
     fn leave_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let wanted = pools_in(vm);
         let mut left = Vec::new();
@@ -466,7 +471,7 @@ impl VmFiles {
     /// If a pool is unavailable, or a disk cannot be flattened or moved.
     pub fn release_retained(&self, vm: &DesiredVm) -> StorageResult<()> {
         if self.copied_from(vm.id).is_some() {
-            // The disks of an unfinished clone are incomplete.
+            // The disks of an unfinished clone are incomplete, so do not retain them as volumes.
             return Ok(());
         }
         for (pool, name, path) in self.data_disks(vm.id)? {
@@ -484,8 +489,8 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Lists the VM's directories with their pools. Fails while one is unmounted; skips pools that
-    /// are no longer configured.
+    /// Lists the VM's directory in each storage pool that it uses. Fails if such a pool is
+    /// unmounted; skips pools that are no longer configured.
     fn all_dirs_of(&self, vm: VmId) -> StorageResult<Vec<(Option<Name>, PathBuf)>> {
         let mut pools = self.pools_of(vm).map_err(disk)?;
         pools.retain(|pool| self.dirs.of(Some(pool)).is_ok());
@@ -519,10 +524,11 @@ impl VmFiles {
         })
     }
 
-    /// Removes the VM's files outside pools.
+    /// Removes the VM's main directory, which holds all its files except disks in storage pools.
     fn remove_own(&self, vm: VmId) -> io::Result<()> {
         if self.copied_from(vm).is_some() {
-            // Remove the marker last, or a partial clone could appear complete after a crash.
+            // Remove the clone-in-progress marker file last, or a partial clone could appear
+            // complete after a crash.
             for entry in fs::read_dir(self.of(vm))? {
                 let entry = entry?;
                 if entry.file_name() != COPYING {

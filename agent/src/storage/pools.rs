@@ -31,13 +31,14 @@ pub struct StoragePools {
     pools: BTreeMap<Name, PathBuf>,
     list: PathBuf,
     marked: Mutex<BTreeSet<PathBuf>>,
-    /// Paths whose probe timed out and is still blocked.
+    /// Paths on hung file systems: an access timed out and its thread is still blocked.
     hung: Arc<Mutex<BTreeSet<PathBuf>>>,
     /// Directories that were mounted at the last check.
     mounted: watch::Sender<Vec<PathBuf>>,
 }
 
-/// Result of checking a directory for its marker.
+/// Result of checking a storage directory for the `.novacron` marker, which shows that its file
+/// system is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MountState {
     Marked,
@@ -46,9 +47,9 @@ enum MountState {
     Hung,
 }
 
-/// File that lists the marked directories, one per line.
+/// Name of the file that lists the storage directories used so far, one per line.
 const LIST: &str = "disk-dirs";
-/// Name of the marker subdirectory.
+/// Name of the subdirectory whose presence shows that a storage directory is mounted.
 const MARKER: &str = ".novacron";
 /// Time allowed for a file system to respond. A busy file server can take seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl StoragePools {
-    /// Loads the list of marked directories from `data_dir`.
+    /// Opens the storage pools, loading the list of previously used directories from `data_dir`.
     ///
     /// # Errors
     /// If the list exists but cannot be read.
@@ -100,7 +101,8 @@ impl StoragePools {
         iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
     }
 
-    /// Whether `dir` is usable: it has its marker, or has never been used.
+    /// Whether the storage directory `dir` is usable: it contains the `.novacron` mount marker, or
+    /// has never been used.
     pub fn is_mounted(&self, dir: &Path) -> bool {
         match self.check_marker(dir) {
             MountState::Marked => true,
@@ -109,7 +111,7 @@ impl StoragePools {
         }
     }
 
-    /// Returns the directory of `pool`, marking it on first use.
+    /// Returns the directory of `pool`, creating its `.novacron` mount marker on first use.
     ///
     /// # Errors
     /// If the pool is not configured, or its file system is unmounted, replaced or hung.
@@ -175,8 +177,8 @@ impl StoragePools {
             false => MountState::Unmarked,
         };
         if dir == self.default_dir {
-            // Check the default directory inline: the agent cannot work without it, and most VMs
-            // use no other.
+            // Check the default storage directory without a timeout thread: the agent cannot work
+            // if it hangs, and most VMs use no other directory.
             return mount_state(dir);
         }
         let seen = self.probe(dir, mount_state);
@@ -213,8 +215,8 @@ impl StoragePools {
         }
         response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
             let mut hung = self.hung.lock();
-            // Check again under the lock: the probe sends its result before it clears the hung
-            // flag.
+            // The probe thread may have finished just after the timeout. Check for its result under
+            // the lock, or the path could be marked as hung with no thread left to clear the mark.
             response_rx.try_recv().ok().or_else(|| {
                 if hung.insert(path.to_owned()) {
                     let path = path.display();

@@ -26,7 +26,8 @@ use crate::watched;
 pub struct VolumeStore {
     dirs: Arc<StoragePools>,
     listed: Arc<watch::Sender<Vec<Volume>>>,
-    /// Held across each change and the following rescan, so that the published list is current.
+    /// Lock held while volume files are changed and rescanned, so that a stale volume list is never
+    /// published.
     changing: Arc<Mutex<()>>,
 }
 
@@ -169,7 +170,8 @@ impl VolumeStore {
                 let Some((id, name)) = entry.file_name().to_str().and_then(parse) else { continue };
                 let path = entry.path();
                 let size = match path.is_symlink() {
-                    // An adopted disk can be on any file system, including one that hangs.
+                    // Read the size with a timeout: a symlinked disk can be on any file system,
+                    // including a hung one.
                     true => self.dirs.probe(&path, qemu_img::size_of).and_then(Result::ok),
                     false => qemu_img::size_of(&path).ok(),
                 };
@@ -197,7 +199,8 @@ fn parse(file: &str) -> Option<(VolumeId, Name)> {
     Some((id.parse().ok()?, name.parse().ok()?))
 }
 
-/// Returns a name such as `web-1-data`, truncated to the maximum length.
+/// Builds a volume name from the VM and disk names, such as `web-1-data`, truncated to
+/// `NAME_LEN_MAX`.
 fn name_of(vm: &Name, disk: &str) -> Name {
     let text: String = format!("{vm}-{disk}").chars().take(NAME_LEN_MAX).collect();
     text.trim_end_matches('-').parse().expect("a prefix of two joined names is a valid name")

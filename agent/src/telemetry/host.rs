@@ -39,7 +39,7 @@ impl HostSampler {
         Self { system, vms_dir, last: None, sample: HostSample::default() }
     }
 
-    /// Takes a sample; rates are over the time since the last one.
+    /// Samples the host's metrics. Rates are averages over the time since the previous sample.
     pub fn handle_sample(&mut self, now: Duration) -> HostSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());

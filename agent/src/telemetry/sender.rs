@@ -8,15 +8,17 @@ use novacron_protocol::wire::agent::FromAgent;
 use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_transport::{Session, sample_due};
 
-/// Delta-encodes each batch against earlier ones on the same session.
+/// Sends batches of metrics samples, each delta-encoded against earlier batches on the same
+/// session.
 #[derive(Debug, Default)]
 pub(crate) struct SampleSender {
-    /// The encoder and the id of the session that it belongs to.
+    /// The telemetry delta encoder and the id of the session for which it was created.
     encoder: Option<(u64, BatchEncoder)>,
 }
 
 impl SampleSender {
-    /// Sends a batch, or drops it if the queue is full, since a newer one follows after `interval`.
+    /// Sends a batch of metrics samples. Drops the batch if the send queue is full, since newer
+    /// samples follow after `interval`.
     pub(crate) fn send(&mut self, session: &Session, interval: Duration, batch: SampleBatch) {
         let message = self.message(session, batch);
         let due = Instant::now() + sample_due(interval, session.stats().rtt);

@@ -27,14 +27,15 @@ fn libvirt(dir: &std::path::Path) -> String {
     format!("test://{}", file.display())
 }
 
-/// The member, configuration and directory of a joined host.
+/// Test fixture: a fake control-plane member, and the configuration and directory of a host that
+/// joined it.
 struct Site {
     member: Member,
     config: Config,
     _dir: tempfile::TempDir,
 }
 
-/// Joins a host, starts its agent and accepts its session.
+/// Joins a host to a fake control plane, starts the host's agent and accepts the agent's session.
 async fn connect() -> (Site, Running, Agent) {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
@@ -186,7 +187,7 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
             _ => None,
         })
         .await;
-    // Allow one report per 10 ms, plus those sent before all VMs existed.
+    // Allow the agent one status report per 10 ms, plus three sent before all VMs existed.
     let most = began.elapsed().as_millis() / 10 + 3;
     assert!(reports.get() <= most, "{} reports, not {most}", reports.get());
     running.stop();

@@ -11,7 +11,7 @@ use novacron_protocol::wire::agent::FromAgent;
 use crate::agent::{config, desired_vm, enrol};
 use crate::member::Member;
 
-/// Limit for anonymous memory, which excludes the pages of shared libraries.
+/// Maximum resident anonymous memory (`RssAnon`) of the agent, in MiB. Excludes shared libraries.
 const RESIDENT_MIB_MAX: u64 = 50;
 
 #[tokio::test]
@@ -37,7 +37,8 @@ async fn thousand_idle_vms_use_little_memory() {
             }
             _ => None,
         };
-        // The timeout applies to each report, so a slow machine only has to make progress.
+        // The timeout restarts with each agent report, so the test passes on a slow machine as long
+        // as reports keep arriving.
         while agent.receive(running).await < VMS_PER_HOST_MAX {}
         agent.receive(|it| matches!(it, FromAgent::Telemetry(_)).then_some(())).await;
         let resident = resident_mib(&program);
@@ -48,7 +49,7 @@ async fn thousand_idle_vms_use_little_memory() {
     }
 }
 
-/// Starts the agent binary with default intervals.
+/// Starts the agent binary with the default heartbeat and metrics intervals.
 fn run(dir: &Path, uri: &str) -> Child {
     let path = dir.join("agent.toml");
     let data = dir.join("data");
@@ -56,7 +57,8 @@ fn run(dir: &Path, uri: &str) -> Child {
     fs::write(&path, text).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
     command.args(["run", "--config"]).arg(path).env("NOVACRON_LOG", "warn");
-    // `make test` sets this variable, which the agent would reject as an unknown configuration key.
+    // `make test` sets `NOVACRON_BIN_DIR`, which the agent would reject as an unknown configuration
+    // key.
     command.env_remove("NOVACRON_BIN_DIR");
     command.stdin(Stdio::null()).spawn().unwrap()
 }

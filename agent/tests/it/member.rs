@@ -36,7 +36,7 @@ pub(crate) struct Member {
     authority: Arc<ClusterAuthority>,
     cluster: ClusterId,
     pub(crate) blobs: Arc<Mutex<HashMap<Digest, Bytes>>>,
-    /// Blob bytes sent, compressed or as deltas.
+    /// Bytes of image data sent to agents, after compression or delta encoding.
     pub(crate) sent_bytes: Arc<AtomicUsize>,
 }
 
@@ -64,7 +64,7 @@ impl Member {
         }
     }
 
-    /// Accepts the next join request as `host`.
+    /// Accepts the next join request and assigns the id `host` to the joining host.
     pub(crate) async fn accept_join(&self, host: u128) {
         let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
         let Some(IncomingPeer::Join(exchange)) = incoming else { panic!("{incoming:?}") };
@@ -78,8 +78,8 @@ impl Member {
             ca: self.authority.certificate().to_vec(),
             members: self.addresses(),
         };
-        // The joiner may disconnect as soon as it has the response, so the test checks the joiner's
-        // result instead.
+        // Ignore send errors, because the joining agent may disconnect as soon as it has the
+        // response. Tests check the result on the agent's side.
         let _ = exchange.respond(&JoinResponse::Host(welcome)).await;
     }
 
@@ -143,7 +143,7 @@ impl Agent {
         timeout(WAIT_LIMIT, received).await.expect("timed out waiting for a message from the agent")
     }
 
-    /// The first report of `generation` in which the first VM is as `wanted`.
+    /// Waits for a host report of `generation` whose first VM satisfies `wanted`.
     pub(crate) async fn report(
         &self,
         generation: u64,

@@ -24,7 +24,7 @@ struct Hung {
 }
 
 impl Hung {
-    /// Returns `None` without permission to mount.
+    /// Mounts a hung file system on `dir`. Returns `None` if mounting is not permitted.
     fn mount(dir: &Path) -> Option<Self> {
         std::fs::create_dir(dir).unwrap();
         let mounted = File::options().read(true).write(true).open("/dev/fuse").and_then(|server| {
@@ -98,7 +98,7 @@ async fn only_vms_with_disks_in_a_pool_that_hangs_wait_for_it() {
     std::fs::remove_dir(&nfs).unwrap();
     std::fs::rename(there, nfs).unwrap();
     while let Err(error) = vms.record_bases(&remote).await {
-        // The blocked probe thread may not have returned yet.
+        // The pool counts as hung until the thread that blocked on the old mount returns, so retry.
         assert!(error.to_string().contains("does not respond"), "{error}");
     }
     vms.remove(remote.id).unwrap();

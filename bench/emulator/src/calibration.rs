@@ -35,7 +35,8 @@ pub struct CalibrationResult {
     pub loss_percent: f64,
     /// Binomial standard deviation of `loss_percent` for the number of packets sent.
     pub loss_percent_deviation: f64,
-    /// Packets lost outside the loss model. A nonzero count is an emulator defect.
+    /// Packets lost in addition to those that the loss model dropped on purpose. A nonzero count is
+    /// an emulator defect.
     pub stray: i64,
     /// Packets delivered over 1 ms late because the machine was overloaded.
     pub late_1ms: u64,
@@ -131,8 +132,9 @@ impl CalibrationResult {
         if error == 0.0 { 0.0 } else { error / self.loss_percent_deviation }
     }
 
-    /// Whether rate and RTT are within the relative error `share`, and loss is within `share` or 4
-    /// standard deviations (3 would give false alarms over 36 cases).
+    /// Whether the measured rate, RTT and loss match the configuration within the relative error
+    /// `share`. Loss also passes within 4 standard deviations; a limit of 3 would fail by chance
+    /// across the 36 lossy calibration cases.
     pub fn is_within(&self, share: f64) -> bool {
         let loss_error = self.loss_percent - self.configured.loss_percent;
         self.rate_error().abs() <= share

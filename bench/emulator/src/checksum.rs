@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-/// One's complement sum of `bytes` as 16-bit words, folded.
+/// Returns the 16-bit one's complement sum of `bytes` (RFC 1071).
 pub(crate) fn sum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks(2).map(|pair| match pair {
         [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
@@ -18,7 +18,8 @@ pub(crate) fn pseudo_header(source: Ipv4Addr, target: Ipv4Addr, protocol: u8, by
     fold(addresses + u32::from(protocol) + u32::from(bytes))
 }
 
-/// Updates `sum` after data whose sum was `old` is replaced by data whose sum is `new`.
+/// Updates the one's complement checksum `sum` for a changed field (RFC 1624). `old` and `new` are
+/// the field's sums before and after the change.
 pub(crate) fn changed(sum: u16, old: u16, new: u16) -> u16 {
     fold(u32::from(sum) + u32::from(!old) + u32::from(new))
 }

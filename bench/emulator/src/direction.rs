@@ -47,7 +47,7 @@ pub struct TrafficStats {
     pub lateness_max: Duration,
     /// Signed sum of delivery lateness over all packets; early delivery is negative.
     pub lateness_us: i64,
-    /// Read system calls on the TUN device. One call can carry many packets.
+    /// Number of reads from the TUN device. With GSO, one read can return many packets.
     pub reads: u64,
     pub writes: u64,
     /// CPU time of this direction's thread, including the receiver's network stack.
@@ -95,7 +95,8 @@ impl DirectionState {
         }
     }
 
-    /// Moves packets due by `now + ahead` into `runs`, coalescing consecutive packets of a frame.
+    /// Moves packets scheduled for delivery by `now + ahead` into `runs`. Consecutive packets of
+    /// one GSO batch are merged so that they need only one write.
     pub(crate) fn drain_due(&mut self, now: Duration, ahead: Duration, runs: &mut Vec<PacketRun>) {
         while runs.len() < RUNS_MAX
             && let Some((due, (frame, packet))) = self.link.poll_due(now, ahead)
@@ -127,5 +128,6 @@ impl DirectionState {
     }
 }
 
-/// Maximum writes per loop iteration before new frames are read; about 1 ms of work.
+/// Maximum writes to the outgoing TUN device before the incoming one is read again; about 1 ms of
+/// work.
 const RUNS_MAX: usize = 256;

@@ -26,7 +26,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Uses `config` for both directions and its MTU for the devices.
+    /// Configures both link directions with `config`, and gives the TUN devices the same MTU.
     pub fn symmetric(config: LinkConfig, seed: u64) -> Self {
         let device_mtu_bytes = config.mtu_bytes;
         Self { a_to_b: config.clone(), b_to_a: config, seed, device_mtu_bytes }
@@ -88,12 +88,13 @@ impl Emulator {
         &self.ends[1]
     }
 
-    /// Current time on the link's clock, which schedules blackouts and traces.
+    /// Returns the time since the link was created. Blackouts and bandwidth traces are scheduled on
+    /// this clock.
     pub fn now(&self) -> Duration {
         self.pump(Direction::AToB).now()
     }
 
-    /// Reconfigures one direction with immediate effect.
+    /// Reconfigures one direction of the link with immediate effect.
     pub fn configure(&self, direction: Direction, change: impl FnOnce(&mut LinkConfig)) {
         self.pump(direction).with(|path, now| {
             let mut config = path.link.config().clone();
@@ -150,7 +151,8 @@ impl Emulator {
 
 impl Drop for Emulator {
     fn drop(&mut self) {
-        // Stop the pumps before their devices are removed with the namespaces.
+        // Stop the forwarding threads first, because removing the namespaces destroys their TUN
+        // devices.
         self.pumps = None;
         for end in &self.ends {
             if let Err(error) = end.remove() {

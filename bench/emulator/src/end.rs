@@ -46,7 +46,7 @@ impl LinkEnd {
         Ok(tun)
     }
 
-    /// The initial IPv4 address of this end.
+    /// Returns the initial IPv4 address of this end of the link.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
@@ -137,7 +137,8 @@ fn overrun_in(table: &str) -> Option<u64> {
 }
 
 const DEVICE: &str = "link0";
-/// Device queue length. Absorbs a one-second stall, so that only the model's queue drops packets.
+/// Transmit queue length of the TUN device. Absorbs a one-second stall of the emulator, so that
+/// packets are dropped only by the emulated queue and not by the kernel.
 const DEVICE_QUEUE_PACKETS: u32 = 20_000;
 const SETTINGS: [(&str, &str); 5] = [
     // Keep secondary addresses when the primary address is removed.

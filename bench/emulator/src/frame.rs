@@ -23,7 +23,7 @@ pub(crate) struct Frame {
     offload: VirtioNetHeader,
 }
 
-/// Packets `first..=last` of a frame.
+/// A range of consecutive packets, `first..=last`, within one GSO batch.
 #[derive(Debug, Clone)]
 pub(crate) struct PacketRun {
     pub(crate) frame: Arc<Frame>,
@@ -167,8 +167,8 @@ impl Frame {
         };
         self.set_word(port_at, new_port);
         if self.offload.flags & NEEDS_CHECKSUM != 0 {
-            // With checksum offload the field holds the pseudo-header sum, which excludes the
-            // ports.
+            // With checksum offload, the TCP or UDP checksum field covers only the pseudo header,
+            // so update it for the new address but not for the new port.
             let sum = checksum::changed(self.word(checksum_at), old_sum, new_sum);
             self.set_word(checksum_at, sum);
         } else if self.protocol() == TCP || self.word(checksum_at) != 0 {
@@ -191,7 +191,8 @@ impl Frame {
 }
 
 impl PacketRun {
-    /// Appends `packet` if it directly follows this run in the same frame. Returns whether it did.
+    /// Extends this packet range by `packet` if it is the next packet of the same GSO batch.
+    /// Returns whether the range grew.
     pub(crate) fn extend(&mut self, frame: &Arc<Frame>, packet: u16) -> bool {
         let is_next = Arc::ptr_eq(&self.frame, frame) && packet == self.last + 1;
         if is_next {
@@ -229,7 +230,8 @@ impl PacketRun {
         write(&[IoSlice::new(&offload), IoSlice::new(header), IoSlice::new(payload)])
     }
 
-    /// Adjusts lengths, sequence number, flags and checksums for this subset of the frame.
+    /// Rewrites the lengths, TCP sequence number, flags and checksums in a GSO batch's `header` to
+    /// match only the packets `first..=last`.
     fn rewrite(&self, header: &mut [u8], payload_bytes: usize) {
         let set = |header: &mut [u8], at: usize, word: u16| {
             header[at..at + 2].copy_from_slice(&word.to_be_bytes());

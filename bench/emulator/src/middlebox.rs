@@ -1,4 +1,4 @@
-//! Middlebox at the entry of each direction: a UDP firewall and a NAT.
+//! A UDP firewall and a NAT that packets pass before they enter the emulated link.
 
 use std::net::Ipv4Addr;
 
@@ -18,7 +18,8 @@ pub enum Udp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NatMapping {
     pub address: Ipv4Addr,
-    /// Offset added to each port of end A, wrapping on overflow.
+    /// Offset that the NAT adds to the source port of packets from link end A, wrapping on
+    /// overflow.
     pub port_shift: u16,
 }
 

@@ -1,8 +1,8 @@
-//! Real-time scheduling for link and probe threads.
+//! Real-time scheduling for the emulator's forwarding and measurement threads.
 //!
-//! At a load of 13 on two cores, 10 % of packets were over 1 ms late at the best nice value, and
-//! none with `SCHED_FIFO`. Probes run just below the link's priority, so that machine load does not
-//! distort their results.
+//! At a load average of 13 on two cores, 10 % of packets were over 1 ms late at nice -20, and none
+//! with `SCHED_FIFO`. Measurement threads run just below the forwarding threads' priority, so that
+//! machine load does not distort their results.
 
 use std::num::NonZeroU64;
 

@@ -96,7 +96,8 @@ impl Pump {
         Duration::from_nanos(nanos.unwrap_or_default())
     }
 
-    /// Runs `change` on the locked state and wakes the forwarding thread.
+    /// Runs `change` on this link direction's state under its lock, then wakes the forwarding
+    /// thread.
     pub(crate) fn with<R>(&self, change: impl FnOnce(&mut DirectionState, Duration) -> R) -> R {
         let result = {
             let mut path = self.shared.path();
@@ -153,7 +154,8 @@ impl Forwarder {
         }
     }
 
-    /// Reads new frames, writes due packets and returns the next due time.
+    /// Reads packets from the incoming TUN device, delivers those whose delay has elapsed, and
+    /// returns the time of the link model's next event.
     fn forward(&mut self) -> io::Result<Option<Duration>> {
         let next_due = {
             let mut path = self.shared.path();
@@ -194,13 +196,15 @@ impl Forwarder {
         ];
         // `SCHED_FIFO` threads have no time slice, so yield to the other direction's thread.
         rustix::thread::sched_yield();
-        // Treat EINTR as a timeout; the next iteration checks all sources.
+        // Treat EINTR as a timeout; the next loop iteration checks the TUN device and the stop flag
+        // anyway.
         let ready = poll(&mut fds, timeout.as_ref()).unwrap_or(0);
         if !fds[1].revents().is_empty() {
             let _ = rustix::io::read(&self.shared.wakeup, &mut [0; 8]);
         }
         let woken = self.shared.now();
-        // Assume that packets have the same wakeup latency as timers, limited to the time slept.
+        // A packet that woke this thread arrived slightly earlier. Backdate its arrival by the
+        // average timer wakeup latency, but not to before the sleep began.
         self.arrival_time = (ready > 0).then(|| woken.saturating_sub(self.wake_delay).max(now));
         if let Some(pause) = pause
             && ready == 0
@@ -212,9 +216,9 @@ impl Forwarder {
     }
 }
 
-/// Maximum frames read before due packets are checked again.
+/// Maximum reads from the TUN device before the forwarding thread delivers pending packets.
 const READ_BATCH_FRAMES: usize = 64;
-/// Packets may be delivered this much before their due time.
+/// Maximum time by which a packet may be delivered ahead of schedule.
 const AHEAD: Duration = Duration::from_micros(50);
 /// Cap on a wakeup latency sample. Larger values indicate an overloaded machine.
 const WAKE_DELAY_MAX: Duration = Duration::from_micros(100);

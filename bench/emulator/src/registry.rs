@@ -39,7 +39,8 @@ impl NamespaceNames {
         live().retain(|name| !self.0.contains(name));
     }
 
-    /// Removes and unregisters the namespaces that exist.
+    /// Deletes this link's network namespaces, if they exist, and removes them from the cleanup
+    /// list.
     pub(crate) fn remove_all(&self) {
         remove(&self.0);
         self.release();

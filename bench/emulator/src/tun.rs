@@ -27,7 +27,7 @@ impl Tun {
         let request = Request::new(name)?;
         // SAFETY: TUNSETIFF reads a `struct ifreq`, whose layout and size `Request` has.
         unsafe { ioctl::ioctl(&fd, Setter::<TUNSETIFF, Request>::new(request)) }?;
-        // SAFETY: TUNSETOFFLOAD takes a plain number.
+        // SAFETY: TUNSETOFFLOAD takes an integer argument, so the kernel dereferences no pointer.
         unsafe { ioctl::ioctl(&fd, IntegerSetter::<TUNSETOFFLOAD>::new_usize(OFFLOADS)) }?;
         fcntl_setfl(&fd, OFlags::NONBLOCK)?;
         Ok(Self { fd })

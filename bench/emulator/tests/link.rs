@@ -17,7 +17,8 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 const NO_PACKETS: [u8; 0] = [];
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether the calling test should run in this process: not if it was skipped or run under sudo.
+/// Whether the calling test should continue in this process. False if the test is skipped or has
+/// already been rerun under sudo.
 fn runs_here() -> bool {
     if !Path::new("/dev/net/tun").exists() {
         eprintln!("skipped: /dev/net/tun is missing");
@@ -119,7 +120,8 @@ fn a_round_trip_takes_the_delays_of_both_directions() {
         })
         .collect();
     times.sort();
-    // Machine load can only add delay. The emulator may deliver slightly early.
+    // Check only a lower bound on the RTT, because machine load adds delay. Allow 1 ms because the
+    // emulator may deliver slightly early.
     assert!(times[0] >= MS(39), "{times:?}");
 }
 
@@ -221,7 +223,7 @@ fn orphaned_namespaces_are_swept() {
     if !runs_here() {
         return;
     }
-    // The PID of an exited process.
+    // Name the namespace after the PID of an exited process, so that it looks orphaned.
     let mut dead = std::process::Command::new("true").spawn().expect("spawn");
     dead.wait().expect("wait for the child");
     let orphan = format!("nclink-{}-0a", dead.id());
@@ -230,14 +232,15 @@ fn orphaned_namespaces_are_swept() {
     assert!(!namespaces().contains(&orphan));
 }
 
-/// Accuracy depends on the machine's speed, so `novacron-link calibrate` measures that instead.
+/// Checks rate limiting and packet loss only roughly, because accuracy depends on the machine's
+/// speed. `novacron-link calibrate` measures the accuracy.
 #[test]
 fn rate_limit_and_loss_apply_to_kernel_traffic() {
     if !runs_here() {
         return;
     }
     const PACKETS: u8 = 40;
-    // A 1,500-byte packet takes 10 ms at this rate.
+    // At 1.2 Mbit/s, a 1,500-byte packet takes 10 ms to transmit.
     let (rate, loss) = (Rate::mbps(1.2), Loss::percent(25.0));
     let link = link(LinkConfig { rate, loss, ..LinkConfig::default() });
     let (a, b) = udp_pair(&link);

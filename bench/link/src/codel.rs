@@ -16,10 +16,11 @@ pub(crate) struct CoDel {
     first_above: Option<Duration>,
     drop_next: Duration,
     is_dropping: bool,
-    /// Drops in the current dropping state. `last_count` is its initial value.
+    /// CoDel's drop count, which sets the drop rate. `last_count` is its value when CoDel last
+    /// started dropping.
     count: u32,
     last_count: u32,
-    /// Whether the dropping state was entered during the current dequeue.
+    /// Whether CoDel entered its dropping state during the current dequeue operation.
     has_just_started: bool,
 }
 
@@ -51,7 +52,7 @@ impl CoDel {
         }
         self.is_dropping = true;
         self.has_just_started = true;
-        // If the last dropping state ended recently, resume at its drop rate.
+        // If CoDel stopped dropping only recently, resume at the previous drop rate.
         let delta = self.count.saturating_sub(self.last_count);
         let is_recent = now.saturating_sub(self.drop_next) < 16 * interval;
         self.count = if delta > 1 && is_recent { delta } else { 1 };
@@ -132,8 +133,8 @@ mod tests {
 
     #[test]
     fn a_standing_queue_is_dropped_from_faster_and_faster() {
-        // The first drop comes after 100 ms above target, later ones at intervals of 100/sqrt(n)
-        // ms.
+        // CoDel first drops after the delay has exceeded its target for 100 ms. After drop `n`, it
+        // waits `100 / sqrt(n)` ms.
         assert_eq!(drops(|_| 20), [100, 200, 271, 329, 379, 424, 464, 502, 538, 571]);
     }
 

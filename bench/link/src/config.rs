@@ -24,7 +24,7 @@ pub struct LinkConfig {
     /// Periods on the link's clock in which all transmitted packets are lost. To queue packets
     /// instead, use a rate of 0.
     pub blackouts: Vec<Range<Duration>>,
-    /// Larger IP packets are dropped silently, as in an MTU black hole.
+    /// Path MTU. Larger IP packets are dropped silently, as in an MTU black hole.
     pub mtu_bytes: usize,
 }
 
@@ -62,7 +62,7 @@ impl LinkConfig {
         Self { rate, delay: rtt / 2, loss, queue, ..Self::default() }
     }
 
-    /// Adds a blackout period.
+    /// Adds a blackout: a period in which the link loses all packets.
     #[must_use]
     pub fn with_blackout(mut self, start: Duration, length: Duration) -> Self {
         self.blackouts.push(start..start.saturating_add(length));

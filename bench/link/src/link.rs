@@ -20,17 +20,19 @@ pub struct Link<T> {
     backlog: Backlog<T>,
     sending: Option<Sending<T>>,
     wire: Wire<T>,
-    /// Due time of the last in-order packet. Later packets are not delivered before it.
+    /// Arrival time of the latest packet that was not reordered. Later packets never arrive
+    /// earlier, so jitter alone preserves packet order.
     last_due: Duration,
     random: RandomSources,
     totals: Counters,
 }
 
-/// The packet in the transmitter.
+/// The packet currently being transmitted at the link rate.
 #[derive(Debug, Clone)]
 struct Sending<T> {
     since: Duration,
-    /// Remaining bits at time `since`, scaled by 10^9.
+    /// Bits left to transmit at time `since`, multiplied by 10^9 so that dividing by a rate in
+    /// bit/s gives nanoseconds.
     work: u128,
     /// Time at which transmission finishes, or `None` if the rate is zero.
     done: Option<Duration>,
@@ -89,8 +91,8 @@ impl<T: Clone> Link<T> {
         self.poll_due(now, Duration::ZERO).map(|(_, packet)| packet)
     }
 
-    /// Returns the next propagating packet due by `now + ahead`, with its due time. Lets a
-    /// real-time driver batch deliveries by sending slightly early.
+    /// Removes and returns the next packet that arrives by `now + ahead`, with its arrival time.
+    /// `ahead` lets a real-time emulator deliver packets slightly early in order to batch writes.
     pub fn poll_due(&mut self, now: Duration, ahead: Duration) -> Option<(Duration, T)> {
         self.advance(now);
         let arrived = self.wire.receive(self.now + ahead)?;
@@ -99,8 +101,8 @@ impl<T: Clone> Link<T> {
         Some((arrived.due, arrived.packet))
     }
 
-    /// Reconfigures the link at `now`. Propagating packets keep their due time; the packet being
-    /// transmitted continues at the new rate.
+    /// Reconfigures the link at `now`. Packets already transmitted keep their arrival time; the
+    /// packet being transmitted continues at the new rate.
     pub fn set_config(&mut self, now: Duration, config: LinkConfig) {
         self.advance(now);
         if let Some(sending) = &mut self.sending {
@@ -114,7 +116,7 @@ impl<T: Clone> Link<T> {
         self.advance(now);
     }
 
-    /// Advances the model to `now`.
+    /// Advances the link's clock to `now`, completing every packet transmission that ends by then.
     fn advance(&mut self, now: Duration) {
         while let Some(done) = self.sending.as_ref().and_then(|sending| sending.done)
             && done <= now
@@ -132,7 +134,7 @@ impl<T: Clone> Link<T> {
         self.now = self.now.max(now);
     }
 
-    /// Puts a packet into the transmitter.
+    /// Starts transmitting a packet at time `since`.
     fn send(&mut self, since: Duration, bytes: usize, packet: T) {
         let work = rate::work_of(bytes);
         let done = self.config.rate.finish(since, work);
@@ -141,7 +143,8 @@ impl<T: Clone> Link<T> {
 
     /// Applies loss, delay, reordering and duplication to a packet fully transmitted at `at`.
     fn propagate(&mut self, at: Duration, bytes: usize, packet: T) {
-        // Draw all random values for every packet, so that a blackout does not shift later draws.
+        // Consume random numbers even for packets lost in a blackout, so that a blackout does not
+        // change which later packets are lost, reordered or duplicated.
         let is_lost = self.random.loss.next(&self.config.loss);
         let is_held = self.random.reorder.chance(self.config.reorder.probability);
         let is_duplicated = self.random.duplicate.chance(self.config.duplicate);
@@ -189,7 +192,7 @@ impl<T> Link<T> {
         &self.config
     }
 
-    /// Returns the counters as of the most recent `now`.
+    /// Returns the packet counters as of the latest time passed to this link.
     pub fn counters(&self) -> Counters {
         let being_sent = u64::from(self.sending.is_some());
         Counters {
@@ -201,7 +204,9 @@ impl<T> Link<T> {
     }
 }
 
-/// Interval between jitter draws, typical of scheduling in radio and cable networks.
+/// Time for which one random jitter value applies; typical of scheduling in radio and cable
+/// networks.
 const JITTER_SLOT: Duration = Duration::from_millis(10);
-/// Arbitrary constant that separates the jitter stream from the other random streams.
+/// Arbitrary constant mixed into the seed, so that jitter is independent of loss, reordering and
+/// duplication.
 const JITTER_PURPOSE: u64 = 0x6a69_7474_6572;

@@ -15,7 +15,8 @@ pub enum Queue {
 }
 
 impl Default for Queue {
-    /// 1,000 full packets, Linux's default transmit queue length.
+    /// Returns a drop-tail queue for 1,000 packets of 1,500 bytes, Linux's default transmit queue
+    /// length.
     fn default() -> Self {
         Self::DropTail { bytes_max: 1_500_000 }
     }
@@ -42,7 +43,7 @@ pub(crate) struct QueuedPacket<T> {
     pub(crate) packet: T,
 }
 
-/// Packets that wait for the transmitter.
+/// Packets queued for transmission on the link.
 #[derive(Debug, Clone)]
 pub(crate) struct Backlog<T> {
     packets: VecDeque<QueuedPacket<T>>,

@@ -8,13 +8,13 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 pub(crate) struct Random(SplitMix64);
 
 impl Random {
-    /// Derives stream number `stream` from `seed`. Each impairment has its own stream, so that
-    /// enabling duplication does not change which packets are lost.
+    /// Creates the independent random generator number `stream` from `seed`. Loss, reordering and
+    /// duplication each use their own, so that enabling one does not change the others.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         Self(SplitMix64::seed_from_u64(output_at(seed ^ output_at(0, stream), 0)))
     }
 
-    /// Returns `true` with the given probability. Always consumes exactly one number.
+    /// Returns `true` with the given probability. Always consumes exactly one random number.
     pub(crate) fn chance(&mut self, probability: f64) -> bool {
         unit_interval(self.0.next_u64()) < probability
     }
@@ -27,7 +27,7 @@ pub(crate) fn fraction_at(seed: u64, index: u64) -> f64 {
 
 /// Returns the generator's output `steps` steps after `state`, in constant time.
 fn output_at(state: u64, steps: u64) -> u64 {
-    /// SplitMix64 adds this to its state at each step (Steele, Lea and Flood, OOPSLA 2014).
+    /// Increment of the SplitMix64 state per step (Steele, Lea and Flood, OOPSLA 2014).
     const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
     let previous = state.wrapping_add(steps.wrapping_sub(1).wrapping_mul(GAMMA));
     SplitMix64::seed_from_u64(previous).next_u64()

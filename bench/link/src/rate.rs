@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-/// The rate of a link, in bits of IP packets a second.
+/// Transmission rate of a link, counting whole IP packets including headers.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Rate {
     #[default]
     Unlimited,
-    /// Bits per second. At 0, packets stay queued.
+    /// A constant rate in bit/s. At rate 0, packets stay queued.
     Constant(u64),
-    /// Rate `mbps[i]` (10^6 bit/s) applies from `i * step`. The trace repeats.
+    /// A repeating bandwidth trace: each element of `mbps` is a rate in Mbit/s that lasts for
+    /// `step`.
     Trace { mbps: Vec<f64>, step: Duration },
 }
 
@@ -19,7 +20,7 @@ impl Rate {
         Self::Constant(bits_per_second(mbps))
     }
 
-    /// Bits per second on average, `None` without a limit.
+    /// Returns the mean rate in bit/s, or `None` if the rate is unlimited.
     pub fn mean(&self) -> Option<u64> {
         match self {
             Self::Unlimited => None,
@@ -31,13 +32,15 @@ impl Rate {
         }
     }
 
-    /// Bytes that the link could carry between two times, `None` without a limit.
+    /// Returns the bytes that the link can carry between `from` and `to`, or `None` if the rate is
+    /// unlimited.
     pub fn bytes_between(&self, from: Duration, to: Duration) -> Option<u64> {
         let work = self.work_between(from, to)?;
         Some(u64::try_from(work / (8 * NANOS)).unwrap_or(u64::MAX))
     }
 
-    /// Work (bits times 10^9) done between two times, `None` without a limit.
+    /// Returns the data that the link can carry between `from` and `to`, in units of 10^-9 bit, or
+    /// `None` if the rate is unlimited.
     pub(crate) fn work_between(&self, from: Duration, to: Duration) -> Option<u128> {
         let (mut at, to) = (from.as_nanos(), to.as_nanos());
         let mut work = 0;
@@ -50,10 +53,12 @@ impl Rate {
         Some(work)
     }
 
-    /// When `work` (bits times 10^9) that begins at `start` is done; `None` for never.
+    /// Returns the time at which a transmission that begins at `start` ends, or `None` if the rate
+    /// stays zero. `work` is its size in units of 10^-9 bit.
     pub(crate) fn finish(&self, start: Duration, work: u128) -> Option<Duration> {
         let (mut at, mut left) = (start.as_nanos(), work);
-        // Limit the search to one pass over zero-rate steps, so that an all-zero trace terminates.
+        // Give up once the rate has been zero for a full repetition of the bandwidth trace;
+        // otherwise an all-zero trace would loop forever.
         let steps_max = match self {
             Self::Trace { mbps, .. } if self.mean() != Some(0) => mbps.len() + 1,
             _ => 1,
@@ -89,7 +94,7 @@ impl Rate {
     }
 }
 
-/// Converts `bytes` to work units (bits times 10^9).
+/// Converts `bytes` to units of 10^-9 bit, so that dividing by a rate in bit/s gives nanoseconds.
 pub(crate) fn work_of(bytes: usize) -> u128 {
     bytes as u128 * 8 * NANOS
 }
@@ -124,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_packet_spans_the_steps_of_a_trace_and_waits_in_silent_ones() {
-        // 8 Mbit/s carries 1,000 bytes a ms.
+        // The trace starts at 8 Mbit/s, which is 1,000 bytes per millisecond.
         assert_eq!(trace().finish(MS(98), work_of(1_000)), Some(MS(99)));
         assert_eq!(trace().finish(MS(99), work_of(21_000)), Some(MS(202)));
         assert_eq!(trace().finish(MS(299), work_of(11_000)), Some(MS(301)), "it loops");

@@ -24,16 +24,16 @@ pub struct TraceError {
 }
 
 impl Run {
-    /// Returns a link rate that replays this run in a loop.
+    /// Returns a link rate that replays this bandwidth recording in a loop.
     pub fn rate(&self) -> Rate {
         Rate::Trace { mbps: self.mbps.clone(), step: Duration::from_secs(1) }
     }
 }
 
-/// Parses the runs of a trace in file order.
+/// Parses the recordings in a CSV bandwidth trace, in file order.
 ///
 /// # Errors
-/// If the header or a sample is malformed, or a run has a gap.
+/// If the header or a sample is malformed, or a recording skips a second.
 pub fn parse(text: &str) -> Result<Vec<Run>, TraceError> {
     let mut lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
     if lines.next().is_none_or(|(_, header)| header != HEADER) {
@@ -68,7 +68,8 @@ fn sample(line: &str) -> Option<(u32, u32, f64)> {
 }
 
 const HEADER: &str = "run,second,mbps";
-/// 1 Tbit/s: above any realistic link, and low enough to rule out overflow.
+/// Highest rate accepted in a trace, 1 Tbit/s: above any realistic link, and low enough to rule out
+/// overflow.
 const MBPS_MAX: f64 = 1e6;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Propagating packets, ordered by arrival time.
+//! Packets that have been transmitted but have not arrived yet, ordered by arrival time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,10 +10,11 @@ pub(crate) struct InFlightPacket<T> {
     pub(crate) packet: T,
 }
 
-/// Propagating packets sorted by due time, with ties in send order.
+/// Packets in flight, sorted by arrival time and then by send order.
 #[derive(Debug, Clone)]
 pub(crate) struct Wire<T> {
-    /// Sorted by due time. Nearly all insertions are at the end, so this is cheaper than a heap.
+    /// Packets sorted by arrival time. Nearly all are appended at the end, so a deque is cheaper
+    /// than a heap.
     packets: VecDeque<InFlightPacket<T>>,
 }
 
@@ -40,7 +41,7 @@ impl<T> Wire<T> {
         self.packets.front().map(|first| first.due)
     }
 
-    /// The first packet, if it is due.
+    /// Removes and returns the earliest packet if it has arrived by `now`.
     pub(crate) fn receive(&mut self, now: Duration) -> Option<InFlightPacket<T>> {
         if self.next_due()? > now {
             return None;

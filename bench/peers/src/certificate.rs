@@ -1,4 +1,4 @@
-//! Self-signed server certificate, which senders pin.
+//! Self-signed certificate of the benchmark server, which its clients pin.
 
 use std::fs;
 use std::path::Path;

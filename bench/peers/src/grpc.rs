@@ -24,7 +24,7 @@ use crate::AcpController;
 use crate::certificate::{self, NAME, Secret};
 use crate::tcp;
 
-/// The only call: `Workload/Exchange`.
+/// Path of the benchmark service's only gRPC method.
 const METHOD: &str = "/novacron.Workload/Exchange";
 /// Channel capacity in messages. Small, because the connection has its own buffers.
 const WAITING_MAX: usize = 1;

@@ -28,25 +28,25 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum End {
-    /// Receive bulk data and respond to commands
+    /// Run the benchmark server, which receives bulk data and responds to commands
     Serve(ServeArguments),
-    /// Send the configured workload
+    /// Send bulk data and commands to the benchmark server
     Send(SendArguments),
 }
 
 /// A transport with its congestion control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum System {
-    /// Kernel TCP and TLS 1.3 by rustls, a connection per stream
+    /// Use kernel TCP with CUBIC and TLS 1.3 (rustls), with one connection per stream
     TcpCubic,
     TcpBbr,
-    /// gRPC by tonic: streams of one HTTP/2 connection over kernel TCP
+    /// Use gRPC (tonic) on one HTTP/2 connection over kernel TCP with CUBIC
     GrpcCubic,
     GrpcBbr,
-    /// quinn 0.11
+    /// Use the quinn 0.11 QUIC library with CUBIC
     QuinnCubic,
     QuinnBbr,
-    /// s2n-quic
+    /// Use the s2n-quic library with CUBIC
     S2nCubic,
     S2nBbr,
 }

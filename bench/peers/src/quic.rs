@@ -28,7 +28,7 @@ pub(crate) fn socket(address: SocketAddr) -> Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Wildcard address that senders bind to.
+/// Wildcard address to which the benchmark's QUIC clients bind.
 pub(crate) const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 pub(crate) async fn serve(

@@ -24,7 +24,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use crate::AcpController;
 use crate::certificate::{self, NAME, Secret};
 
-/// A listener whose connections use `congestion`.
+/// Opens a TCP listener whose connections use the given congestion control algorithm.
 pub(crate) fn listen(congestion: AcpController, address: SocketAddr) -> Result<TcpListener> {
     let socket = socket(congestion, address)?;
     socket.set_reuse_address(true)?;
@@ -33,7 +33,7 @@ pub(crate) fn listen(congestion: AcpController, address: SocketAddr) -> Result<T
     Ok(TcpListener::from_std(socket.into())?)
 }
 
-/// A connection that uses `congestion`.
+/// Opens a TCP connection with the given congestion control algorithm.
 pub(crate) async fn connect(congestion: AcpController, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::from_std_stream(socket(congestion, to)?.into());
     let stream = socket.connect(to).await?;
@@ -85,7 +85,7 @@ pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -
     sender::run(OverStreams(connections), arguments).await
 }
 
-/// Dials a connection for each stream.
+/// Opens a separate TCP and TLS connection for each stream of the benchmark workload.
 #[derive(Clone)]
 struct Connections {
     congestion: AcpController,

@@ -14,7 +14,7 @@ use crate::fleet::cluster::{Cluster, MemberSite};
 use crate::fleet::peer::etcd::Etcd;
 use crate::fleet::quorum::Quorum as _;
 
-/// Size of each written value.
+/// Size in bytes of the value in each write request.
 pub(super) const VALUE_BYTES: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,8 @@ impl ClientProtocol {
         }
     }
 
-    /// Returns the etcd protocol with the same number of clients per connection.
+    /// Returns the etcd client mode to compare against: gRPC with shared connections if this
+    /// protocol shares them, otherwise gRPC with one connection per client.
     pub(super) fn peer(self) -> Self {
         if self.clients_per_connection() > 1 { Self::GrpcShared } else { Self::Grpc }
     }
@@ -138,7 +139,7 @@ impl LoadTarget {
     }
 }
 
-/// Selects the members that receive requests of this kind.
+/// Returns the addresses to send requests to: the leader for writes, all members for reads.
 fn target_members(kind: RequestKind, all: Vec<SocketAddr>, leader: usize) -> Vec<SocketAddr> {
     match kind {
         RequestKind::Write => vec![all[leader]],

@@ -34,12 +34,13 @@ impl Grpc {
         })
     }
 
-    /// Creates a client with its own key on the same connection.
+    /// Creates an etcd client that shares this connection but reads and writes its own etcd key.
     pub(super) fn share(&self, number: usize) -> Self {
         Self { key: key(number), ..self.clone() }
     }
 
-    /// `PutRequest { key = 1, value = 2 }`.
+    /// Writes `value` to this client's etcd key. `PutRequest` has the key in protobuf field 1 and
+    /// the value in field 2.
     pub(super) async fn put(&mut self, value: &[u8]) -> Result<()> {
         let mut message = BytesMut::new();
         field(&mut message, 1, &self.key);
@@ -47,7 +48,8 @@ impl Grpc {
         self.call(self.put.clone(), &message).await
     }
 
-    /// `RangeRequest { key = 1 }`; linearizable, because `serializable` is not set.
+    /// Reads this client's etcd key, sent as protobuf field 1 of `RangeRequest`. The read is
+    /// linearizable because `serializable` is not set.
     pub(super) async fn range(&mut self) -> Result<()> {
         let mut message = BytesMut::new();
         field(&mut message, 1, &self.key);
@@ -89,7 +91,7 @@ fn key(client: usize) -> Vec<u8> {
     format!("bench-{client:08}").into_bytes()
 }
 
-/// A length-delimited field of protobuf.
+/// Appends `bytes` to `out` as the length-delimited protobuf field `number`.
 fn field(out: &mut BytesMut, number: u8, bytes: &[u8]) {
     out.put_u8(number << 3 | 2);
     let mut len = bytes.len();

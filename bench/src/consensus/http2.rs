@@ -67,7 +67,8 @@ impl Http2 {
     }
 }
 
-/// Performs the HTTP/2 handshake. The stream is corked, so concurrent requests share a write.
+/// Performs the HTTP/2 handshake. Output is buffered, so that concurrent requests share one socket
+/// write.
 pub(super) async fn handshake(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
 ) -> Result<SendRequest<Bytes>> {

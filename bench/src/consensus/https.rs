@@ -19,7 +19,8 @@ use tokio_rustls::client::TlsStream;
 use crate::fleet::cluster::host_name;
 use crate::harness::http::Http;
 
-/// Buffered below TLS, because rustls otherwise reads only 4 KiB per system call.
+/// TLS connection over a buffered socket. Without the buffer, rustls reads only 4 KiB per system
+/// call.
 type Connection = TlsStream<BufReader<TcpStream>>;
 const READ_BYTES: usize = 64 << 10;
 

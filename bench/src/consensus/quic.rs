@@ -21,11 +21,11 @@ use tokio::sync::Mutex;
 
 /// Number of clients multiplexed on one connection.
 pub(super) const CLIENTS_PER_SESSION: usize = 64;
-/// An id that no member of the bench's cluster has.
+/// Member id that the benchmark client presents. No real member of the cluster has this id.
 const OWN_ID: MemberId = MemberId(900);
 const CERTIFICATE_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// Opens QUIC sessions under a member identity.
+/// Opens QUIC sessions to the leader, authenticating as a control-plane member.
 pub(crate) struct Dialer {
     identity: Arc<IdentityStore>,
     host: HostId,
@@ -82,7 +82,7 @@ impl Quic {
 
     /// Proposes `command` and returns the state machine's result.
     pub(crate) async fn propose(&self, command: Command) -> Result<ApplyResult> {
-        // The leader stamps the time itself.
+        // The timestamp is a placeholder, because the leader sets each command's time.
         let envelope =
             Envelope::from_actor(Timestamp(0), Actor::Member(OWN_ID), command).once(fresh_key());
         match self.leader.propose(envelope.encode()?).await? {

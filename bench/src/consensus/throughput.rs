@@ -1,7 +1,7 @@
-//! Write and read throughput compared with etcd.
+//! Compares write and read throughput with etcd.
 //!
-//! Both clusters stay up and are loaded in alternating one-second turns, so that speed changes of a
-//! shared machine affect both equally.
+//! Both clusters stay up, and the load alternates between them every second, so that speed changes
+//! of a shared machine affect both equally.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -35,7 +35,8 @@ const SOME_CLIENTS: usize = 16;
 /// Client count that saturates the CPUs.
 const MANY_CLIENTS: usize = 64;
 const TURN: Duration = Duration::from_secs(1);
-/// Unmeasured load before each turn, which warms connections and lets the other cluster go idle.
+/// Duration of unmeasured load before each one-second measurement. It warms up the connections and
+/// lets the previously measured cluster go idle.
 const WARM_UP: Duration = Duration::from_millis(200);
 
 /// Clients of one cluster and their accumulated measurements.
@@ -51,7 +52,7 @@ struct ClientLoad<'a> {
     written_bytes: u64,
 }
 
-/// Summary of a [`ClientLoad`].
+/// Throughput, latency and resource usage measured for one cluster under client load.
 struct LoadResult {
     kind: RequestKind,
     protocol: ClientProtocol,
@@ -213,8 +214,8 @@ impl LoadResult {
         ms(self.latencies.percentile(percentile))
     }
 
-    /// Records the result. `ours` is the NovaCron protocol in this comparison, since each etcd
-    /// protocol appears in several.
+    /// Adds this result to the report. An etcd result is labeled with `ours`, the NovaCron protocol
+    /// that it is compared with, because etcd is measured again for each protocol.
     fn report(&self, bench: &mut ClusterBench, ours: ClientProtocol) {
         progress(&format!(
             "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of CPU",
@@ -238,7 +239,8 @@ impl LoadResult {
         section.add("written_per_request", self.written_per_request, "bytes");
     }
 
-    /// Records the ratios of this result to `etcd`, with their targets.
+    /// Reports NovaCron's throughput and latency as ratios to the `etcd` result, along with the
+    /// target ratios.
     fn report_ratios(&self, bench: &mut ClusterBench, etcd: &Self) {
         let mut case = self.case();
         case["name"] = json!(format!("{} over etcd", self.kind.name()));

@@ -20,7 +20,7 @@ pub(crate) struct Transfer {
     pub(super) rtt: Samples,
 }
 
-/// Sends on one stream as fast as `system` can.
+/// Measures a single-stream bulk transfer with the transport `system` over the emulated `path`.
 pub(super) fn transfer(
     bench: &TransportBench,
     system: System,
@@ -38,7 +38,7 @@ pub(super) fn transfer(
     let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(path.warm_up());
     let to_us = from_us + micros(window);
-    // Wait for the responses to the last pings of the window.
+    // Wait one RTT for the replies to pings sent at the end of the measurement period.
     thread::sleep(path.rtt());
     let mbps = reported.mbps(0, from_us, to_us).min(path.goodput_max_mbps());
     Ok(Transfer { mbps, rtt: ping.round_trips(from_us, to_us)? })

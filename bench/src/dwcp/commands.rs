@@ -38,7 +38,7 @@ fn measure(bench: &mut TransportBench, path: NetworkPath) -> Result<()> {
     bench.measure(&cell, |bench, system, seed| Ok(once(bench, system, path, seed)?.measurements()))
 }
 
-/// Measurements from one run of one system.
+/// Command latencies and bulk goodput from one run of one transport.
 struct CommandRun {
     idle: CommandLatencies,
     beside: CommandLatencies,
@@ -60,7 +60,7 @@ fn once(
     let end = beside_from + SETTLE + window;
     let plan = SenderPlan {
         bulk: Some(Bulk { streams: 4, span: Span::new(bulk_from, end + SLACK) }),
-        // Commands are sent in the idle phase and in the combined phase.
+        // Send commands in two periods: first on the idle link, later alongside the bulk transfer.
         commands: vec![Span::new(Duration::ZERO, IDLE), Span::new(beside_from, end)],
         ..SenderPlan::default()
     };
@@ -118,9 +118,10 @@ const CELLS: [(f64, u64, f64, f64); 6] = [
 ];
 const IDLE: Duration = Duration::from_secs(3);
 const ALONE: Duration = Duration::from_secs(3);
-/// Length of the combined phase: 1,000 commands, so ten samples lie above the p99 (three with
-/// `--quick`).
+/// Time for which commands are measured alongside bulk traffic. Covers 1,000 commands, so ten
+/// samples lie above the p99 (three with `--quick`).
 const BESIDE: Duration = Duration::from_secs(20);
 const QUICK_BESIDE: Duration = Duration::from_secs(6);
-/// Initial period to ignore, because the first commands open streams or TCP connections.
+/// Time excluded at the start of each command latency measurement, because the first commands must
+/// open streams or TCP connections.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -64,7 +64,8 @@ impl WorkloadRun {
         Ok(this)
     }
 
-    /// Starts a sender and returns its start time in microseconds on the event clock.
+    /// Starts a process that sends `plan`. Returns the timestamp of its `Connected` event, in
+    /// microseconds.
     pub(super) fn send(&mut self, bench: &TransportBench, plan: &SenderPlan) -> Result<u64> {
         let argv = self.system.send(&bench.programs, self.address, &self.dir, plan);
         let log = self.dir.join(format!("send-{}.log", plan.flow));
@@ -77,8 +78,8 @@ impl WorkloadRun {
         })
     }
 
-    /// Waits for all senders to finish and collects the events. `plan_length` is their expected
-    /// duration.
+    /// Waits for all sending processes to finish and collects the logged events. `plan_length` is
+    /// the time for which they are expected to send.
     pub(super) fn finish(&mut self, plan_length: Duration) -> Result<EventLog> {
         for sender in &mut self.senders {
             sender.wait_for(plan_length + END_LIMIT, |event| match event {
@@ -160,12 +161,14 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    /// Returns the bytes received from a flow within a window and the seconds they span. Counts
-    /// only whole reporting intervals.
+    /// Returns the bytes that the server received from `flow` between `from_us` and `to_us`, and
+    /// the seconds over which they arrived. Counts only whole intervals between the server's
+    /// reports.
     pub(super) fn received(&self, flow: u8, from_us: u64, to_us: u64) -> (u64, f64) {
         let marks: Vec<(u64, u64)> = self.arrivals(flow);
         let mut counted = marks.iter().filter(|(at, _)| (from_us..=to_us).contains(at));
-        // The bytes of the first sample arrived before its timestamp, so skip them.
+        // Each report counts the bytes since the previous one. Skip the first report's bytes, which
+        // may have arrived before `from_us`.
         let Some((began, _)) = counted.next() else { return (0, 0.0) };
         let (mut bytes, mut end) = (0, *began);
         for (at, more) in counted {
@@ -175,7 +178,8 @@ impl EventLog {
         (bytes, (end - began) as f64 / 1e6)
     }
 
-    /// Returns a flow's goodput within a window in Mbit/s, or 0 if no data arrived.
+    /// Returns the goodput of `flow` between `from_us` and `to_us` in Mbit/s, or 0 if no data
+    /// arrived.
     pub(super) fn mbps(&self, flow: u8, from_us: u64, to_us: u64) -> f64 {
         let (bytes, seconds) = self.received(flow, from_us, to_us);
         if seconds > 0.0 { bytes as f64 * 8.0 / 1e6 / seconds } else { 0.0 }
@@ -190,7 +194,7 @@ impl EventLog {
         self.events.iter().filter_map(of_flow).collect()
     }
 
-    /// Latencies of the commands that were sent within a window.
+    /// Returns the latencies of the commands sent between `from_us` and `to_us`.
     pub(super) fn commands(&self, from_us: u64, to_us: u64) -> CommandLatencies {
         let mut commands = CommandLatencies::default();
         let (mut one_way, mut round_trip) = (Vec::new(), Vec::new());
@@ -204,7 +208,8 @@ impl EventLog {
                 }
                 Event::Unanswered { sent_us } if (from_us..to_us).contains(sent_us) => {
                     commands.unanswered += 1;
-                    // Count the timeout as a lower bound on the latency.
+                    // An unanswered command took at least the response timeout, so record the
+                    // timeout as its latency.
                     one_way.push(UNANSWERED);
                     round_trip.push(UNANSWERED);
                 }
@@ -217,7 +222,7 @@ impl EventLog {
     }
 }
 
-/// Latencies of commands.
+/// One-way and round-trip latencies of the benchmark's command messages.
 #[derive(Debug, Default)]
 pub(crate) struct CommandLatencies {
     pub(super) one_way: Samples,
@@ -227,9 +232,10 @@ pub(crate) struct CommandLatencies {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const START_LIMIT: Duration = Duration::from_secs(20);
-/// At 5 % loss and 300 ms a handshake may need several tries.
+/// Connection timeout. At 5 % loss and 300 ms RTT, a handshake may need several retransmissions.
 const CONNECT_LIMIT: Duration = Duration::from_secs(40);
-/// Time allowed for a sender to exit after its plan ends, including waiting for responses.
+/// Extra time for a sending process to finish after its scheduled traffic ends, including the wait
+/// for outstanding responses.
 const END_LIMIT: Duration = Duration::from_secs(20);
 /// Latency recorded for a command without a response; equals the sender's timeout.
 const UNANSWERED: Duration = Duration::from_secs(5);

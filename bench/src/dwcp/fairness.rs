@@ -78,7 +78,8 @@ fn against_cubic(bench: &TransportBench, system: System, seed: u64) -> Result<Ve
     ])
 }
 
-/// Runs staggered flows of one system and measures the second half of the run.
+/// Measures fairness among `flows` flows of the same transport, started 500 ms apart. Only the
+/// second half of the run counts.
 fn among_themselves(
     bench: &TransportBench,
     system: System,
@@ -147,7 +148,7 @@ fn jain(shares: &[f64]) -> f64 {
     if squares > 0.0 { sum * sum / (shares.len() as f64 * squares) } else { 0.0 }
 }
 
-/// Systems measured with `--quick`: those that saturate the path.
+/// Transports whose fairness is measured with `--quick`: those that can saturate the link.
 const QUICK: [System; 3] = [System::Novacron, System::TcpBbr, System::QuinnBbr];
 const STAGGER: Duration = Duration::from_millis(500);
 const LATE_FOR: Duration = Duration::from_secs(10);

@@ -15,7 +15,8 @@ pub(crate) struct NetworkPath {
     pub(super) rate_mbps: f64,
     pub(super) rtt_ms: u64,
     pub(super) loss_percent: f64,
-    /// Drop-tail buffer in bandwidth-delay products, 64 KiB at least.
+    /// Size of the drop-tail queue as a multiple of the bandwidth-delay product. The queue is never
+    /// smaller than 64 KiB.
     pub(super) buffer_bdp: f64,
 }
 
@@ -54,7 +55,8 @@ impl NetworkPath {
         Duration::from_secs(2) + self.rtt() * 20
     }
 
-    /// Flow control window that never limits throughput: three times the BDP plus queue size.
+    /// Returns a flow control window that never limits throughput: three times the sum of the
+    /// bandwidth-delay product and the queue size.
     pub(super) fn window_bytes(self) -> u32 {
         window_bytes(self.rate_mbps, self.rtt(), self.buffer_bdp)
     }
@@ -65,8 +67,8 @@ impl NetworkPath {
         mbps / payload_mbps(self.rate_mbps)
     }
 
-    /// Upper bound on goodput. A measurement can exceed it if data blocked by an earlier loss is
-    /// released within the window.
+    /// Returns the highest goodput that this path can sustain. A raw measurement can exceed it by
+    /// counting data that arrived earlier but was held back by a lost packet.
     pub(super) fn goodput_max_mbps(self) -> f64 {
         payload_mbps(self.rate_mbps) * (1.0 - self.loss_percent / 100.0)
     }
@@ -90,7 +92,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates the link. All systems of a run use the same `seed`, so that their losses are comparable.
+    /// Creates the emulated link. Transports under comparison get the same `seed`, so that they see
+    /// comparable packet loss.
     pub(super) fn create(config: LinkConfig, seed: u64) -> Result<Self> {
         node::require_tun()?;
         let emulator = Setup::symmetric(config, seed).create()?;

@@ -1,7 +1,8 @@
 //! Measures the goodput and CPU time per gigabyte of one encrypted session on loopback with MTU
 //! 1500.
 //!
-//! Each system uses its default windows, because larger windows only cause CPU cache misses.
+//! Each transport keeps its default flow control windows, because larger ones only cause CPU cache
+//! misses on loopback.
 
 use std::thread;
 use std::time::Duration;

@@ -26,7 +26,8 @@ pub(crate) struct NodePair {
     pub(super) server: Node,
 }
 
-/// Private loopback interface with MTU 1500. It exists as long as its holder process.
+/// Loopback interface with MTU 1500 in a private network namespace, which a sleeping child process
+/// keeps alive.
 #[derive(Debug)]
 pub(crate) struct Loopback {
     node: Node,
@@ -62,7 +63,8 @@ impl Loopback {
 }
 
 impl Node {
-    /// Raises the TCP buffer limits above every measured window and disables the TCP metrics cache.
+    /// Raises the TCP buffer limits so that they do not limit throughput, and stops the kernel from
+    /// reusing TCP metrics of earlier connections.
     pub(super) fn tune_tcp(&self) -> Result<()> {
         let mut script = String::new();
         for (name, value) in TCP_SETTINGS {
@@ -83,7 +85,7 @@ pub(super) fn require_root() -> Result<()> {
     Ok(())
 }
 
-/// Emulated links need TUN devices.
+/// Fails if `/dev/net/tun`, which emulated links need, is missing.
 pub(super) fn require_tun() -> Result<()> {
     let found = fs::metadata("/dev/net/tun").is_ok();
     ensure!(found, "/dev/net/tun is missing: load the kernel's `tun` module (modprobe tun)");
@@ -96,7 +98,8 @@ fn quoted(path: &Path) -> Result<String> {
     Ok(format!("'{text}'"))
 }
 
-/// 128 MiB is at least three times the data in flight at 500 Mbit/s and 300 ms RTT.
+/// TCP sysctls for the benchmark. The 128 MiB buffer limit is at least three times the data in
+/// flight at 500 Mbit/s and 300 ms RTT.
 const TCP_SETTINGS: [(&str, &str); 3] = [
     ("tcp_rmem", "4096 131072 134217728"),
     ("tcp_wmem", "4096 65536 134217728"),

@@ -24,13 +24,13 @@ use novacron_workload::{
 /// Role of a NovaCron workload process.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PeerRole {
-    /// Receive bulk data and respond to commands
+    /// Run the benchmark server, which receives bulk data and responds to commands
     Serve(ServeArguments),
-    /// Send the configured workload
+    /// Send bulk data and commands to the benchmark server
     Send {
         #[command(flatten)]
         arguments: SendArguments,
-        /// Traffic class for bulk data
+        /// Send the bulk data in the given traffic class
         #[arg(long, default_value = "bulk", value_parser = class)]
         class: TrafficClass,
     },
@@ -111,7 +111,8 @@ async fn send(arguments: &SendArguments, class: TrafficClass) -> Result<()> {
     sender::run(HostSender { session, class }, arguments).await
 }
 
-/// Uses long timeouts, because lossy links are part of the benchmark.
+/// Returns endpoint options with long timeouts, so that sessions survive the benchmark's lossy
+/// links.
 fn options() -> EndpointOptions {
     EndpointOptions {
         connect_timeout: Duration::from_secs(30),
@@ -121,7 +122,7 @@ fn options() -> EndpointOptions {
     }
 }
 
-/// The sending end of a session.
+/// Sends the benchmark workload over a NovaCron session, authenticated as a host.
 #[derive(Debug, Clone)]
 struct HostSender {
     session: Session,
@@ -204,6 +205,7 @@ fn host_dir(flow: u8) -> String {
 }
 
 const MEMBER: MemberId = MemberId(1);
-/// Number of host identities to create, which limits the concurrent senders.
+/// Number of host certificates to issue. Each sending process needs its own, so this limits the
+/// concurrent flows.
 const HOSTS: u8 = 16;
 const DAY: Duration = Duration::from_secs(86_400);

@@ -70,7 +70,7 @@ fn send(to: SocketAddr, length: Duration) -> Result<()> {
         socket.send(&datagram)?;
         due += PING_EVERY;
     }
-    // The receiver exits on its read timeout.
+    // The receiving thread exits once no ping reply has arrived for `TIMEOUT`.
     let _ = receiver.join();
     let lost = open.lock().unwrap_or_else(PoisonError::into_inner);
     lost.iter().for_each(|sent_us| Event::Unanswered { sent_us: *sent_us }.emit());
@@ -123,7 +123,7 @@ impl Ping {
         Ok(Self { _server: server, sender })
     }
 
-    /// Returns the RTTs of pings sent within the window, excluding lost pings.
+    /// Returns the RTTs of pings sent between `from_us` and `to_us`, excluding lost pings.
     pub(super) fn round_trips(&self, from_us: u64, to_us: u64) -> Result<Samples> {
         let reported = EventLog { events: self.sender.events()? };
         let answered = reported.events.iter().filter_map(|event| match event {

@@ -1,4 +1,4 @@
-//! Saved measurements and the labels of their cases.
+//! Records of the benchmark results file, and labels that describe their link parameters.
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -18,7 +18,8 @@ impl ResultRecord {
     }
 }
 
-/// Formats a case as, for example, `100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP`.
+/// Formats a benchmark case's parameters, for example as `100 Mbit/s, 150 ms, loss 1 %, buffer 1
+/// BDP`.
 pub(super) fn label(case: &Map<String, Value>) -> String {
     let mut parts = Vec::new();
     let known = [

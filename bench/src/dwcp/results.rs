@@ -268,7 +268,8 @@ fn cases(records: &[&ResultRecord]) -> Vec<String> {
 
 const OURS: &str = "novacron";
 
-/// Returns the parts of `label` that are not common to all labels.
+/// Shortens a comma-separated chart `label` by removing the parts that every label in `all`
+/// contains.
 fn distinct_parts(label: &str, all: &[String]) -> String {
     let is_shared = |part: &&str| {
         all.len() > 1 && all.iter().all(|other| other.split(", ").any(|theirs| theirs == *part))

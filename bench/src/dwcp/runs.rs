@@ -17,9 +17,10 @@ pub(super) type Measurement = (&'static str, f64, &'static str);
 pub(super) struct ComparisonCase<'a> {
     pub(super) case: Value,
     pub(super) systems: &'a [System],
-    /// Link rate, or infinity if the case is CPU-bound.
+    /// Link rate in Mbit/s, which determines how many runs execute in parallel. Infinity makes
+    /// CPU-bound runs execute one at a time.
     pub(super) rate_mbps: f64,
-    /// Values recorded for a failed run.
+    /// Values to record in place of measurements when a run fails, such as zero goodput.
     pub(super) failed: &'a [Measurement],
 }
 
@@ -28,7 +29,8 @@ pub(super) struct ComparisonCase<'a> {
 pub(super) struct Schedule {
     pub(super) runs: usize,
     pub(super) peer_runs: usize,
-    /// Maximum total rate of the links measured concurrently. A single link may exceed it.
+    /// Maximum combined rate of the emulated links that run in parallel, in Mbit/s. A faster link
+    /// runs alone.
     pub(super) side_by_side_mbps: f64,
     /// Maximum attempts for a run disturbed by CPU steal.
     pub(super) attempts: usize,
@@ -37,20 +39,21 @@ pub(super) struct Schedule {
 /// Result of one attempt at a benchmark run.
 #[derive(Debug)]
 pub(super) struct Attempt {
-    /// `None` if the attempt failed.
+    /// The measured values, or `None` if the benchmark attempt failed.
     pub(super) measurements: Option<Vec<Measurement>>,
     /// CPU steal time during the attempt. Steal also stalls the emulated link.
     pub(super) steal_percent: f64,
 }
 
-/// Runs with more CPU steal than this are repeated.
+/// Percentage of CPU steal time above which a benchmark run is repeated.
 const STEAL_PERCENT_MAX: f64 = 1.0;
 
-/// Slower links cost as much CPU as this rate, because each packet then causes a wakeup.
+/// Minimum rate assumed per link when deciding how many links to run in parallel. Slower links use
+/// no less CPU, because each of their packets causes a separate wakeup.
 const RATE_MBPS_MIN: f64 = 40.0;
 
 impl Schedule {
-    /// Calls `once` for every run of every system.
+    /// Calls `once` for each repetition of each transport in `cell`, and collects the measurements.
     pub(super) fn run(
         self,
         cell: &ComparisonCase<'_>,
@@ -77,7 +80,8 @@ impl Schedule {
         })
     }
 
-    /// Selects an attempt by CPU steal alone, so that retries do not bias the result.
+    /// Retries a measurement while CPU steal time is high, and returns the attempt with the least
+    /// steal. The measured values do not affect the choice, so retries add no bias.
     fn least_disturbed(self, attempt: impl Fn() -> Attempt) -> Attempt {
         let mut least = attempt();
         for _ in 1..self.attempts {

@@ -11,10 +11,10 @@ use novacron_workload::arguments::Bulk;
 
 use super::programs::Programs;
 
-/// Workload for one sender.
+/// The bulk data and commands that one benchmark client sends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SenderPlan {
-    /// Flow ID that distinguishes the senders of one server.
+    /// ID by which the benchmark server tells this client's traffic from that of other clients.
     pub(super) flow: u8,
     pub(super) bulk: Option<Bulk>,
     pub(super) commands: Vec<Span>,
@@ -31,18 +31,18 @@ impl SenderPlan {
 /// A transport with its congestion control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum System {
-    /// NovaCron's transport (DWCP)
+    /// Use NovaCron's transport (DWCP)
     Novacron,
-    /// Kernel TCP and TLS 1.3, a connection per stream
+    /// Use kernel TCP with CUBIC and TLS 1.3, with one connection per stream
     TcpCubic,
     TcpBbr,
-    /// gRPC (tonic) on one connection over kernel TCP
+    /// Use gRPC (tonic) on one kernel TCP connection with CUBIC
     GrpcCubic,
     GrpcBbr,
-    /// quinn 0.11
+    /// Use the quinn 0.11 QUIC library with CUBIC
     QuinnCubic,
     QuinnBbr,
-    /// s2n-quic
+    /// Use the s2n-quic library with CUBIC
     S2nCubic,
     S2nBbr,
 }
@@ -82,7 +82,7 @@ impl System {
         argv
     }
 
-    /// Builds a sender's command line.
+    /// Builds the command line of a benchmark client that sends `plan`.
     pub(super) fn send(
         self,
         programs: &Programs,

@@ -1,4 +1,5 @@
-//! Formats one case as a terminal table that compares NovaCron with the best baseline.
+//! Formats the results of one benchmark case as a terminal table that compares NovaCron with the
+//! best other transport.
 
 use std::fmt::Write as _;
 
@@ -12,7 +13,7 @@ use crate::harness::report::number;
 /// Units for which lower values are better.
 const LESS_IS_BETTER: [&str; 3] = ["ms", "CPU s/GB", "s"];
 
-/// Formats a case as a heading and one row per system.
+/// Formats the results of a benchmark case as a heading and one row per transport.
 pub(super) fn case(case: &Value, medians: &[Median]) -> String {
     let mut metrics: Vec<(&str, &str)> = Vec::new();
     let mut systems: Vec<System> = Vec::new();
@@ -59,7 +60,8 @@ pub(super) fn run(measurements: &[Measurement]) -> String {
     shown.collect::<Vec<_>>().join(", ")
 }
 
-/// Hides the percentiles that are recorded only for plots.
+/// Whether `metric` appears in terminal output. Percentiles that are recorded only for plots do
+/// not.
 fn is_shown(metric: &str) -> bool {
     let is_of_plot = PERCENTILES.iter().any(|(_, name)| *name == metric);
     !is_of_plot || ["one_way_p50", "one_way_p99"].contains(&metric)
@@ -75,7 +77,8 @@ fn best_peer(medians: &[Median], metric: &str, unit: &str) -> Option<f64> {
     }
 }
 
-/// Formats a case as, for example, `goodput rate_mbps=100 rtt_ms=50`.
+/// Formats a benchmark case's name and parameters, for example as `goodput rate_mbps=100
+/// rtt_ms=50`.
 pub(super) fn heading(case: &Value) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut heading = case.get("name").map(text).unwrap_or_default();

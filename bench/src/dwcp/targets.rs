@@ -26,7 +26,8 @@ enum Bound {
 }
 
 impl Bound {
-    /// Margin to the bound; negative if the bound is violated.
+    /// Returns the amount by which `measured` beats this performance target; negative if the target
+    /// is missed.
     fn slack(self, measured: f64) -> f64 {
         match self {
             Self::AtLeast(bound) => measured - bound,
@@ -35,7 +36,7 @@ impl Bound {
     }
 }
 
-/// Renders a Markdown table of all targets that have NovaCron results.
+/// Renders a Markdown table of the performance targets for which NovaCron has been measured.
 pub(super) fn table(records: &[ResultRecord]) -> String {
     let mut table =
         "| metric | worst case | measured | target | |\n|---|---|--:|--:|---|".to_owned();
@@ -161,7 +162,8 @@ impl Cells<'_> {
         worst_of(checks)
     }
 
-    /// Finds the worst ratio of NovaCron to the best of `peers` in the same case.
+    /// Divides NovaCron's `metric` by that of the best transport in `peers` for each benchmark
+    /// case, and returns the worst ratio.
     fn worst_ratio(
         &self,
         description: &'static str,
@@ -186,7 +188,8 @@ impl Cells<'_> {
         worst_of(checks)
     }
 
-    /// Finds the worst ratio between two NovaCron metrics of the same case.
+    /// Divides NovaCron's `metric` by its metric `of` for each benchmark case, and returns the
+    /// lowest ratio.
     fn worst_of_itself(
         &self,
         description: &'static str,
@@ -211,7 +214,8 @@ impl Cells<'_> {
     }
 }
 
-/// Selects the smallest relative margin, because bounds differ between cases.
+/// Returns the result that does worst against its performance target. Margins are compared as
+/// fractions of the target, because targets differ between benchmark cases.
 fn worst_of(checks: impl Iterator<Item = TargetCheck>) -> Option<TargetCheck> {
     let left = |check: &TargetCheck| match check.bound {
         Bound::AtLeast(bound) | Bound::AtMost(bound) => check.bound.slack(check.measured) / bound,

@@ -18,7 +18,8 @@ use super::link::{Network, payload_mbps, window_bytes};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::{SenderPlan, System};
 
-/// Replays evenly spaced runs from each file, because adjacent runs were recorded on the same trip.
+/// Measures goodput on a few recordings from each bandwidth trace file. The recordings are spread
+/// across the file, because adjacent ones were made on the same trip and are similar.
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let Some(dir) = bench.traces.clone() else {
         bail!(
@@ -52,7 +53,7 @@ fn files(dir: &Path) -> Result<Vec<std::path::PathBuf>> {
     Ok(files)
 }
 
-/// Selects up to `count` evenly spaced runs.
+/// Selects up to `count` evenly spaced recordings from a bandwidth trace.
 fn spread(runs: &[Run], count: usize) -> Vec<&Run> {
     let step = runs.len().div_ceil(count.max(1)).max(1);
     runs.iter().skip(step / 2).step_by(step).take(count).collect()
@@ -76,7 +77,8 @@ fn mean_mbps(trace: &Run) -> f64 {
     trace.rate().mean().unwrap_or_default() as f64 / 1e6
 }
 
-/// Measures goodput and its share of the trace's capacity over the same period.
+/// Measures goodput while replaying `trace`, both in Mbit/s and as a percentage of the bandwidth
+/// available during the measurement.
 fn once(
     bench: &TransportBench,
     trace: &Run,
@@ -94,7 +96,8 @@ fn once(
     let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(WARM_UP);
     let (bytes, seconds) = reported.received(0, from_us, from_us + micros(window));
-    // Shift the window by the one-way delay to get the send times.
+    // Data was transmitted half an RTT before it was received, so compute the link's capacity for a
+    // period that starts that much earlier.
     let from = (began + WARM_UP).saturating_sub(RTT / 2);
     let offered = rate.bytes_between(from, from + Duration::from_secs_f64(seconds));
     let offered = payload_mbps(offered.unwrap_or_default() as f64);
@@ -104,7 +107,7 @@ fn once(
 
 const RTT: Duration = Duration::from_millis(50);
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Minimum run length, so that a trace does not repeat during a measurement.
+/// Minimum length of a bandwidth recording, so that it does not loop during a measurement.
 const TRACE_SECONDS_MIN: u64 = 60;
 
 #[cfg(test)]

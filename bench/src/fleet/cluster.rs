@@ -39,7 +39,8 @@ pub(crate) struct Cluster {
 pub(crate) struct ClusterOptions {
     pub(crate) hosts: u32,
     pub(crate) hypervisor: Hypervisor,
-    /// Relay for all traffic to members.
+    /// Optional UDP relay in front of the control-plane members, for injecting delay and
+    /// partitions.
     pub(crate) switch: Option<Switch>,
 }
 
@@ -212,7 +213,7 @@ fn prepare_agent(dir: &Path, number: u32, hypervisor: Hypervisor) -> Result<Path
     Ok(config)
 }
 
-/// Enrols all agents, a few at a time; fails with the first failure.
+/// Joins all agents to the cluster, a few at a time. Returns the first error.
 fn enrol(agent: &Path, configs: &[PathBuf], token: &str) -> Result<()> {
     let left = Mutex::new(configs.iter());
     let next = || left.lock().expect("no enroller panics with the lock").next();

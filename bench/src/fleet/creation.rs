@@ -20,13 +20,13 @@ use crate::harness::progress;
 use crate::harness::samples::{Samples, ms};
 use crate::harness::usage::BackgroundLoad;
 
-/// Which members the client talks to.
+/// The control-plane members to which the benchmark client connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Via {
     /// Requests rotate over all members and events come from a follower, as for a client that does
     /// not know the leader.
     Any,
-    /// Requests and events through the leader only.
+    /// The client sends all requests to the leader and receives its events from the leader.
     Leader,
 }
 
@@ -74,7 +74,8 @@ fn measure(bench: &mut ClusterBench, via: Via) -> Result<()> {
     }));
     let mut section = bench.report.section("novacron", case);
     section.add_latency("create_to_running", &ends.from_due, Some(GOAL_MS));
-    // Comparing the first and last third shows whether latency grows with fleet size.
+    // Comparing the first and last third of the create requests shows whether latency grows with
+    // the number of VMs.
     section.add("first_third_p99", ms(ends.first_third.percentile(99)), "ms");
     section.add("last_third_p99", ms(ends.last_third.percentile(99)), "ms");
     section.add_latency("accepted_to_running", &ends.from_accepted, Some(GOAL_MS));
@@ -119,7 +120,8 @@ fn collect(
                 let Some(create) = open.remove(&ended.operation) else { continue };
                 if ended.outcome == OperationResult::Done {
                     from_due.push((create.due, ended.at.saturating_duration_since(create.due)));
-                    // The event can arrive before the HTTP response, which counts as zero latency.
+                    // The completion event can arrive before the HTTP response that accepts the
+                    // request; record zero latency in that case.
                     from_accepted.push(ended.at.saturating_duration_since(create.answered));
                 }
             }
@@ -177,5 +179,6 @@ const RATE: u32 = 50;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Target p99 latency from request to running VM.
 const GOAL_MS: f64 = 100.0;
-/// Time after the last request at which unfinished VMs count as not running.
+/// Time to wait for VM creations after the last request. VMs that take longer are reported as not
+/// running.
 const END_WITHIN: Duration = Duration::from_secs(30);

@@ -2,9 +2,9 @@
 //! acknowledged write, and the pause caused by a leadership transfer.
 //!
 //! After the fault, an independent write starts every [`PROBE_EVERY`], alternating between the
-//! survivors. The first acknowledgement ends the round, so client backoff and requests lost with
-//! the leader do not affect the result. The failed member recovers and catches up before the next
-//! round.
+//! surviving members. The first acknowledgement ends the measurement, so client backoff and
+//! requests lost with the leader do not affect the result. The failed member recovers and catches
+//! up before the next fault.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -156,7 +156,7 @@ fn measure(
     let mut outages = Vec::new();
     let disturbance = BackgroundLoad::begin(&quorum.pids())?;
     for round in 1..=rounds {
-        // Give restarted members of either system time to reconnect.
+        // Give the member that failed in the previous iteration time to reconnect.
         thread::sleep(SETTLE);
         let outage = one_round(quorum, round as u64, loss)?;
         let how = loss.name();
@@ -198,7 +198,8 @@ fn one_round(quorum: &mut impl Quorum, round: u64, loss: LeaderFault) -> Result<
     outage
 }
 
-/// Starts writes until one is acknowledged, and returns the time since `lost`.
+/// Sends writes to the surviving members until one is acknowledged. Returns the time from the
+/// leader's failure at `lost` to that acknowledgement.
 fn probe(quorum: &impl Quorum, survivors: &[usize], lost: Instant, round: u64) -> Result<Duration> {
     let (acknowledged_tx, acknowledged) = channel();
     let mut probes: Vec<JoinHandle<()>> = Vec::new();
@@ -275,7 +276,8 @@ fn measure_transfer(bench: &mut ClusterBench, cluster: &Cluster, rounds: usize) 
     Ok(())
 }
 
-/// One closed-loop write client per member.
+/// Background clients, one per member, that each send a write as soon as their previous one
+/// completes.
 struct BackgroundWriters {
     is_on: Arc<AtomicBool>,
     clients: Vec<JoinHandle<(Vec<Instant>, u64)>>,
@@ -316,14 +318,16 @@ impl BackgroundWriters {
 }
 
 const PROBE_EVERY: Duration = Duration::from_millis(20);
-/// 15 s of probes, enough for several elections in either system.
+/// Maximum writes attempted after a leader failure. At one per 20 ms they span 15 s, enough for
+/// several elections in NovaCron or etcd.
 const PROBES_MAX: u32 = 750;
 const SETTLE: Duration = Duration::from_secs(2);
 /// RTT between members in the WAN case.
 const WAN_RTT: Duration = Duration::from_millis(100);
 const RTT_ADAPTATION_TIME: Duration = Duration::from_secs(5);
 const AROUND_TRANSFER: Duration = Duration::from_millis(500);
-/// Target p99 outages for LAN failover, WAN failover and leadership transfer.
+/// Target p99 write outage after a leader failure on a LAN, in ms. The next two constants cover a
+/// WAN and a leadership transfer.
 const GOAL_MS: f64 = 500.0;
 const GOAL_FAR_MS: f64 = 5_000.0;
 const GOAL_TRANSFER_MS: f64 = 100.0;

@@ -17,7 +17,8 @@ use crate::harness::progress;
 use crate::harness::report::Section;
 use crate::harness::usage::{BackgroundLoad, Cpu, Memory};
 
-/// Measures one agent with 0 to 1,000 VMs, and node_exporter for comparison.
+/// Measures the memory and CPU usage of one agent with 0 to 1,000 VMs, and the memory of
+/// node_exporter for comparison.
 pub(super) fn agent(bench: &mut ClusterBench) -> Result<()> {
     progress("agent: starting 3 members and a host");
     let cluster = Cluster::start(bench, "agent", 1)?;
@@ -62,7 +63,7 @@ pub(super) fn agent(bench: &mut ClusterBench) -> Result<()> {
     measure_agent(bench, &cluster, "test:///", VMS, 60.0)
 }
 
-/// Measures an idle agent that manages `vms` VMs.
+/// Measures the memory and CPU usage of an idle agent that manages `vms` VMs.
 fn measure_agent(
     bench: &mut ClusterBench,
     cluster: &Cluster,
@@ -84,7 +85,8 @@ fn measure_agent(
     Ok(())
 }
 
-/// Measures three members with 100 hosts and 1,000 VMs.
+/// Measures the memory and CPU usage of three control-plane members that manage 100 hosts and 1,000
+/// VMs.
 pub(super) fn members(bench: &mut ClusterBench) -> Result<()> {
     progress(&format!("members: starting 3 members and {HOSTS} hosts"));
     let cluster = Cluster::start(bench, "members", HOSTS)?;
@@ -123,7 +125,8 @@ pub(super) fn members(bench: &mut ClusterBench) -> Result<()> {
     Ok(())
 }
 
-/// Creates the VMs numbered `vms` through all members and waits until all VMs are running.
+/// Creates one VM per number in `vms`, spreading the requests over all members, and waits until all
+/// VMs are running.
 fn create(cluster: &Cluster, vms: Range<u32>) -> Result<()> {
     let load = OpenLoop { per_second: CREATES_PER_SECOND, count: vms.len() };
     let creates = load.run(|number| {
@@ -208,9 +211,10 @@ fn mib(bytes: u64) -> f64 {
 
 const HOSTS: u32 = 100;
 const VMS: u32 = 1_000;
-/// CPU target in seconds per minute, equal to 1 % of one CPU.
+/// Target limit for the agent's CPU usage, in CPU seconds per minute; equal to 1 % of one CPU.
 const AGENT_CPU_MAX: f64 = 0.6;
 const CREATES_PER_SECOND: u32 = 50;
-/// Time for connection setup and the first telemetry batch to complete.
+/// Delay before measuring resource usage, so that agents have connected and sent their first
+/// metrics.
 const SETTLE: Duration = Duration::from_secs(15);
 const RUN_WITHIN: Duration = Duration::from_secs(120);

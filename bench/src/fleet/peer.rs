@@ -1,4 +1,4 @@
-//! Obtains third-party programs from Debian packages as baselines.
+//! Obtains third-party programs, such as etcd, from Debian packages for comparison with NovaCron.
 //!
 //! A program on `PATH` is used directly. Otherwise its package is unpacked without installing it,
 //! because installation would start a service.
@@ -15,7 +15,8 @@ use crate::harness::progress;
 pub(crate) mod etcd;
 pub(super) mod node_exporter;
 
-/// Returns a baseline program's path and version, or prints a warning and returns `None`.
+/// Returns the path and version of a third-party `program`. Prints a warning and returns `None` if
+/// its package cannot be fetched.
 fn obtain(target: &Path, package: &str, program: &str) -> Option<(PathBuf, String)> {
     let found = installed(program).or_else(|| match unpacked(target, package, program) {
         Ok(path) => Some(path),

@@ -16,7 +16,8 @@ use anyhow::{Context, Result};
 
 use crate::harness::machine::free_address;
 
-/// Relay with one port per member. Its threads exit after it is dropped.
+/// UDP relay with one port per control-plane member, for injecting delay and partitions. Dropping
+/// the relay stops its threads.
 #[derive(Debug, Default)]
 pub(crate) struct Switch {
     relay: Arc<Relay>,
@@ -60,7 +61,7 @@ impl Switch {
         Ok(address)
     }
 
-    /// Sets the one-way delay.
+    /// Sets the one-way delay that the relay adds to each packet.
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.relay.state().delay = delay;
     }
@@ -110,7 +111,8 @@ impl Relay {
         });
     }
 
-    /// Calls `take` with every packet and its sender until the switch is gone.
+    /// Calls `take` with each packet received on `socket` and its source address, until the relay
+    /// shuts down.
     fn receive(&self, socket: &UdpSocket, mut take: impl FnMut(Vec<u8>, SocketAddr)) {
         let mut buffer = vec![0; DATAGRAM_MAX];
         while !self.is_closed.load(Ordering::Relaxed) {
@@ -145,7 +147,7 @@ fn open(address: SocketAddr) -> Result<Arc<UdpSocket>> {
     Ok(Arc::new(socket))
 }
 
-/// Sends queued packets in order, each at its due time.
+/// Sends queued packets in order, each after its injected delay has elapsed.
 fn deliver(sent: &Receiver<DelayedPacket>) {
     for packet in sent {
         thread::sleep(packet.due.saturating_duration_since(Instant::now()));

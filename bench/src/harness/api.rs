@@ -29,7 +29,7 @@ use crate::harness::http::Http;
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     http: Http,
-    /// `https://address:port/api/v1` of each member.
+    /// Base URL of each member's API, in the form `https://address:port/api/v1`.
     members: Vec<String>,
 }
 

@@ -8,7 +8,7 @@ use plotters::prelude::*;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct BarGroup {
     pub(crate) label: String,
-    /// Pairs of (system, value).
+    /// One (system name, measured value) pair per bar.
     pub(crate) bars: Vec<(String, f64)>,
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn bars(title: &str, unit: &str, groups: &[BarGroup]) -> Result<Strin
             systems.push(system);
         }
     }
-    // Each group has one row per system and an empty row as separator.
+    // Each group of bars takes one row per compared system, plus an empty row as separator.
     let group_rows = systems.len() + 1;
     let rows = group_rows * groups.len();
     let label = |row: &usize| {
@@ -51,7 +51,8 @@ pub(crate) fn bars(title: &str, unit: &str, groups: &[BarGroup]) -> Result<Strin
         chart
             .configure_mesh()
             .disable_y_mesh()
-            // plotters 0.3.7 overflows if an integer axis has zero light lines.
+            // Disable minor grid lines only on the x axis: plotters 0.3.7 overflows if they are
+            // disabled on an integer axis.
             .x_max_light_lines(0)
             .x_desc(unit)
             .y_labels(rows + 1)
@@ -143,7 +144,8 @@ fn swatch((x, y): (i32, i32), series: usize) -> Rectangle<(i32, i32)> {
     Rectangle::new([(x, y - 5), (x + 10, y + 5)], color(series).filled())
 }
 
-/// Upper end of an axis. At least 1, so that the axis is never empty.
+/// Returns the upper limit of a chart axis for `values`: at least 1, so that the axis is never
+/// empty.
 fn largest(values: impl Iterator<Item = f64>) -> f64 {
     values.fold(1.0, f64::max)
 }

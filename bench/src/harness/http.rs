@@ -88,7 +88,9 @@ fn read<T: DeserializeOwned>(
     response.body_mut().read_json().with_context(|| format!("read the response from {url}"))
 }
 
-/// Exceeds the 10 s for which a member retries across leader changes.
+/// HTTP request timeout. Exceeds the 10 s for which a member retries a request during leader
+/// changes.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(15);
-/// Enough idle connections for all load workers, so that no handshake is measured.
+/// Size of the connection pool. Covers all load generator threads, so that measured latencies
+/// include no reconnections.
 const CONNECTIONS_MAX: usize = 128;

@@ -63,8 +63,8 @@ impl OpenLoop {
     }
 }
 
-/// Maximum requests in flight: 0.6 s at 50 per second. Beyond that, the queueing delay counts as
-/// latency.
+/// Number of load generator threads, and thus the maximum requests in flight. At 50 requests per
+/// second this covers a 0.6 s stall; any wait for a free thread counts as latency.
 const WORKERS: usize = 32;
 
 #[cfg(test)]
@@ -82,7 +82,8 @@ mod tests {
         let latency = |exchange: &TimedRequest<()>| exchange.answered - exchange.due;
         let slowest = exchanges.iter().map(latency).max().unwrap();
         assert_eq!(exchanges.len(), 4 * WORKERS);
-        // The last requests were sent by workers that had stalled three times before.
+        // Each worker sends four requests, so its last one waits behind three slow responses. That
+        // wait must count as latency.
         assert!(slowest >= 3 * stall, "{slowest:?}");
     }
 

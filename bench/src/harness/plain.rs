@@ -1,4 +1,5 @@
-//! Derives an unmanaged libvirt domain from a NovaCron VM, as a baseline.
+//! Derives a plain libvirt domain from a NovaCron VM, so that benchmarks can run the same guest
+//! without NovaCron.
 
 use anyhow::{Context, Result};
 use novacron_tests::lab::fleet::Fleet;

@@ -43,7 +43,7 @@ impl Program {
         Ok(())
     }
 
-    /// `kill -9`; returns once the process is gone.
+    /// Kills the process with SIGKILL and waits until it has exited.
     pub(crate) fn kill(&mut self) -> Result<()> {
         let pid = self.daemon.pid();
         self.daemon.kill()?;

@@ -26,7 +26,7 @@ pub(crate) struct ReportEntry {
     goal: Option<Goal>,
 }
 
-/// Target bound for a measurement.
+/// Performance target for a measurement, as an upper or lower bound.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Goal {
     AtMost(f64),
@@ -39,7 +39,7 @@ pub(crate) struct Report {
     entries: Vec<ReportEntry>,
 }
 
-/// Adds results for one system and case to a report.
+/// Adds the results of one system in one benchmark case to a report.
 #[derive(Debug)]
 pub(crate) struct Section<'a> {
     report: &'a mut Report,
@@ -48,7 +48,8 @@ pub(crate) struct Section<'a> {
 }
 
 impl Report {
-    /// Starts a section. `case` is a JSON object whose `name` labels the table rows.
+    /// Starts a report section for the results of `system`. `case` is a JSON object of benchmark
+    /// parameters whose `name` labels the table rows.
     pub(crate) fn section(&mut self, system: &str, case: Value) -> Section<'_> {
         let case = match case {
             Value::Object(case) => case,
@@ -166,7 +167,7 @@ impl Section<'_> {
     }
 }
 
-/// Compares two cases, ignoring their run counts.
+/// Whether two benchmark cases have the same parameters, apart from the number of repetitions.
 fn is_same_case(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     let without_runs = |case: &Map<String, Value>| {
         let mut case = case.clone();
@@ -176,7 +177,7 @@ fn is_same_case(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     without_runs(one) == without_runs(other)
 }
 
-/// Formats a case's name followed by its distinguishing parameters.
+/// Formats a benchmark case's name followed by its distinguishing parameters.
 fn label(case: &Map<String, Value>) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut label = case.get("name").map(text).unwrap_or_default();

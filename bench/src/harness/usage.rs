@@ -70,7 +70,8 @@ impl Cpu {
     }
 }
 
-/// Bytes that a process has sent to disks, or will have when the cache is written back: see proc(5).
+/// Returns the bytes that a process has written to storage, including dirty pages not yet flushed
+/// (`write_bytes` in proc(5)).
 pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
@@ -85,7 +86,8 @@ pub(crate) struct BackgroundLoad {
 }
 
 impl BackgroundLoad {
-    /// Starts measuring. `programs` are the PIDs that belong to the benchmark.
+    /// Starts measuring the CPU usage of unrelated processes. `programs` lists the benchmark's own
+    /// PIDs, which are excluded.
     pub(crate) fn begin(programs: &[u32]) -> Result<Self> {
         Ok(Self { machine: MachineTicks::read()?, ours: ours(programs)? })
     }
@@ -122,7 +124,8 @@ impl MachineTicks {
     fn read() -> Result<Self> {
         let stat = fs::read_to_string("/proc/stat").context("read /proc/stat")?;
         let line = stat.lines().next().and_then(|line| line.strip_prefix("cpu ")).context("cpu")?;
-        // user nice system idle iowait irq softirq steal; guests are in user already.
+        // The first eight `/proc/stat` columns are user, nice, system, idle, iowait, irq, softirq
+        // and steal. Skip the guest columns, whose time is already included in user and nice.
         let ticks: Vec<u64> =
             line.split_ascii_whitespace().take(8).filter_map(|field| field.parse().ok()).collect();
         let all = ticks.iter().sum();

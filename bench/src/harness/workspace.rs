@@ -26,7 +26,8 @@ pub(crate) struct Workspace {
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// Locked by the signal handler until the process exits.
+/// Mutex that the signal handler holds until the process exits, so that `halt_if_interrupted`
+/// blocks during cleanup.
 static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {
@@ -95,7 +96,7 @@ fn clean() {
         }
     }
     let Some(dir) = DIR.get() else { return };
-    // Retry, because killed processes may still complete pending writes.
+    // Retry removing the directory, because killed processes may still be finishing writes to it.
     for _ in 0..REMOVALS {
         if remove(dir).is_ok() {
             return;
@@ -112,5 +113,6 @@ fn remove(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Attempts to remove the scratch directory while killed processes exit.
+/// Maximum number of attempts to remove the scratch directory while killed processes are still
+/// exiting.
 const REMOVALS: u32 = 40;

@@ -26,12 +26,14 @@ pub(crate) struct Corpus {
 
 /// Total size of the host files copied into guest memory and the disk image.
 const FILES_BYTES: u64 = 120 << 20;
-/// Number of telemetry batches: three hours' worth, sampled at a higher rate.
+/// Number of telemetry batches to generate. An agent sends this many in three hours; the benchmark
+/// samples faster to save time.
 const SAMPLED: usize = 1_080;
 const SAMPLED_EVERY: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 4096;
 
-/// Makes all corpora, none longer than `max` bytes.
+/// Builds all inputs of the compression benchmark. `max` limits the size of the large ones, in
+/// bytes.
 pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> {
     let tree = dir.join("files");
     copy_files(&tree).context("collect real files")?;
@@ -51,12 +53,13 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let corpora = vec![
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
-        // Models a telemetry backlog. Live telemetry has its own encoder; see `samples`.
+        // This input models a backlog of telemetry sent in bulk. Live telemetry uses a separate
+        // encoder, which the `samples` module measures.
         Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
-        // These transfers end before HDE can adapt. Most processes are kernel threads with all-zero
-        // samples.
+        // The next three inputs are sent before adaptive compression has time to adapt. The "idle
+        // telemetry" is mostly zeros, because most sampled processes are kernel threads.
         Corpus { name: "idle telemetry", content: of_full_host(&of_processes)? },
         Corpus { name: "short telemetry", content: encode(&of_processes)? },
         Corpus { name: "short xml", content: xml()? },
@@ -73,7 +76,8 @@ fn encode(batches: &[SampleBatch]) -> Result<Bytes> {
     Ok(encoded?.concat().into())
 }
 
-/// At most `max` bytes from the middle: the beginning of a memory or disk is not typical of it.
+/// Returns at most `max` bytes from the middle of `content`, because the start of a memory dump or
+/// disk image is not representative.
 fn middle(content: &Bytes, max: usize) -> Bytes {
     let start = (content.len().saturating_sub(max) / 2) & !4095;
     content.slice(start..content.len().min(start + max))
@@ -105,12 +109,14 @@ fn copy_files(tree: &Path) -> Result<()> {
 fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     let initrd = dir.join("initrd");
     fs::copy(&guest.initrd, &initrd)?;
-    // The kernel unpacks concatenated cpio archives in sequence.
+    // Append the files to the initrd as another cpio archive; the kernel unpacks concatenated
+    // archives in sequence.
     let append = format!("find . -type f | cpio --quiet -o -H newc >> {}", initrd.display());
     process::output(Command::new("sh").args(["-c", &append]).current_dir(tree))?;
     let qemu = Qemu::boot(&Guest { initrd, ..guest.clone() }, "", &dir.join("full"))?;
     let memory = qemu.into_memory(&dir.join("memory"))?;
-    // Deduplicate pages, because freed pages all contain the same pattern.
+    // Remove duplicate pages from the memory dump: freed guest pages all hold the same pattern and
+    // would inflate the compression ratio.
     let mut seen = HashSet::new();
     let distinct = memory.chunks_exact(PAGE_BYTES).filter(|page| seen.insert(*page));
     Ok(distinct.flatten().copied().collect())

@@ -1,4 +1,5 @@
-//! Baselines that use one fixed codec, either in HDE blocks or as a single zstd stream.
+//! Non-adaptive compression to compare against: one fixed codec, used either in NovaCron's block
+//! format (HDE) or as a single zstd stream.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
@@ -14,9 +15,10 @@ use super::pipeline::{BlockCost, cpu_seconds};
 /// A non-adaptive compression setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FixedCodec {
-    /// HDE block framing with a fixed codec.
+    /// NovaCron's block format (HDE), with the same codec for every block.
     Blocks(Codec),
-    /// One zstd frame, flushed every [`FLUSH_BYTES`], with that level's own window.
+    /// A single zstd frame at the given compression level with its default window size, flushed
+    /// every [`FLUSH_BYTES`].
     Stream(i32),
 }
 
@@ -24,7 +26,8 @@ pub(crate) enum FixedCodec {
 const FLUSH_BYTES: usize = 128 << 10;
 
 impl FixedCodec {
-    /// Lists raw, LZ4, and zstd at each of `levels` in both framings.
+    /// Lists the codecs to compare: no compression, LZ4, and zstd at each of `levels`, both per
+    /// block and as a single stream.
     pub(crate) fn all(levels: &[i32]) -> Vec<Self> {
         let zstd = |level: &i32| i8::try_from(*level).map(Codec::Zstd);
         let blocks = levels.iter().filter_map(|level| zstd(level).ok()).map(Self::Blocks);

@@ -91,7 +91,8 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     Ok(())
 }
 
-/// Measures HDE's overhead on incompressible data, relative to plain socket writes.
+/// Measures the CPU and size overhead of adaptive compression on incompressible data, relative to
+/// plain socket writes.
 pub(crate) fn pass_through(report: &mut Report, len: usize) -> Result<()> {
     let content = Bytes::from(noise(4, len));
     let plain = (0..3).map(|_| plain_send(&content)).collect::<Result<Vec<f64>>>()?;

@@ -19,7 +19,8 @@ const BLOCKS_MAX: usize = 32;
 const PAUSE: Duration = Duration::from_micros(20);
 const READ_BYTES: usize = 256 << 10;
 
-/// Transfers `content` once. `bytes_per_s` stands in for a session's bandwidth estimate.
+/// Compresses `content` and sends it over loopback TCP. `bytes_per_s` is the bandwidth estimate
+/// given to the encoder.
 pub(crate) fn run(
     content: &Bytes,
     options: EncoderOptions,

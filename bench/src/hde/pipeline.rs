@@ -23,7 +23,7 @@ pub(crate) struct TransferCost {
     pub(crate) cpu_seconds: f64,
 }
 
-/// Measured size and CPU time of one block.
+/// Compressed size of one data block, and the CPU time to compress and decompress it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BlockCost {
     pub(crate) wire_bytes: usize,
@@ -37,7 +37,8 @@ pub(crate) fn cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
 }
 
-/// Simulates sending previously measured blocks over a link.
+/// Simulates a transfer at `bytes_per_s` from the measured sizes and CPU times of compressed
+/// `blocks`.
 pub(crate) fn replay(blocks: &[BlockCost], bytes_per_s: f64) -> TransferCost {
     let mut pipeline = Pipeline::new(bytes_per_s);
     for block in blocks {
@@ -46,7 +47,7 @@ pub(crate) fn replay(blocks: &[BlockCost], bytes_per_s: f64) -> TransferCost {
     pipeline.outcome()
 }
 
-/// Simulates the adaptive HDE sender on a link.
+/// Simulates sending `content` with adaptive compression over a link of `bytes_per_s`.
 pub(crate) fn adaptive(content: &Bytes, bytes_per_s: f64) -> Result<TransferCost> {
     let mut sender = StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions::default());
     let mut receiver = StreamDecoder::new(content.len() as u64);
@@ -89,20 +90,21 @@ fn drain(receiver: &mut StreamDecoder) -> Result<usize> {
     while let Some(piece) = receiver.poll()? {
         len += match &piece {
             DecodedPiece::Bytes(bytes) => bytes.len(),
-            // Fills and copies carry only a length.
+            // `Fill` and `Copy` describe their output instead of containing it, so count the
+            // declared length.
             DecodedPiece::Fill { len, .. } | DecodedPiece::Copy { len, .. } => *len,
         };
     }
     Ok(len)
 }
 
-/// Virtual clocks of the three pipeline stages, in seconds.
+/// Simulated timing of the compression, transmission and decompression stages, in seconds.
 struct Pipeline {
-    /// Link rate, which the sender knows, as it does in a real session.
+    /// Link rate in bytes per second, also given to the encoder as its bandwidth estimate.
     bytes_per_s: f64,
     /// Time at which the compressor becomes free.
     now: f64,
-    /// Bytes that wait for the link at `now`.
+    /// Compressed bytes queued for transmission at time `now`.
     queue: f64,
     decompressed_at: f64,
     /// Time at which the link finishes sending its queue.
@@ -138,7 +140,8 @@ impl Pipeline {
         self.cpu_seconds += block.compress_seconds + block.decompress_seconds;
     }
 
-    /// Advances time by about one packet while the compressor waits for the link.
+    /// Advances simulated time by about one packet's transmission time, while the compressor waits
+    /// for the send queue to drain.
     fn wait(&mut self) {
         self.advance((1500.0 / self.bytes_per_s).max(2e-5));
     }

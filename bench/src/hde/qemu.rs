@@ -61,8 +61,8 @@ impl Qemu {
         let mut monitor = UnixStream::connect(&self.monitor).context("reach QEMU's monitor")?;
         let bytes = MEMORY_MIB << 20;
         writeln!(monitor, "pmemsave 0 {bytes} \"{}\"\nquit", dump.display())?;
-        // QEMU closes the monitor after both commands. The dump's length shows whether it
-        // succeeded.
+        // Wait until QEMU has run `pmemsave` and `quit` and closes the monitor. Read errors are
+        // ignored, because the dump's length is checked below.
         let _ = io::copy(&mut monitor, &mut io::sink());
         let memory = fs::read(dump).context("read the guest's memory")?;
         ensure!(memory.len() == bytes, "the dump has {} bytes", memory.len());

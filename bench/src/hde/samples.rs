@@ -19,10 +19,12 @@ use serde_json::json;
 use super::pipeline::cpu_seconds;
 use crate::harness::report::Report;
 
-/// Number of batches to encode: 20 minutes' worth, sampled at a higher rate.
+/// Number of telemetry batches to encode. An agent sends this many in 20 minutes; the benchmark
+/// samples faster to save time.
 pub(crate) const COUNT: usize = 120;
 const EVERY: Duration = Duration::from_millis(100);
-/// First batch timestamp. Later batches follow at the agent's 10 s interval.
+/// Timestamp of the first telemetry batch, in Unix milliseconds. Later batches follow at the
+/// agent's 10 s interval.
 const BEGIN_MS: u64 = 1_760_000_000_000;
 const STEP_MS: u64 = 10_000;
 const PAGE_BYTES: u64 = 4096;
@@ -64,8 +66,8 @@ pub(super) fn of_processes(
     Ok(batches)
 }
 
-/// Scales `batches` to the maximum VM count per host. Each VM replays a recorded one with a time
-/// offset.
+/// Expands recorded telemetry `batches` to the maximum number of VMs per host. Each synthetic VM
+/// replays a recorded VM's samples with its own time offset.
 pub(super) fn of_full_host(batches: &[SampleBatch]) -> Vec<SampleBatch> {
     let Some(models) = batches.last().map(|last| &last.vms) else { return Vec::new() };
     let mut vms: Vec<_> =

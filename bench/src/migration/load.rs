@@ -5,9 +5,9 @@ use novacron_tests::lab::guest;
 /// Workload of the migrating guest, which has 256 MiB of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum GuestWorkload {
-    /// Idle, with 96 MiB of random data in memory and 32 MiB on disk
+    /// Keep the guest idle, with 96 MiB of random data in memory and 32 MiB on disk
     Resting,
-    /// Continuously writes and verifies random data in memory and on a 256 MiB disk
+    /// Make the guest continuously write and verify random data in memory and on a 256 MiB disk
     Working,
 }
 
@@ -35,7 +35,8 @@ impl GuestWorkload {
         }
     }
 
-    /// Disk bytes changed by `rounds` of work, at 1 MiB per round.
+    /// Returns the disk bytes changed by `rounds` iterations of the guest's write loop: 1 MiB each,
+    /// up to the disk size.
     pub(super) fn written_bytes(self, rounds: u64) -> u64 {
         rounds.min(self.disk_mib()) << 20
     }

@@ -1,4 +1,4 @@
-//! Transports of libvirt's native migration, used as baselines.
+//! Transports of libvirt's native migration, against which NovaCron's migration is compared.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -10,11 +10,12 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 /// TCP configuration for `virsh migrate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum LibvirtTransport {
-    /// Plain TCP with CUBIC, the Linux default
+    /// Migrate over unencrypted TCP with CUBIC, the Linux default
     Cubic,
-    /// Plain TCP with BBR.
+    /// Migrate over unencrypted TCP with BBR
     Bbr,
-    /// TLS over TCP with CUBIC (`virsh migrate --tls`); NovaCron always encrypts
+    /// Migrate with `virsh migrate --tls` and CUBIC, for comparison with NovaCron, which always
+    /// encrypts
     Tls,
 }
 

@@ -31,9 +31,9 @@ use crate::harness::plain;
 /// Network link between the two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum LinkProfile {
-    /// Unshaped virtual Ethernet, limited only by the CPU
+    /// Connect the hosts by virtual Ethernet, whose speed is limited only by the CPU
     Clean,
-    /// Emulated WAN: 100 Mbit/s, 50 ms RTT, 1 % loss
+    /// Connect the hosts by an emulated WAN: 100 Mbit/s, 50 ms RTT, 1 % loss
     Slow,
 }
 
@@ -45,7 +45,8 @@ pub(super) struct MigrationResult {
     pub(super) downtime: Option<Duration>,
     /// Bytes on the wire in both directions, including headers and retransmissions.
     pub(super) bytes: u64,
-    /// For a return migration, the incompressible disk data written since the outbound migration.
+    /// For a migration back to the original host, the bytes of incompressible data that the guest
+    /// has written to disk since it left.
     pub(super) new_bytes: Option<u64>,
     /// Whether the migration completed before its timeout.
     pub(super) is_complete: bool,
@@ -73,11 +74,11 @@ pub(super) struct Testbed {
     hosts: Vec<Host>,
     member: Member,
     fleet: Fleet,
-    /// Domain XML of the baseline guest, with paths for the second host.
+    /// Domain XML of the guest that libvirt migrates natively, with file paths for the second host.
     domain: String,
-    /// Workload rounds that the NovaCron guest had completed after its last migration.
+    /// Iterations of its write loop that the NovaCron guest had completed after its last migration.
     worked: u64,
-    /// Index of the host that runs the baseline guest.
+    /// Index of the host that currently runs the plain libvirt guest.
     plain_at: usize,
     /// IP addresses of the two hosts.
     addresses: [Ipv4Addr; 2],
@@ -98,16 +99,16 @@ const LOSS_PERCENT: f64 = 1.0;
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
-/// Transport used to return the baseline guest to the first host between measurements.
+/// Transport used to migrate the plain libvirt guest back to the first host between measurements.
 const QUICKEST: LibvirtTransport = LibvirtTransport::Bbr;
 const REST: Duration = Duration::from_secs(1);
-/// Delay before a timed migration. A virtual benchmark machine returns freed memory to its
-/// hypervisor after 2 s, and reusing it is then twenty times slower. Waiting makes all systems pay
-/// that cost.
+/// Delay before a timed migration. If the benchmark runs inside a VM, freed memory is returned to
+/// the hypervisor after 2 s and is then twenty times slower to reuse. Waiting ensures that NovaCron
+/// and libvirt both use such slow memory.
 const FREE_PAGE_DELAY: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(300);
-/// Seconds before an interrupted `virsh` is killed. Draining its buffers can take minutes with
-/// CUBIC.
+/// Seconds between SIGINT and SIGKILL for a timed-out `virsh migrate`. A clean abort first sends
+/// the buffered migration data, which can take minutes with CUBIC.
 const GRACE_S: &str = "5";
 
 impl LinkProfile {
@@ -122,7 +123,9 @@ impl LinkProfile {
         (self == Self::Slow).then_some(RATE_MBPS)
     }
 
-    /// Lists the baselines for this link. TLS matters only when the link is CPU-bound.
+    /// Lists the libvirt migration transports to compare with NovaCron on this link. TLS is
+    /// measured only on the unthrottled link, where the CPU cost of encryption can limit
+    /// throughput.
     pub(super) fn peers(self) -> &'static [LibvirtTransport] {
         match self {
             Self::Clean => &[LibvirtTransport::Cubic, LibvirtTransport::Bbr, LibvirtTransport::Tls],
@@ -130,7 +133,8 @@ impl LinkProfile {
         }
     }
 
-    /// Target upper bound on NovaCron's migration time relative to `peer`.
+    /// Returns the target maximum ratio of NovaCron's migration time to that of libvirt over the
+    /// transport `peer`.
     pub(super) fn ratio_max(self, peer: LibvirtTransport) -> f64 {
         match (self, peer) {
             (Self::Clean, _) => 1.2,
@@ -154,7 +158,8 @@ impl LinkProfile {
     fn addresses(self) -> [Ipv4Addr; 2] {
         let first = match self {
             Self::Clean => network::host_address(1),
-            // The first host shares the member's namespace and address.
+            // On the emulated WAN, the first host shares the control-plane member's network
+            // namespace and IP address.
             Self::Slow => network::member_address(1),
         };
         [first, network::host_address(2)]
@@ -181,7 +186,8 @@ impl LinkProfile {
 }
 
 impl Testbed {
-    /// Starts the hosts, the member and both guests.
+    /// Starts two hosts, one control-plane member, a NovaCron VM and an identical plain libvirt
+    /// guest.
     pub(super) fn create(
         wire: LinkProfile,
         load: GuestWorkload,
@@ -233,7 +239,8 @@ impl Testbed {
         Ok(site)
     }
 
-    /// Migrates the NovaCron VM to the second host, with an empty migration cache.
+    /// Migrates the NovaCron VM to the second host, after deleting any of the VM's pages cached
+    /// there.
     pub(super) fn send(&mut self) -> Result<MigrationResult> {
         let _ = fs::remove_file(self.cache_path(1)?);
         self.fleet.cli.run(&["vm", "resume", VM])?;
@@ -241,7 +248,8 @@ impl Testbed {
         self.migrate(0)
     }
 
-    /// Migrates the VM back to the first host, which has it in its migration cache.
+    /// Migrates the NovaCron VM back to the first host, which still caches the VM's pages from
+    /// before it left.
     pub(super) fn send_back(&mut self) -> Result<MigrationResult> {
         let left_at = self.worked;
         let sent = self.migrate(1)?;
@@ -278,13 +286,14 @@ impl Testbed {
         Ok(MigrationResult { took, downtime, bytes, new_bytes: None, is_complete: true })
     }
 
-    /// Path of the VM's migration cache entry on `host`.
+    /// Returns the path of the file in which `host` caches the VM's pages after the VM migrates
+    /// away.
     fn cache_path(&self, host: usize) -> Result<PathBuf> {
         let vm = self.fleet.vm(VM)?.meta.id.to_string();
         Ok(self.hosts[host].data().join("migration-cache").join(vm))
     }
 
-    /// Migrates the baseline guest to the second host with `virsh`, aborting after `limit`.
+    /// Migrates the plain libvirt guest to the second host with `virsh`, aborting after `limit`.
     pub(super) fn send_by_libvirt(
         &mut self,
         peer: LibvirtTransport,
@@ -300,7 +309,7 @@ impl Testbed {
         Ok(sent)
     }
 
-    /// Migrates the baseline guest to the other host.
+    /// Migrates the plain libvirt guest from its current host to the other one.
     fn move_plain(&mut self, peer: LibvirtTransport, limit: Duration) -> Result<MigrationResult> {
         let congestion = peer.congestion();
         for host in &self.hosts {
@@ -325,7 +334,8 @@ impl Testbed {
             command.arg("--tls");
         }
         if self.load == GuestWorkload::Working && matches!(self.link, HostLink::Emulated { .. }) {
-            // Without these flags, a guest that writes faster than the link never converges.
+            // Throttle the guest's memory and disk writes. Otherwise it dirties data faster than
+            // the link can send, and the migration never converges.
             command.args(["--auto-converge", "--copy-storage-synchronous-writes"]);
         }
         let output = command.output().context("start virsh")?;
@@ -348,7 +358,8 @@ impl Testbed {
         Ok(MigrationResult { took, downtime: None, bytes, new_bytes: None, is_complete })
     }
 
-    /// Creates the baseline guest's blank disk and domain XML on `host`, and returns the XML path.
+    /// Creates the plain libvirt guest's blank disk and domain XML on `host`, and returns the XML
+    /// path.
     fn make_plain(&self, host: &Host) -> Result<PathBuf> {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
@@ -362,8 +373,8 @@ impl Testbed {
         Ok(domain)
     }
 
-    /// Starts both guests on the first host, waits until they have filled memory and disk, and
-    /// pauses them until they are measured.
+    /// Starts the NovaCron VM and the plain libvirt guest on the first host, waits until they have
+    /// filled memory and disk with test data, and pauses them.
     fn start_guests(&self) -> Result<()> {
         self.fleet.cli.run(&["host", "cordon", "h2"])?;
         create(&self.fleet, self.load, &[])?;
@@ -386,22 +397,22 @@ impl Testbed {
         teardown::down(LAB)
     }
 
-    /// Flushes I/O left by the previous migration and returns the bytes sent so far. Otherwise,
-    /// discarding deleted files could add 0.1 s to the next migration.
+    /// Flushes disk I/O left by the previous migration, because discarding its deleted files could
+    /// add 0.1 s to the next one. Returns the network bytes that both hosts have sent so far.
     fn settle(&self) -> Result<u64> {
         rustix::fs::sync();
         thread::sleep(REST);
         self.sent_bytes()
     }
 
-    /// Bytes that both hosts have sent.
+    /// Returns the total network bytes that the two hosts have sent, excluding loopback.
     fn sent_bytes(&self) -> Result<u64> {
         let mut sum = 0;
         for host in &self.hosts {
             let devices = self.on(host, "cat", &["/proc/net/dev"])?;
             let sent = devices.lines().filter_map(|line| {
                 let (name, counters) = line.split_once(':')?;
-                // The ninth column is transmitted bytes.
+                // The ninth counter in a `/proc/net/dev` line is the transmitted bytes.
                 let sent = counters.split_whitespace().nth(8)?.parse::<u64>().ok()?;
                 (name.trim() != "lo").then_some(sent)
             });
@@ -414,7 +425,7 @@ impl Testbed {
         self.dir.join(host.name()).join(plain::NAME)
     }
 
-    /// Returns the baseline guest's domain XML with paths for `host`.
+    /// Returns the plain libvirt guest's domain XML with file paths for `host`.
     fn domain(&self, host: &Host) -> String {
         let dir_of = |host: &Host| text(&self.dir.join(host.name()));
         self.domain.replace(&dir_of(&self.hosts[1]), &dir_of(host))
@@ -425,8 +436,8 @@ impl Testbed {
     }
 }
 
-/// Imports the image and prefetches it to the second host. Returns baseline domain XML derived from
-/// a NovaCron VM, so that both guests are identical.
+/// Imports the guest image and prefetches it to the second host. Returns domain XML for the plain
+/// libvirt guest, derived from a NovaCron VM so that both guests are identical.
 fn import(
     fleet: &Fleet,
     second: &Host,
@@ -460,8 +471,9 @@ fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
     Ok(host.vm_dir(&fleet.vm(VM)?.meta.id.to_string()))
 }
 
-/// Reads the disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This equalizes
-/// the guests, since the kernel may have evicted the pages of the one paused longer.
+/// Reads the guest disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This keeps
+/// the comparison fair, since the kernel may have evicted more of the disk of whichever guest was
+/// paused longer.
 fn warm_page_cache(dir: &Path) -> Result<()> {
     let disk = dir.join(BOOT_DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));

@@ -1,10 +1,10 @@
-//! The simple predictors that PBA has to beat, each with its best parameters.
+//! Simple bandwidth predictors to compare with NovaCron's, and the tuning of their parameters.
 
 use std::fmt;
 
 use super::score::Score;
 
-/// A kind of predictor.
+/// A bandwidth prediction algorithm, without its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     Last,
@@ -13,22 +13,23 @@ pub(super) enum Family {
     HoltWinters,
 }
 
-/// A predictor with its parameters.
+/// A simple bandwidth predictor with specific parameter values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Baseline {
-    /// Predicts the most recent sample.
+    /// Predicts that the bandwidth stays at its most recent sample.
     Last,
     /// Exponentially weighted moving average.
     Ewma { gain: f64 },
     /// Harmonic mean of the last samples, as adaptive video players use it (Jiang, Sekar and
     /// Zhang, "FESTIVE", CoNEXT '12).
     Harmonic { window: usize },
-    /// Double, and with a season triple, exponential smoothing with additive terms (Winters 1960;
-    /// for throughput: He, Dovrolis and Ammar, SIGCOMM '05).
+    /// Additive Holt-Winters exponential smoothing of level, trend and optional seasonality
+    /// (Winters 1960; applied to throughput by He, Dovrolis and Ammar, SIGCOMM '05).
     HoltWinters { level: f64, trend: f64, season: f64 },
 }
 
-/// Length of a season: Starlink moves its terminals between satellites every 15 s.
+/// Seasonal period of the Holt-Winters predictor. Starlink moves its terminals between satellites
+/// every 15 s.
 const SEASON_SECONDS: usize = 15;
 
 impl Family {
@@ -43,7 +44,8 @@ impl Family {
         }
     }
 
-    /// The parameters with the least median error on `runs`.
+    /// Returns the predictor parameters that give the lowest median error on the bandwidth
+    /// recordings `runs`.
     pub(super) fn tune(self, runs: &[Vec<f64>], ahead: usize) -> Baseline {
         let error = |baseline: &Baseline| {
             Score::of(runs, ahead, |run| baseline.forecasts(run, ahead)).median_error()
@@ -53,8 +55,8 @@ impl Family {
         best.map_or(Baseline::Last, |(_, baseline)| baseline)
     }
 
-    /// Parameter grid to search. It includes zero trend and season, so Holt-Winters is never worse
-    /// than EWMA.
+    /// Lists the parameter values to try when tuning a predictor. Holt-Winters with zero trend and
+    /// seasonal gains equals EWMA and is included, so it never fits worse than EWMA.
     fn grid(self) -> Vec<Baseline> {
         let gains = || (1..=20).map(|step| f64::from(step) / 20.0);
         match self {
@@ -173,7 +175,7 @@ mod tests {
 
     #[test]
     fn tuning_finds_the_gain_that_fits() {
-        // For noise around a constant level, a small gain is best.
+        // For a noisy but otherwise constant rate, an EWMA predicts best with a small gain.
         let noisy: Vec<f64> = (0..400_u32)
             .map(|at| 100.0 + f64::from(at.wrapping_mul(2_654_435_761) >> 27))
             .collect();

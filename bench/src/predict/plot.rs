@@ -9,11 +9,12 @@ use crate::harness::chart::{self, BarGroup, Curve};
 
 /// Prediction horizon of the forecast chart.
 const AHEAD_SECONDS: usize = 5;
-/// Initial part of a run that is not drawn, because the predictor is still learning.
+/// Seconds omitted from the start of the forecast chart, because the predictor is still learning.
 const WARM_UP_SECONDS: usize = 120;
 const DRAWN_SECONDS: usize = 240;
 
-/// Draws measured and predicted bandwidth, or returns `None` if no test run is long enough.
+/// Draws measured and predicted bandwidth, or returns `None` if no test recording in `trace` is
+/// long enough.
 pub(super) fn forecast(trace: &Trace) -> Result<Option<String>> {
     let end = WARM_UP_SECONDS + DRAWN_SECONDS;
     let Some(run) = trace.test_runs().iter().find(|run| run.len() >= end) else { return Ok(None) };
@@ -34,7 +35,8 @@ pub(super) fn forecast(trace: &Trace) -> Result<Option<String>> {
     chart::time_series(&title, "Mbit/s", &curves).map(Some)
 }
 
-/// Draws median errors relative to the `last` predictor, so that fast and slow links share an axis.
+/// Draws each predictor's median error relative to simply repeating the last sample, so that fast
+/// and slow links fit on one axis.
 pub(super) fn errors(mut groups: Vec<BarGroup>) -> Result<String> {
     for BarGroup { bars, .. } in &mut groups {
         let last = bars.iter().find(|(system, _)| system == "last");

@@ -1,14 +1,14 @@
-//! Prediction error statistics, per run and overall.
+//! Bandwidth prediction error statistics, per recording and overall.
 
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Bitrate;
 use novacron_transport_core::pba::{LimitedBy, Pba, Prediction};
 
-/// Errors of one predictor on the runs of a trace.
+/// Forecast errors of one predictor on the recordings of a bandwidth trace.
 #[derive(Debug)]
 pub(super) struct Score {
-    /// Absolute errors of each run, in Mbit/s.
+    /// Absolute forecast errors in Mbit/s, with one list per bandwidth recording.
     runs: Vec<Vec<f64>>,
     band: Band,
     spent: Duration,
@@ -42,7 +42,7 @@ impl Score {
         }
     }
 
-    /// Scores PBA, using a fresh predictor for each run.
+    /// Scores NovaCron's bandwidth predictor, using a fresh instance for each recording in `runs`.
     pub(super) fn of_novacron(runs: &[Vec<f64>], ahead: usize) -> Self {
         let started_at = Instant::now();
         let predicted: Vec<Vec<Prediction>> =
@@ -69,7 +69,8 @@ impl Score {
         self.runs.iter().flatten().sum::<f64>() / self.count() as f64
     }
 
-    /// Percentage of runs with a lower median error than `other`. Ties count as half.
+    /// Returns the percentage of bandwidth recordings on which this predictor has a lower median
+    /// error than `other`. Ties count as half.
     pub(super) fn wins_percent(&self, other: &Self) -> f64 {
         let won = |(ours, theirs): (&Vec<f64>, &Vec<f64>)| match median(ours.clone())
             .total_cmp(&median(theirs.clone()))
@@ -90,7 +91,8 @@ impl Score {
         self.band.width_sum / self.count() as f64
     }
 
-    /// Time for one sample and one prediction.
+    /// Returns the mean time to process one bandwidth sample and make one prediction, in
+    /// microseconds.
     pub(super) fn cost_us(&self) -> f64 {
         self.spent.as_secs_f64() * 1e6 / self.count() as f64
     }
@@ -100,7 +102,8 @@ impl Band {
     fn error(&mut self, rate: f64, predicted: &Prediction) -> f64 {
         let [low, mbps, high] =
             [predicted.low, predicted.bandwidth, predicted.high].map(|rate| rate.0 as f64 / 1e6);
-        // PBA rounds rates to whole bits per second.
+        // Widen the predicted range by 1 bit/s, because the predictor rounds rates to whole bits
+        // per second.
         let tolerance = 1e-6;
         self.inside += usize::from((low - tolerance..=high + tolerance).contains(&rate));
         self.width_sum += high - low;
@@ -108,7 +111,7 @@ impl Band {
     }
 }
 
-/// Returns PBA's prediction after each one-second sample of `run`.
+/// Returns NovaCron's bandwidth prediction after each one-second sample of the recording `run`.
 pub(super) fn predictions(run: &[f64], ahead: usize) -> Vec<Prediction> {
     let mut path = Pba::new();
     let ahead = Duration::from_secs(ahead as u64);
@@ -122,7 +125,7 @@ pub(super) fn predictions(run: &[f64], ahead: usize) -> Vec<Prediction> {
         .collect()
 }
 
-/// Returns a predictor that has seen all of `run`.
+/// Returns a bandwidth predictor trained on every sample of the recording `run`.
 pub(super) fn trained_on(run: &[f64]) -> Pba {
     let mut path = Pba::new();
     for (now, mbps) in (0..).map(Duration::from_secs).zip(run) {

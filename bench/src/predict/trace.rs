@@ -1,4 +1,4 @@
-//! Loads bandwidth traces and splits their runs into training and test sets.
+//! Loads bandwidth traces and splits their recordings into training and test sets.
 
 use std::fs;
 use std::path::Path;
@@ -11,10 +11,11 @@ pub(super) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP
  of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23) from the repository \
  Starlink-Project/Satellite-vs-Cellular and run `make bench-predict TRACES=DIR`";
 
-/// Shorter runs are ignored, because warm-up would dominate them.
+/// Minimum length of a bandwidth recording. Shorter ones are ignored, because the predictor's
+/// warm-up would dominate the error.
 const RUN_SECONDS_MIN: usize = 60;
 
-/// One trace file: continuous runs with one sample per second, in Mbit/s.
+/// One bandwidth trace file: continuous recordings with one sample per second, in Mbit/s.
 #[derive(Debug)]
 pub(super) struct Trace {
     pub(super) name: String,
@@ -41,7 +42,8 @@ pub(super) fn read(dir: &Path) -> Result<Vec<Trace>> {
 }
 
 impl Trace {
-    /// Odd runs are for tuning, even ones for reporting.
+    /// Parses a CSV bandwidth trace. Odd-numbered recordings become the training set and
+    /// even-numbered ones the test set.
     pub(super) fn parse(name: &str, text: &str) -> Result<Self> {
         let runs: Vec<(u32, Vec<f64>)> = match text.lines().next() {
             Some(header) if header.starts_with("time,throughput") => parse_timestamped(text)?,
@@ -67,8 +69,9 @@ impl Trace {
     }
 }
 
-/// Parses the public dataset's format (`2023-04-04 10:07:13 CDT,81.4,..`). A gap in the timestamps
-/// or a missing rate ends a run. Short runs are discarded before numbering.
+/// Parses the format of the public Starlink dataset (`2023-04-04 10:07:13 CDT,81.4,..`) into
+/// numbered recordings. A gap in the timestamps or a missing rate ends a recording. Short
+/// recordings are discarded before numbering.
 fn parse_timestamped(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
     let mut runs: Vec<Vec<f64>> = Vec::new();
     let mut last = None;
@@ -87,7 +90,8 @@ fn parse_timestamped(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
     Ok((0..).zip(runs).collect())
 }
 
-/// Maps a timestamp to a second count that is consecutive within a day.
+/// Converts a timestamp to a count of seconds for detecting gaps in a trace. This is not Unix time:
+/// every month counts as 31 days.
 fn second_of(time: &str) -> Option<u64> {
     let numbers: Option<Vec<u64>> =
         time.get(..19)?.split(['-', ' ', ':']).map(|part| part.parse().ok()).collect();

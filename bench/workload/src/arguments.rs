@@ -1,4 +1,4 @@
-//! The command line that every system under test understands.
+//! Command-line options shared by the benchmark servers and clients of all transports.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,34 +8,36 @@ use std::time::Duration;
 /// Options of the server, which receives bulk data and responds to commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ServeArguments {
-    /// Listen address; port 0 selects a free port
+    /// Listen on this address; port 0 selects a free port
     #[arg(long)]
     pub listen: SocketAddr,
-    /// Directory in which to write certificates for the senders
+    /// Write the certificates that benchmark clients need to this directory
     #[arg(long)]
     pub dir: PathBuf,
     #[command(flatten)]
     pub tuning: Tuning,
 }
 
-/// Options of the sender.
+/// Options of the benchmark client, which sends bulk data and commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SendArguments {
-    /// Server address
+    /// Connect to the benchmark server at this address
     #[arg(long)]
     pub to: SocketAddr,
-    /// Directory containing the server's certificates
+    /// Read the certificates written by the benchmark server from this directory
     #[arg(long)]
     pub dir: PathBuf,
     #[command(flatten)]
     pub tuning: Tuning,
-    /// Flow ID that distinguishes this sender at the server
+    /// Set the ID under which the benchmark server counts this client's bytes
     #[arg(long, default_value_t = 0)]
     pub flow: u8,
-    /// Bulk stream count and active period in seconds, such as `4@2-12`
+    /// Send bulk data as STREAMS@FROM-TO; `4@2-12` uses four streams from 2 s to 12 s after
+    /// connecting
     #[arg(long)]
     pub bulk: Option<Bulk>,
-    /// Periods in seconds during which commands are sent, such as `0-2,6-12`
+    /// Send small command messages during the given periods, in seconds after connecting, such as
+    /// `0-2,6-12`
     #[arg(long, value_delimiter = ',')]
     pub commands: Vec<Span>,
 }
@@ -43,7 +45,8 @@ pub struct SendArguments {
 /// Transport tuning options.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Tuning {
-    /// Size of flow control windows and send buffers [default: the transport's own]
+    /// Set the size of flow control windows and send buffers, in bytes [default: chosen by the
+    /// transport]
     #[arg(long)]
     pub window_bytes: Option<u32>,
 }
@@ -55,7 +58,7 @@ pub struct Bulk {
     pub span: Span,
 }
 
-/// A period measured from the time the sender connects.
+/// A time range, relative to when the benchmark client connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub from: Duration,
@@ -109,7 +112,7 @@ impl std::fmt::Display for Bulk {
     }
 }
 
-/// Upper bound on a period's end: one day.
+/// Latest time accepted in a `FROM-TO` argument: one day, in seconds.
 const SECONDS_MAX: f64 = 86_400.0;
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub struct Feed {
     until: Instant,
 }
 
-/// First byte of a stream of bulk; the second is the sender's number.
+/// First header byte of a bulk data stream. The second byte is the client's flow ID.
 pub const BULK: u8 = 0xb1;
 /// First byte of a stream of commands.
 pub const COMMANDS: u8 = 0xc0;
@@ -22,7 +22,7 @@ pub const HEADER_BYTES: usize = 2;
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 impl Feed {
-    /// Creates the data source for sender `flow`, ending at `until`.
+    /// Creates a source of random bulk data that is tagged with the ID `flow` and ends at `until`.
     pub fn new(flow: u8, until: Instant) -> Self {
         // Use random data so that transports cannot compress it.
         let mut chunk = vec![0; CHUNK_BYTES];

@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use crate::Event;
 use crate::clock::now_us;
 
-/// Length of a command and of its response.
+/// Length in bytes of a benchmark command message and of its response.
 pub const COMMAND_BYTES: usize = 200;
-/// 50 commands a second.
+/// Interval between benchmark command messages, giving 50 per second.
 pub const COMMAND_EVERY: Duration = Duration::from_millis(20);
 
 /// Builds a command with the given send time.
@@ -27,7 +27,8 @@ pub fn response(command: &[u8]) -> Result<Bytes> {
     Ok(stamped(sent_us, now_us()))
 }
 
-/// Computes the latency event for a response that has just arrived.
+/// Computes a command's one-way and round-trip latency from the timestamps in its just-received
+/// `response`.
 ///
 /// # Errors
 /// If the response is too short.
@@ -54,7 +55,7 @@ fn stamps(message: &[u8]) -> Result<(u64, u64)> {
     Ok((u64::from_be_bytes(*sent), u64::from_be_bytes(*received)))
 }
 
-/// Cuts a stream of bytes into messages.
+/// Splits a byte stream into messages of `COMMAND_BYTES` each.
 #[derive(Debug, Default)]
 pub struct Splitter {
     buffered: BytesMut,
@@ -65,7 +66,7 @@ impl Splitter {
         self.buffered.extend_from_slice(bytes);
     }
 
-    /// The next whole message.
+    /// Removes and returns the next message, or `None` if it has not fully arrived.
     pub fn pop(&mut self) -> Option<Bytes> {
         (self.buffered.len() >= COMMAND_BYTES)
             .then(|| self.buffered.split_to(COMMAND_BYTES).freeze())

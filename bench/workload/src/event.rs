@@ -1,4 +1,4 @@
-//! Events that senders and servers print as JSON lines.
+//! Events that benchmark clients and servers print as JSON lines.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 pub enum Event {
     /// The server is accepting connections.
     Listening { address: SocketAddr },
-    /// The sender has connected and starts its workload.
+    /// The benchmark client has connected and starts sending.
     Connected { at_us: u64 },
     /// Bulk bytes that the server read from `flow` since the previous event.
     Bytes { at_us: u64, flow: u8, bytes: u64 },
-    /// A command was answered.
+    /// The server answered a benchmark command, with the given latencies.
     Command { sent_us: u64, one_way_us: u64, round_trip_us: u64 },
     /// A command was not answered in time.
     Unanswered { sent_us: u64 },
-    /// The sender has finished its workload.
+    /// The benchmark client has finished sending.
     Done { at_us: u64 },
 }
 

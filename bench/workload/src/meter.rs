@@ -9,7 +9,7 @@ use crate::bulk::HEADER_BYTES;
 use crate::clock::now_us;
 use crate::event::Event;
 
-/// Per-flow byte counters, shared between clones.
+/// Counts the bulk bytes received from each benchmark client. Clones share the counters.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     flows: Arc<[Flow; FLOWS_MAX]>,
@@ -21,20 +21,22 @@ struct Flow {
     was_seen: AtomicBool,
 }
 
-/// Counts the bytes of one bulk stream for the flow named in its header.
+/// Counts the bytes of one bulk stream under the flow ID in the stream's header.
 #[derive(Debug)]
 pub struct Counter {
     meter: Meter,
     header: Vec<u8>,
 }
 
-/// Maximum flows per server. Higher flow IDs wrap around.
+/// Number of client flows that the benchmark server counts separately. Flow IDs are taken modulo
+/// this value.
 const FLOWS_MAX: usize = 16;
-/// Interval between byte count events.
+/// Interval at which the benchmark server reports the bytes received.
 pub const EMIT_EVERY: Duration = Duration::from_millis(100);
 
 impl Meter {
-    /// Creates a meter with a background thread that prints its events.
+    /// Creates the received-byte counters and starts a thread that prints them every
+    /// [`EMIT_EVERY`].
     pub fn start() -> Self {
         let meter = Self::default();
         let reporter = meter.clone();
@@ -62,7 +64,8 @@ impl Meter {
         }
     }
 
-    /// Resets the counters and returns one event per known flow, including idle flows.
+    /// Returns the bytes received per flow since the previous call, and resets the counters. Flows
+    /// that have gone idle report zero.
     fn events(&self, at_us: u64) -> Vec<Event> {
         let seen =
             self.flows.iter().zip(0..).filter(|(flow, _)| flow.was_seen.load(Ordering::Relaxed));
@@ -73,7 +76,7 @@ impl Meter {
 }
 
 impl Counter {
-    /// Counts the next bytes of the stream.
+    /// Adds received stream data to the flow's byte count, excluding the stream header.
     pub fn take(&mut self, bytes: &[u8]) {
         let missing = HEADER_BYTES - self.header.len();
         let (header, payload) = bytes.split_at(missing.min(bytes.len()));

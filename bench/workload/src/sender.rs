@@ -1,4 +1,4 @@
-//! Runs the sender's workload over any transport.
+//! The benchmark client, which sends bulk data and commands over any transport.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,27 +15,39 @@ use crate::clock::now_us;
 use crate::command::{self, COMMAND_EVERY};
 use crate::event::Event;
 
-/// The sender's side of a connection under test. Clones share the connection.
+/// The client side of a benchmarked connection. Clones share the connection.
 pub trait Carrier: Clone + Send + Sync + 'static {
     type Outgoing: Outgoing;
     type Incoming: Incoming;
 
-    /// Sends all of `feed` on a stream of its own.
+    /// Sends all bulk data from `feed` on a new stream.
+    ///
+    /// # Errors
+    /// If the stream cannot be opened or written.
     fn bulk(&self, feed: Feed) -> impl Future<Output = Result<()>> + Send;
 
     /// Opens the command and response channel on this connection.
+    ///
+    /// # Errors
+    /// If the channel cannot be opened.
     fn messages(&self) -> impl Future<Output = Result<(Self::Outgoing, Self::Incoming)>> + Send;
 }
 
 /// Sending half of the command channel.
 pub trait Outgoing: Send + 'static {
     /// Sends a message, waiting if the connection applies backpressure.
+    ///
+    /// # Errors
+    /// If the connection fails.
     fn send(&mut self, message: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// Receiving half of the command channel.
 pub trait Incoming: Send + 'static {
     /// Receives the next message. Cancel-safe.
+    ///
+    /// # Errors
+    /// If the connection fails or the channel is closed.
     fn recv(&mut self) -> impl Future<Output = Result<Bytes>> + Send;
 }
 
@@ -57,8 +69,8 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
         let (outgoing, incoming) = carrier.messages().await?;
         let (due_tx, due_rx) = mpsc::unbounded_channel();
         let (made_tx, made_rx) = mpsc::unbounded_channel();
-        // Notify the response task first, so that it knows each command before the response
-        // arrives.
+        // `made_tx` comes first, so that each command is recorded as outstanding before it is sent
+        // and its response can arrive.
         tasks.spawn(make_commands(began, arguments.commands.clone(), [made_tx, due_tx]));
         tasks.spawn(send_commands(outgoing, due_rx));
         tasks.spawn(emit_responses(incoming, made_rx));
@@ -76,8 +88,8 @@ async fn send_bulk(carrier: impl Carrier, began: Instant, span: Span, feed: Feed
     timeout_at(began + span.to, carrier.bulk(feed)).await.unwrap_or(Ok(()))
 }
 
-/// Generates commands on schedule. Timestamping them here includes send backpressure in their
-/// latency.
+/// Generates a command timestamp every [`COMMAND_EVERY`] during `spans`. Commands are timestamped
+/// before they are queued, so their latency includes time blocked by backpressure.
 async fn make_commands(
     began: Instant,
     spans: Vec<Span>,
@@ -89,7 +101,7 @@ async fn make_commands(
             sleep_until(due).await;
             let sent_us = now_us();
             for stamps_tx in &stamps_txs {
-                // A closed channel means that its task failed, and that task reports the error.
+                // Ignore a closed channel: the receiving task has failed and reports its own error.
                 let _ = stamps_tx.send(sent_us);
             }
             due += COMMAND_EVERY;
@@ -108,7 +120,8 @@ async fn send_commands(
     Ok(())
 }
 
-/// Emits an event per response, until none is outstanding or [`TIMEOUT`] after the last command.
+/// Prints the latency of each answered command. Stops when all commands are answered, or
+/// [`TIMEOUT`] after the last one was generated.
 async fn emit_responses(
     mut incoming: impl Incoming,
     mut made_rx: UnboundedReceiver<u64>,

@@ -13,18 +13,28 @@ pub trait Streams: Clone + Send + Sync + 'static {
     type Writer: Writer;
     type Reader: Reader;
 
+    /// Opens a bidirectional stream.
+    ///
+    /// # Errors
+    /// If the connection fails.
     fn open(&self) -> impl Future<Output = Result<(Self::Writer, Self::Reader)>> + Send;
 }
 
 /// The sending half of a stream.
 pub trait Writer: Send + 'static {
     /// Writes all of `bytes`, waiting if the stream applies backpressure.
+    ///
+    /// # Errors
+    /// If the stream is closed or the connection fails.
     fn write(&mut self, bytes: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// The receiving half of a stream.
 pub trait Reader: Send + 'static {
     /// Reads the next chunk, or `None` at the end of the stream. Cancel-safe.
+    ///
+    /// # Errors
+    /// If the stream or its connection fails.
     fn read(&mut self) -> impl Future<Output = Result<Option<Bytes>>> + Send;
 }
 

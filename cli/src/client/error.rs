@@ -84,8 +84,8 @@ impl From<ClientError> for CliError {
     }
 }
 
-/// Converts a problem document, naming invalid fields by dotted path (`spec.memory`). A single
-/// field error that the detail already contains is not repeated.
+/// Converts an API error response to a CLI error, naming invalid fields by dotted path
+/// (`spec.memory`). A single field error is omitted if the main message already contains it.
 fn from_problem(problem: &Problem) -> CliError {
     let field = |pointer: &str| pointer.trim_start_matches('/').replace('/', ".");
     let cause = detail(problem);
@@ -105,8 +105,8 @@ fn list(faults: &[EndpointError]) -> String {
     texts.join("; ")
 }
 
-/// Returns a problem's detail. Internal errors include the request ID, for searching the member's
-/// log.
+/// Returns the message of an API error response. Internal errors include the request ID, for
+/// searching the member's log.
 fn detail(problem: &Problem) -> String {
     let detail = if problem.detail.is_empty() { &problem.title } else { &problem.detail };
     if problem.is(ProblemCode::Internal) && !problem.request_id.is_empty() {
@@ -130,7 +130,8 @@ impl ConnectionError {
     }
 }
 
-/// Returns the specific hint if all endpoints failed the same way, else a generic one.
+/// Returns a troubleshooting hint for an unreachable cluster: a specific one if all endpoints
+/// failed the same way, otherwise a pointer to `novacron doctor`.
 fn unreachable_hint(faults: &[EndpointError]) -> &'static str {
     match faults {
         [first, rest @ ..] if rest.iter().all(|fault| fault.reason == first.reason) => {
@@ -140,7 +141,8 @@ fn unreachable_hint(faults: &[EndpointError]) -> &'static str {
     }
 }
 
-/// CLI-specific hints, which override the API's hints for HTTP clients.
+/// Returns a troubleshooting hint for CLI users, if one exists for `problem`. It replaces the API's
+/// own hint, which is written for direct HTTP clients.
 fn problem_hint(problem: &Problem) -> Option<&'static str> {
     const HINTS: [(ProblemCode, &str); 5] = [
         (

@@ -1,8 +1,8 @@
-//! Follows the server-sent event stream across reconnects and member failover.
+//! Follows the server-sent event (SSE) stream across reconnects and member failover.
 //!
-//! A member sends the SSE `id` only with the last event of a log index, so the stream resumes after
-//! the last complete index. Events of a partly received index are sent again and deduplicated here.
-//! Each event is therefore delivered exactly once.
+//! One Raft log entry can produce several events, and only the last carries an SSE `id`. The stream
+//! therefore resumes after the last fully received log entry. Events of a partly received entry are
+//! sent again and deduplicated here, so each event is delivered exactly once.
 
 use std::io::{BufRead, BufReader, Read};
 use std::thread;
@@ -17,17 +17,17 @@ use super::{ApiRequest, Client, ClientError, EndpointError};
 use crate::error::{CliError, CliResult};
 use crate::output;
 
-/// Longest line of a stream; an event is under 4 KiB.
+/// Maximum line length accepted in the event stream; far above an event's size of under 4 KiB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
-/// Pause before a stream that ended without an event is opened again.
+/// Delay before reconnecting to an event stream that closed without delivering any event.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Position in the event stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventCursor {
-    /// Every event up to this index was seen.
+    /// Raft log index up to which all events have been received.
     after: LogIndex,
-    /// The last event seen.
+    /// The latest event received, as its Raft log index and its position within that log entry.
     last: (LogIndex, u32),
 }
 
@@ -89,7 +89,8 @@ fn skip(problem: &Problem, cursor: EventCursor) -> CliResult<EventCursor> {
     Ok(EventCursor::after(index))
 }
 
-/// Reads one stream to its end and returns the error that ended it.
+/// Passes new server-sent events to `each` until the connection ends, and returns the I/O error
+/// that ended it.
 fn read_stream(
     reader: impl Read,
     cursor: &mut EventCursor,
@@ -161,7 +162,8 @@ impl SseEvent {
                 }
                 None => self.data = Some(value.to_owned()),
             },
-            // The `event` field repeats the kind in `data`, and comment lines are keep-alives.
+            // Ignore other SSE lines: the `event` field only repeats the event kind found in
+            // `data`, and comment lines are keep-alives.
             _ => {}
         }
     }

@@ -91,7 +91,7 @@ impl FakeAuthority {
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes a context file into `dir` and returns its path.
+    /// Writes a CLI configuration file that trusts this CA into `dir`, and returns its path.
     pub(crate) fn write_context(&self, dir: &Path) -> String {
         let file = format!(
             "endpoints = [\"https://x\"]\ntoken = \"nc_test\"\nca_pem = \"\"\"\n{}\"\"\"\n",
@@ -103,7 +103,7 @@ impl FakeAuthority {
         path.to_str().unwrap().to_owned()
     }
 
-    /// Builds a context that trusts this CA and lists `endpoints`.
+    /// Builds a CLI configuration that trusts this CA and lists `endpoints`.
     pub(crate) fn context(&self, endpoints: &[&Endpoint]) -> Context {
         let dir = tempfile::tempdir().unwrap();
         let path = self.write_context(dir.path());
@@ -118,7 +118,8 @@ impl FakeAuthority {
         format!("https://{address}").parse().unwrap()
     }
 
-    /// Starts a member. `script` receives each request and its zero-based sequence number.
+    /// Starts a fake control-plane member. `script` chooses each response from the request and its
+    /// zero-based sequence number.
     pub(crate) fn member(
         &self,
         script: impl Fn(usize, &RecordedRequest) -> FakeResponse + Send + Sync + 'static,

@@ -30,7 +30,7 @@ pub(crate) struct ConsoleSocket {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SocketMessage {
     Bytes(Vec<u8>),
-    /// The socket was closed, with this reason.
+    /// The WebSocket was closed. Holds the reason from the close frame, which may be empty.
     Closed(String),
 }
 
@@ -42,7 +42,7 @@ impl Client {
         for endpoint in self.endpoints() {
             match self.connect_to(&endpoint, target) {
                 Err(ClientError::Unreachable { faults: more }) => faults.extend(more),
-                // Another member may have a session with the VM's host.
+                // This member is not connected to the VM's host, but the next member may be.
                 Err(error) if error.is(ProblemCode::NotConnected) => not_connected = Some(error),
                 other => return other,
             }
@@ -129,7 +129,7 @@ impl ConsoleSocket {
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => {
                     Ok(Some(SocketMessage::Closed(String::new())))
                 }
-                // Pings are answered by the library.
+                // tungstenite answers WebSocket pings automatically.
                 Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_)) => continue,
                 Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => Ok(None),
                 Err(error) => Err(self.to_client_error(&error)),

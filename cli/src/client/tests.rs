@@ -180,7 +180,7 @@ fn non_json_response_is_reported_as_malformed() {
     assert!(matches!(error, ClientError::Malformed { .. }), "{error}");
 }
 
-/// Formats a server-sent event. Only the last event of a log index carries an `id`.
+/// Formats a server-sent event. Only the last event produced by a Raft log entry carries an `id`.
 fn sse(index: u64, ordinal: u32, id: &str) -> String {
     let data = json!({
         "index": index, "ordinal": ordinal, "at": "2026-11-21T08:40:01.000Z", "kind": "vm.created",
@@ -189,7 +189,8 @@ fn sse(index: u64, ordinal: u32, id: &str) -> String {
     format!(": alive\n\n{id}event: vm.created\ndata: {data}\n\n")
 }
 
-/// Follows `count` events and returns their (index, ordinal) pairs.
+/// Reads `count` events from the event stream, and returns each one's Raft log index and position
+/// within that log entry.
 fn followed(client: &Client, after: u64, count: usize) -> Vec<(u64, u32)> {
     let seen = Mutex::new(Vec::new());
     let outcome = follow(client, "", EventCursor::after(LogIndex(after)), |_, event| {
@@ -205,7 +206,7 @@ fn followed(client: &Client, after: u64, count: usize) -> Vec<(u64, u32)> {
 fn event_stream_fails_over_without_gaps_or_duplicates() {
     let authority = FakeAuthority::new();
     let first = authority.member(|_, _| {
-        // Index 12 has three events; the connection breaks after the second.
+        // Raft log entry 12 produces three events; the connection breaks after the second.
         let whole = [sse(11, 0, "id: 11\n"), sse(12, 0, ""), sse(12, 1, "")].concat();
         FakeResponse::Stream(format!("{whole}data: {{\"index\": 12, \"ordin"))
     });
@@ -218,7 +219,7 @@ fn event_stream_fails_over_without_gaps_or_duplicates() {
     let client = client(&authority, &[&first.endpoint, &second.endpoint]);
     client.preferred.store(0, Ordering::Relaxed);
     let seen = {
-        // Switch to the second member after the first request.
+        // Make the client reconnect to the second member when the first member's stream breaks.
         let calls = first.requests.clone();
         let turn = &client;
         let seen = Mutex::new(Vec::new());

@@ -56,7 +56,8 @@ pub(crate) struct ApplyArgs {
 #[derive(Debug, Serialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 enum ApplyAction {
-    /// `token` is a new user's API token, which the API returns only once.
+    /// Creates the resource. For a new user, `token` is the API token, which the API returns only
+    /// once.
     Create {
         token: Option<String>,
     },
@@ -92,8 +93,8 @@ pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> C
         }
     }
     if args.prune {
-        // Only prune kinds that a manifest could recreate. This excludes hosts and members, and
-        // also images and volumes, which may be the only copy of their data.
+        // Prune only resource kinds that a manifest could recreate. This excludes hosts and
+        // members, and also images and volumes, which may be the only copy of their data.
         let verbs = [ResourceVerb::Create, ResourceVerb::Update, ResourceVerb::Delete];
         for kind in kinds.iter().rev().filter(|kind| verbs.iter().all(|v| kind.verbs.contains(v))) {
             if !matches!(kind.name.as_str(), "image" | "volume") {
@@ -109,7 +110,8 @@ fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> CliResult<Vec<Manifest>> {
     let mut manifests = Vec::new();
     for path in paths {
         let found = manifest::load(path)?;
-        // A wrong path must not make `--prune` delete every selected resource.
+        // Reject a path without manifests. Otherwise a mistyped path would make `--prune` delete
+        // every resource that matches `--label`.
         if found.is_empty() {
             return Err(CliError::new(format!("no manifests found in {}", path.display())));
         }
@@ -154,7 +156,8 @@ impl Applier<'_> {
     }
 
     fn update(&self, path: &str, manifest: &Manifest) -> CliResult<ApplyAction> {
-        // The API computes the difference, because it knows each field's default and unit.
+        // Let the server compare the manifest with the current spec in a dry run, because the
+        // server knows each field's default and unit.
         let UpdatePlan { changes } =
             self.client.put(&format!("{path}?dry_run=true"), manifest)?.view;
         if changes.is_empty() {
@@ -170,11 +173,13 @@ impl Applier<'_> {
         let selector = Labels::from_pairs(labels.iter().map(String::as_str))
             .map_err(|error| CliError::new(format!("--label: {error}")))?;
         let selected = match resource::select(self.client, kind, labels) {
-            // An operator can prune VMs without permission to list users.
+            // Skip resource kinds that the caller may not list, so that an operator without access
+            // to users can still prune VMs.
             Err(error) if error.is(ProblemCode::Forbidden) => return Ok(()),
             selected => selected?.view,
         };
-        // A selector can match VMs that the user never named, such as clones, which inherit labels.
+        // Keep the disks of pruned VMs, because `--label` can match VMs unintentionally, such as
+        // clones that inherited the labels.
         let keep_disks = kind.name == "vm";
         let query = if keep_disks { "?keep_disks=true" } else { "" };
         for resource in selected {

@@ -32,7 +32,7 @@ pub(crate) enum ClusterCommand {
      others, so that the CLI can fail over to them."
     )]
     Endpoints {
-        /// Add missing endpoints to the context file
+        /// Add missing API endpoints to the CLI's context file
         #[arg(long)]
         save: bool,
     },
@@ -50,7 +50,7 @@ pub(crate) enum ClusterCommand {
         /// Exclude image data; images must be imported again after a restore
         #[arg(long)]
         without_images: bool,
-        /// Overwrite an existing file
+        /// Overwrite an existing backup file
         #[arg(long)]
         force: bool,
     },
@@ -146,7 +146,8 @@ fn status(invocation: &Invocation, cluster: &ClusterView, members: &[MemberView]
     invocation.output.fields(&fields)
 }
 
-/// Formats the release, with a warning if a rolling upgrade is incomplete.
+/// Formats the NovaCron version for `cluster status`, with a warning if a rolling upgrade is
+/// incomplete.
 fn release_cell(cluster: &ClusterView) -> Cell {
     let ClusterView { version: release, member, .. } = cluster;
     match cluster.protocol {

@@ -10,7 +10,8 @@ use crate::invocation::Invocation;
 use crate::output::Sink;
 use crate::output::table::Colour;
 
-/// Returns an invocation without colours whose clock is fixed at 2026-11-21T08:40:01Z.
+/// Returns a CLI invocation for tests, with colours disabled and the clock fixed at
+/// 2026-11-21T08:40:01Z.
 pub(crate) fn invocation() -> Invocation {
     invoke(CommandLine::parse_from(["novacron", "doctor"]).options)
 }

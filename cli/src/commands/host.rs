@@ -41,8 +41,8 @@ pub(crate) enum HostCommand {
     },
     /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
     ///
-    /// Verify the power state first. If the host is still running, its VMs run twice until it
-    /// reconnects to a member.
+    /// Verify the power state first. If the host is still running, two copies of each failed-over
+    /// VM run until the host reconnects to the control plane.
     ConfirmDown {
         /// Name or ID of the host
         host: String,
@@ -64,7 +64,7 @@ pub(crate) enum HostCommand {
         /// Record why the host is drained
         #[arg(long, default_value = "drained by an operator")]
         reason: String,
-        /// Show the plan for each VM without migrating
+        /// Show where and how each VM would migrate, without migrating it
         #[arg(long, conflicts_with = "detach")]
         dry_run: bool,
         #[command(flatten)]
@@ -92,7 +92,7 @@ pub(crate) enum HostCommand {
         #[arg(long)]
         lost: bool,
     },
-    /// List a host's unmanaged libvirt domains
+    /// List a host's libvirt domains that NovaCron does not manage
     Domains {
         /// Name or ID of the host
         host: String,

@@ -52,7 +52,7 @@ pub(crate) enum ImageCommand {
 #[derive(Debug, Args)]
 #[group(id = "content", required = true, multiple = true, args = ["disk", "kernel"])]
 pub(crate) struct ImportArgs {
-    /// Name of the image: lower-case letters, digits and inner hyphens
+    /// Name the image, using lower-case letters, digits and inner hyphens
     name: Name,
     /// Import a bootable disk, raw or qcow2 (detected automatically)
     #[arg(long, value_name = "FILE")]
@@ -123,7 +123,8 @@ fn import(invocation: &Invocation, import: ImportArgs) -> CliResult {
     })
 }
 
-/// Handles an image that already exists, waiting for its replication if that is still running.
+/// Finishes the import of an image that already exists, by waiting for any running replication to
+/// other members.
 fn resume(invocation: &Invocation, image: &JsonResponse<ImageView>, detach: Detach) -> CliResult {
     let name = &image.view.meta.name;
     let message = format!("image {name} is already imported\n");
@@ -145,7 +146,8 @@ fn resume(invocation: &Invocation, image: &JsonResponse<ImageView>, detach: Deta
     wait::wait_or_detach(invocation, operation, detach, |_| Ok(message))
 }
 
-/// Returns the image called `name` if it has the same content. Fails if its content differs.
+/// Returns the existing image called `name`, if any. Fails if its content differs from the image
+/// being imported.
 fn existing(
     client: &Client,
     prepared: &PreparedImage,
@@ -160,12 +162,12 @@ fn existing(
     }
 }
 
-/// Retry timeout before an upload fails over. Short, because uploading again is usually faster than
-/// waiting out an outage.
+/// How long an image upload retries one member before switching to the next. Short, because
+/// uploading again is usually faster than waiting out an outage.
 const MEMBER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Uploads the blobs to one member and creates the image there. On failover the upload restarts,
-/// because members replicate blobs only after the image is created.
+/// Uploads the image data to one member and creates the image there. If that member fails, the
+/// upload restarts on another, because members replicate the data only after the image is created.
 fn send(
     client: &Client,
     prepared: &PreparedImage,

@@ -22,7 +22,7 @@ use crate::resolve;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List members, with recommended actions
+    /// List control-plane members, with recommended actions
     List,
     /// Query each member for its health and replication lag
     ///
@@ -55,7 +55,7 @@ pub(crate) enum MemberCommand {
     Autopilot(autopilot::AutopilotArgs),
 }
 
-/// How long to wait for a removal, which takes a few round trips in a healthy cluster.
+/// How long to wait for a member's removal, which takes a few round trips in a healthy cluster.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -129,7 +129,8 @@ fn has_left(client: &Client, member: &MemberView) -> CliResult<bool> {
     while started.elapsed() < REMOVAL_TIMEOUT {
         match client.get::<MemberView>(&format!("/members/{}", member.meta.id)) {
             Err(error) if error.is(ProblemCode::NotFound) => return Ok(true),
-            // The removed member may be the endpoint that this client uses.
+            // Keep polling after a connection error, because this client may have been connected to
+            // the member being removed.
             Ok(_) | Err(ClientError::Unreachable { .. }) => std::thread::sleep(POLL_INTERVAL),
             Err(error) => return Err(error.into()),
         }

@@ -46,9 +46,9 @@ struct Series {
 
 #[derive(Debug, Clone, Copy)]
 enum Unit {
-    /// Thousandths of all CPUs.
+    /// CPU utilization, where 1000 means that all of the host's CPUs are busy.
     Permille,
-    /// Thousandths of one CPU.
+    /// CPU usage or load average, where 1000 means one fully busy CPU.
     Milli,
     Bytes,
     BytesPerSecond,

@@ -15,11 +15,11 @@ use crate::{resolve, wait};
 pub(crate) enum OperationCommand {
     /// List operations, newest first
     List {
-        /// Filter by status
+        /// List only operations with this status
         #[arg(long, value_parser = ["running", "done", "failed", "cancelled"])]
         status: Option<String>,
     },
-    /// Show one operation
+    /// Show the status and details of a long-running operation
     Show {
         /// ID or ID prefix of the operation
         operation: String,
@@ -67,7 +67,8 @@ pub(crate) fn tone(status: OperationStatus) -> Tone {
     }
 }
 
-/// Returns the name of the operation's subject, or its ID if it was deleted.
+/// Returns the name of the resource that the operation acts on, or its ID if the resource was
+/// deleted.
 fn subject(operation: &OperationView) -> &str {
     operation.subject.name.as_deref().unwrap_or(&operation.subject.id)
 }

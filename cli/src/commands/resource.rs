@@ -20,7 +20,7 @@ pub(crate) struct GetArgs {
     kind: String,
     /// Name or ID of a resource to show in full
     name: Option<String>,
-    /// Filter by label (repeatable)
+    /// List only resources with this label (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "name")]
     label: Vec<String>,
 }
@@ -71,7 +71,8 @@ pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResul
     }
 }
 
-/// Prints a kind's collection with its own table layout. `query` is empty or starts with `?`.
+/// Lists resources of type `T`, using `render` for table output. The URL query string `query` is
+/// empty or starts with `?`.
 pub(super) fn list<T: ResourceView>(
     invocation: &Invocation,
     query: &str,
@@ -81,7 +82,7 @@ pub(super) fn list<T: ResourceView>(
     invocation.output.show(&resources.value, || Ok(render(invocation, &resources.view)))
 }
 
-/// Prints one resource with its kind's own layout.
+/// Fetches a resource by name or ID and prints it, using `render` for human-readable output.
 pub(super) fn show<T: ResourceView>(
     invocation: &Invocation,
     reference: &str,
@@ -91,7 +92,8 @@ pub(super) fn show<T: ResourceView>(
     invocation.output.show(&resource.value, || Ok(render(invocation, &resource.view)))
 }
 
-/// Deletes a resource of a kind whose deletion completes immediately.
+/// Deletes a resource by name or ID. Use only for resource kinds that the API deletes immediately,
+/// without a long-running operation.
 pub(super) fn delete<T: ResourceView>(invocation: &Invocation, reference: &str) -> CliResult {
     let client = invocation.client()?;
     let JsonResponse { value, view } =
@@ -100,12 +102,13 @@ pub(super) fn delete<T: ResourceView>(invocation: &Invocation, reference: &str) 
     invocation.output.print(&value, format!("{} {} is deleted\n", T::KIND, view.name))
 }
 
-/// Fetches the cluster's resource kinds. Each comes after the kinds that it refers to.
+/// Fetches the resource kinds that the API supports, in dependency order: each kind follows the
+/// kinds that it refers to.
 pub(super) fn kinds(client: &Client) -> Result<Vec<KindInfo>, ClientError> {
     Ok(client.get("/kinds")?.view)
 }
 
-/// Finds a kind that supports `verb` by its singular or plural name.
+/// Looks up a resource kind by its singular or plural name. Fails unless the kind supports `verb`.
 pub(super) fn find_kind<'a>(
     kinds: &'a [KindInfo],
     name: &str,
@@ -129,7 +132,8 @@ pub(super) fn select(
     client.list(&format!("/{}{query}", kind.plural))
 }
 
-/// Builds a query string including its leading `?`, or an empty string without parameters.
+/// Builds a URL query string with its leading `?`. Returns an empty string if there are no
+/// parameters.
 pub(super) fn query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let pairs = parameters.into_iter().map(|(key, value)| format!("&{key}={}", encode(value)));
     pairs.collect::<String>().replacen('&', "?", 1)

@@ -25,10 +25,10 @@ pub(crate) enum TokenCommand {
   novacron token create --role host --host h7     # h7's certificate expired or was lost
   novacron-agent join --config /etc/novacron/agent.toml $(novacron token create --role host)")]
     Create {
-        /// Choose the kind of node that may join
+        /// Choose whether the token lets a host or a control-plane member join
         #[arg(long)]
         role: JoinRoleArg,
-        /// Set the token's lifetime, 1s to 30d
+        /// Set how long the join token is valid, from 1s to 30d
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
         ttl: Millis,
         /// Set how many nodes may join with the token
@@ -39,7 +39,7 @@ pub(crate) enum TokenCommand {
         #[arg(long, value_name = "HOST", conflicts_with = "uses")]
         host: Option<String>,
     },
-    /// List tokens, without their secrets
+    /// List join tokens without their secrets
     List,
     /// Revoke a join token; nodes that already joined are not affected
     Revoke {
@@ -50,9 +50,9 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum JoinRoleArg {
-    /// A hypervisor host, with novacron-agent
+    /// Admit a hypervisor host that runs novacron-agent
     Host,
-    /// An additional control-plane member
+    /// Admit an additional control-plane member
     Member,
 }
 

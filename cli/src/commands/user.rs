@@ -37,11 +37,12 @@ Put the token in a new context file, with the endpoints and ca_pem from your own
 /// User roles. Each includes the permissions of the previous one.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum UserRoleArg {
-    /// Read everything except secrets
+    /// Allow reading all resources, except secrets
     Viewer,
-    /// Also manage VMs and images, and cordon hosts
+    /// Allow viewer access, plus managing VMs and images and cordoning hosts
     Operator,
-    /// Also manage users, tokens and members, and remove hosts
+    /// Allow operator access, plus managing users, tokens and control-plane members and removing
+    /// hosts
     Admin,
 }
 

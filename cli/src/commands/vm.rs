@@ -39,7 +39,7 @@ use crate::wait::{self, Detach};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VmCommand {
-    /// Create a VM, place it and start it
+    /// Create a VM, schedule it on a host and start it
     #[command(after_help = "Examples:
   novacron vm create web1 --image debian --ssh-key ~/.ssh/id_ed25519.pub
   novacron vm create db1 --image debian --cpus 4 --memory 8GiB --disk 40GiB --host-label disk=nvme
@@ -110,9 +110,10 @@ pub(crate) enum VmCommand {
     Adopt {
         /// Name or ID of the host
         host: String,
-        /// Name or UUID of the domain
+        /// Name or UUID of the libvirt domain
         domain: String,
-        /// Name for the VM: lower-case letters, digits and inner hyphens [default: the domain's]
+        /// Name the adopted VM, using lower-case letters, digits and inner hyphens [default: the
+        /// libvirt domain's name]
         #[arg(long)]
         name: Option<Name>,
         #[command(flatten)]
@@ -151,7 +152,7 @@ pub(crate) enum VmCommand {
         /// Throttle the guest's CPUs if it dirties memory faster than the link can transfer it
         #[arg(long)]
         auto_converge: bool,
-        /// Measure for two seconds and estimate the duration, without migrating
+        /// Estimate the migration time from a two-second measurement, without migrating the VM
         #[arg(long, conflicts_with = "detach")]
         dry_run: bool,
         #[command(flatten)]
@@ -246,7 +247,7 @@ pub(crate) struct CreateVmArgs {
     /// Add a label to the VM (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
-    /// Require a host with this label (repeatable)
+    /// Place the VM only on a host with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
     /// Authorize the SSH public keys in this file (repeatable)
@@ -255,8 +256,8 @@ pub(crate) struct CreateVmArgs {
     /// Pass this file to cloud-init as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Restart the VM elsewhere if its host fails: from its replica with --replicate, else from its
-    /// image
+    /// Restart the VM on another host if its host fails, using the replicated disks if --replicate
+    /// is set and the original image otherwise
     #[arg(long)]
     ha: bool,
     /// Replicate the disks to another host at this interval, such as 15m
@@ -277,14 +278,14 @@ pub(crate) struct CreateVmArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct VmFilter {
-    /// Filter by host
+    /// List only VMs on this host
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Filter by state
+    /// List only VMs in this state
     #[arg(long, value_parser = ["pending", "placed", "preparing", "stopped", "running", "paused",
                                 "stopping", "failed", "deleting", "unknown"])]
     state: Option<String>,
-    /// Filter by label (repeatable)
+    /// List only VMs with this label (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
 }
@@ -527,7 +528,8 @@ fn read_text(path: &Path) -> CliResult<String> {
     std::fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))
 }
 
-/// Resolves a VM, sends a request for it and waits for the resulting operation.
+/// Looks up a VM by name or ID and calls `send` with the VM's API path. Waits for the resulting
+/// operation unless `--detach` was given.
 fn change(
     invocation: &Invocation,
     vm: &str,

@@ -15,7 +15,7 @@ use crate::resolve;
 pub(crate) enum VolumeCommand {
     /// List detached volumes
     List {
-        /// Filter by host
+        /// List only volumes on this host
         #[arg(long, value_name = "HOST")]
         host: Option<String>,
     },

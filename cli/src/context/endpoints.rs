@@ -11,13 +11,15 @@ use toml::Spanned;
 use super::{Endpoint, unreadable};
 use crate::error::{CliError, CliResult};
 
-/// The `endpoints` value and its position in the file.
+/// The context file's `endpoints` array with its byte range, so that the array can be replaced
+/// without touching the rest of the file.
 #[derive(Deserialize)]
 struct EndpointList {
     endpoints: Spanned<Vec<String>>,
 }
 
-/// Appends missing `endpoints` to the file, keeping the user's order. Returns those added.
+/// Appends to the context file any `endpoints` that it does not list yet, keeping the existing
+/// order. Returns the added endpoints.
 pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> CliResult<Vec<Endpoint>> {
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
     let (changed, added) = added_to(&text, endpoints)
@@ -30,7 +32,8 @@ pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> CliResult<Vec<Endpoint
     Ok(added)
 }
 
-/// Returns the updated text and the added endpoints.
+/// Adds missing `endpoints` to the context file's `text`. Returns the updated text and the added
+/// endpoints.
 fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>), String> {
     let listed: EndpointList = toml::from_str(text).map_err(|error| error.message().to_owned())?;
     let known: Result<Vec<Endpoint>, String> =

@@ -23,7 +23,8 @@ struct ProgressLine {
 }
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
-/// Minimum time between two lines of the same phase when stderr is not a terminal.
+/// Minimum time between progress lines for the same step of a command, such as uploading, when
+/// stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Progress {
@@ -34,7 +35,8 @@ impl Progress {
         Self { spinner, last_line: Mutex::default() }
     }
 
-    /// Reports the current phase, with an optional `detail` such as a byte count.
+    /// Displays the command's current step, such as uploading. `detail`, such as a byte count, may
+    /// be empty.
     pub(crate) fn set(&self, phase: impl Into<String>, detail: impl Into<String>) {
         let line = ProgressLine { phase: phase.into(), detail: detail.into(), at: Instant::now() };
         let separator = if line.detail.is_empty() { "" } else { ": " };

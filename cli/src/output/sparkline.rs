@@ -2,8 +2,11 @@
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// At most `width` bars for `samples`, oldest first; each is the mean of its share of samples.
-/// `top` is the value of a full bar; `None` takes the largest mean, for quantities without a limit.
+/// Draws `samples`, oldest first, as at most `width` bars. Each bar shows the mean of a group of
+/// consecutive samples.
+///
+/// `top` is the value of a full-height bar. With `None`, for metrics without an upper limit, the
+/// largest mean gets the full height.
 pub(crate) fn sparkline(samples: &[f64], width: usize, top: Option<f64>) -> String {
     let width = width.min(samples.len());
     let mean = |at: usize| {

@@ -17,7 +17,7 @@ pub(crate) struct Fields {
     rows: Vec<Vec<Cell>>,
 }
 
-/// Semantic colour of a piece of text.
+/// Meaning of a piece of text, such as success or warning, which determines its terminal colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -27,7 +27,7 @@ pub(crate) enum Tone {
     Dim,
 }
 
-/// One line of sanitized text and its colour.
+/// A table cell: one line of text with control characters escaped, and its colour.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cell {
     text: String,
@@ -89,7 +89,8 @@ fn render(rows: &[Vec<Cell>], colour: Colour, is_right_aligned: impl Fn(usize) -
     table.lines().zip(rows).map(|(line, row)| paint_line(&line, row, colour)).collect()
 }
 
-/// Colours the cells of a laid-out line. Escape codes are added last, because they have no width.
+/// Colours the cells of an already aligned table row. ANSI escape codes are added after alignment
+/// so that they do not count towards column widths.
 fn paint_line(mut line: &str, cells: &[Cell], colour: Colour) -> String {
     let mut painted = String::new();
     for cell in cells {

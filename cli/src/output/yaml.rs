@@ -4,7 +4,7 @@ use serde_json::Value;
 
 /// Renders `value` as a YAML document that ends with a newline.
 pub(crate) fn to_yaml(value: &Value) -> String {
-    // Quoted strings escape control characters, which block scalars cannot.
+    // Use quoted strings, because YAML block scalars cannot escape terminal control characters.
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(value, options).expect("any JSON value is valid YAML")
 }

@@ -18,7 +18,7 @@ use crate::error::BackupError;
 const BLOCK_BYTES: usize = 512;
 /// A tar archive ends with two blocks of zeros.
 const END_BYTES: usize = 2 * BLOCK_BYTES;
-/// Newest format that this release writes and reads.
+/// Newest version of the backup format that this release writes and reads.
 pub const FORMAT: u32 = 1;
 /// Size limit for `about.json`. A typical manifest has 600 bytes.
 const ABOUT_BYTES_MAX: u64 = 64 << 10;
@@ -27,7 +27,7 @@ const ABOUT_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupManifest {
     pub format: u32,
-    /// Release of the member that took the backup.
+    /// NovaCron version of the control-plane member that took the backup.
     pub release: String,
     pub cluster: ClusterId,
     pub name: Name,
@@ -36,7 +36,7 @@ pub struct BackupManifest {
     pub first_index: LogIndex,
     /// Latest log index to which the cluster can be restored: the newest when the backup was taken.
     pub last_index: LogIndex,
-    /// Resource counts at `last_index`.
+    /// Numbers of hosts, VMs and other resources in the cluster at Raft log index `last_index`.
     pub counts: ClusterCounts,
     pub images: ImageInclusion,
     /// Number of image blobs in the archive.
@@ -58,11 +58,12 @@ pub enum ArchiveEntry {
     About,
     /// The cluster CA: certificate and key.
     Authority,
-    /// Checksummed record of the state at `first_index`.
+    /// Checksummed snapshot of the cluster state at the backup's `first_index`.
     State,
-    /// Checksummed record of the log entries after `first_index`.
+    /// The Raft log entries that follow the backup's snapshot, with a checksum.
     Log,
-    /// A chunk or manifest of an image, as zstd frames, sorted by digest.
+    /// One zstd-compressed chunk or manifest of a VM image. The archive stores these blobs in
+    /// digest order.
     Blob(Digest),
 }
 
@@ -80,7 +81,7 @@ impl ArchiveEntry {
         *header.as_bytes()
     }
 
-    /// Returns the padding that follows `size` bytes of content.
+    /// Returns the zero bytes that pad a tar entry of `size` bytes to a whole block.
     pub fn end(size: u64) -> &'static [u8] {
         &ZEROS[..padding(size)]
     }
@@ -128,7 +129,8 @@ impl FromStr for ArchiveEntry {
 pub struct Archive<R> {
     input: R,
     about: BackupManifest,
-    /// The current entry. `left` and `padding` count its unread bytes.
+    /// The archive entry being read. `left` counts its unread content bytes, and `padding` the zero
+    /// bytes after them.
     part: ArchiveEntry,
     left: u64,
     padding: usize,
@@ -230,8 +232,8 @@ fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, Bac
     if block == [0; BLOCK_BYTES] {
         return Ok(None);
     }
-    // Parse one header at a time, because `tar::Archive` would keep the input borrowed, and it
-    // must be read to its end to authenticate it.
+    // Give `tar::Archive` only this header block. It would otherwise keep the input borrowed, but
+    // we must read the input to EOF ourselves so that decryption authenticates the whole file.
     let malformed = |_| BackupError::Malformed("invalid tar header".to_owned());
     let mut archive = tar::Archive::new(&block[..]);
     let entry = archive.entries()?.raw(true).next().transpose().map_err(malformed)?;
@@ -240,7 +242,7 @@ fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, Bac
     Ok(Some((String::from_utf8_lossy(&file.path_bytes()).parse()?, file.size())))
 }
 
-/// Returns the number of zeros that follow `size` bytes of content.
+/// Returns the number of zero bytes that pad a tar entry of `size` bytes to a whole block.
 fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK_BYTES as u64) as usize
 }
@@ -255,7 +257,8 @@ fn map_eof(error: io::Error) -> BackupError {
     }
 }
 
-/// Parses `format` on its own first, because a newer format may change all other fields.
+/// Parses the backup manifest. The format version is checked first, because a newer format may
+/// change all other fields.
 fn parse_about(text: &[u8]) -> Result<BackupManifest, BackupError> {
     #[derive(Deserialize)]
     struct Version {

@@ -11,7 +11,7 @@ pub const VARIABLE: &str = "NOVACRON_BACKUP_PASSPHRASE";
 /// The age recipients and identities for a backup. Secrets are never printed, and wiped on drop.
 pub struct BackupKey {
     pub(crate) recipients: Vec<Recipient>,
-    /// Empty if the key file contains only public keys.
+    /// Keys that can decrypt a backup. Empty if the key file contains only public keys.
     pub(crate) identities: Vec<Box<dyn age::Identity + Send + Sync>>,
 }
 
@@ -50,16 +50,19 @@ pub enum KeyError {
 /// Whether a key will encrypt or decrypt a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyPurpose {
-    /// A new backup: the key must be strong, and is typed twice.
+    /// Encrypts a new backup. A passphrase must meet the minimum length, and the prompt asks for it
+    /// twice.
     Encrypt,
     Decrypt,
 }
 
-/// age's default scrypt cost: 256 MiB and about a second per guess.
+/// Log2 of the scrypt cost for passphrases. This is age's default, which takes 256 MiB and about a
+/// second per guess.
 const WORK_PASSPHRASE: u8 = 18;
 /// Random keys need no stretching, so key files use a low scrypt cost.
 const WORK_FILE: u8 = 10;
-/// Highest scrypt cost accepted when decrypting (1 GiB), because a file can request any amount.
+/// Log2 of the highest scrypt cost accepted when decrypting (1 GiB of memory). The backup's header
+/// sets the cost, so a hostile file could otherwise exhaust memory.
 const WORK_MAX: u8 = 20;
 const PASSPHRASE_CHARS_MIN: usize = 12;
 const KEY_FILE_BYTES_MIN: usize = 32;
@@ -138,7 +141,8 @@ impl BackupKey {
         let mut recipient = age::scrypt::Recipient::new(secret.into());
         recipient.set_work_factor(work);
         let mut identity = age::scrypt::Identity::new(secret.into());
-        // The default limit depends on CPU speed, so a busy machine could reject a valid backup.
+        // Set a fixed limit on the scrypt cost. age derives its default limit from measured CPU
+        // speed, so a busy machine could reject a valid backup.
         identity.set_max_work_factor(WORK_MAX);
         Self { recipients: vec![Box::new(recipient)], identities: vec![Box::new(identity)] }
     }

@@ -20,7 +20,8 @@ pub use error::BackupError;
 pub use key::BackupKey;
 pub use partial::remove_partial_files;
 
-/// zstd's own default: most of an archive is either small or compressed already.
+/// Compression level for backups. zstd's default suffices, because most archive entries are small
+/// or already compressed.
 const ZSTD_LEVEL: i32 = 3;
 
 /// Compresses and encrypts the archive that is written to it.

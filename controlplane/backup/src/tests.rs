@@ -153,7 +153,7 @@ fn incomplete_or_inconsistent_archive_is_rejected() {
     }
 }
 
-/// Made by age 1.1.1 with the passphrase `correct horse battery`.
+/// The fixture was encrypted by age 1.1.1 with the passphrase `correct horse battery`.
 #[test]
 fn passphrase_file_from_age_program_decrypts() {
     const FILE: &[u8] = include_bytes!("tests/hello.age");

@@ -44,7 +44,8 @@ impl State {
             return response;
         }
         self.clock = self.clock.max(envelope.at);
-        // The first command sets the cluster version. The leader admits no newer command later.
+        // The cluster's first command sets the initial cluster version. After that, the leader does
+        // not propose commands that need a newer version than the cluster's.
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }

@@ -58,9 +58,10 @@ impl Command {
         Self::Delete { id: S::resource_id(id), expected }
     }
 
-    /// The oldest cluster version that can apply this command.
+    /// Returns the oldest cluster version that can apply this command.
     ///
-    /// The matches have no wildcard, so a new command does not compile until it has a version.
+    /// The `match` has no wildcard arm, so a new command does not compile until it is assigned a
+    /// version.
     pub fn version(&self) -> Version {
         match self {
             Self::Create(manifest) | Self::Update { manifest, .. } => manifest.version(),
@@ -91,7 +92,8 @@ impl_from!(Image(ImageCommand), Operation(OperationCommand));
 /// Commands on images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImageCommand {
-    /// Registers an uploaded image. The operation ends when a majority of the voters hold it.
+    /// Registers an uploaded image. The import completes when a majority of the Raft voters store
+    /// the image's data.
     Import(NewImage),
     /// Records that a member has all blobs of an image.
     AddHolder { image: ImageId, member: MemberId },
@@ -103,18 +105,18 @@ pub struct NewImage {
     pub name: Name,
     pub labels: Labels,
     pub boot: ImageBoot,
-    /// Uncompressed size of all blobs.
+    /// Total uncompressed size of the image's blobs.
     pub size: ByteCount,
     /// The member that received the upload.
     pub holder: MemberId,
     pub operation: OperationId,
 }
 
-/// Commands on operations.
+/// Raft commands that cancel or time out long-running operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationCommand {
-    /// Cancels an open operation and reverts its request.
+    /// Cancels a running operation, such as a VM creation or migration.
     Cancel { operation: OperationId },
-    /// Fails each of these operations whose deadline has passed.
+    /// Fails each listed operation whose deadline has passed.
     Expire { operations: Vec<OperationId> },
 }

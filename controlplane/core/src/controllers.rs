@@ -1,5 +1,5 @@
-//! Controllers that run on the leader. Each compares the state with its observations and returns
-//! commands.
+//! Controllers that run on the Raft leader. Each compares the replicated state with its
+//! observations of hosts or members, and returns commands to propose.
 
 pub mod autopilot;
 pub mod fleet;

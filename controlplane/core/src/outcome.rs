@@ -13,7 +13,7 @@ use crate::resources::ResourceId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Outcome {
     Done,
-    /// A generic command created or updated this resource.
+    /// A `Create` or `Update` command stored the resource with this id.
     Stored(ResourceId),
     Host(HostId),
     Member(MemberId),

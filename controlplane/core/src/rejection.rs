@@ -5,7 +5,8 @@ use std::fmt;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// A rejected command. The state is unchanged, except possibly for an event.
+/// The reason why the state machine rejected a command. A rejection leaves the cluster state
+/// unchanged, except that it may log an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, thiserror::Error)]
 #[error("{message}")]
 pub struct Rejection {
@@ -19,7 +20,7 @@ pub struct Rejection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RejectionCode {
     NotFound,
-    /// The name is taken.
+    /// Another resource of the same kind already has the requested name.
     NameTaken,
     /// The object's current state or use does not allow the command.
     Conflict,
@@ -35,7 +36,7 @@ pub enum RejectionCode {
     TokenExpired,
     TokenUsedUp,
     TokenWrongRole,
-    /// The cluster is initialised already, or not yet.
+    /// The command would initialise the cluster a second time, or arrived before initialisation.
     WrongPhase,
     Invalid,
 }
@@ -60,7 +61,8 @@ impl Rejection {
         Self::new(RejectionCode::Invalid, message).on(field)
     }
 
-    /// Rejects a generic command for a kind that has dedicated commands.
+    /// Rejects a `Create`, `Update` or `Delete` command for a resource kind that requires its own
+    /// commands instead.
     pub(crate) fn unsupported(message: &str) -> Self {
         Self::new(RejectionCode::Invalid, message)
     }

@@ -39,7 +39,8 @@ macro_rules! registry {
 }
 pub(crate) use registry;
 
-/// A [`Spec`] that is listed in the registry. The implementations are generated.
+/// The [`Spec`] of a resource kind listed in the `registry!` macro, from which the implementations
+/// are generated.
 pub trait Kind: Spec {
     const KIND: ResourceKind;
     fn resource_id(id: Self::Id) -> ResourceId;
@@ -63,7 +64,7 @@ macro_rules! define_kinds {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum AnyManifest { $($kind(Box<Manifest<$spec>>),)* }
 
-        /// One store for each kind.
+        /// All resources in the cluster state, with one store per resource kind.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct Resources { $(pub(crate) $field: Store<$spec>,)* }
@@ -73,7 +74,7 @@ macro_rules! define_kinds {
                 match self { $(Self::$kind(_) => ResourceKind::$kind,)* }
             }
 
-            /// The cluster version that introduced this kind.
+            /// Returns the cluster version that introduced this kind of resource.
             pub(crate) fn version(self) -> Version {
                 match self { $(Self::$kind(_) => <$spec>::SINCE,)* }
             }

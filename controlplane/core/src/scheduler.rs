@@ -37,12 +37,13 @@ pub enum FilterReason {
     Cpus { wanted: VcpuCount, free: VcpuCount },
     #[error("{wanted} memory wanted, {free} free")]
     Memory { wanted: ByteCount, free: ByteCount },
-    /// `pool` is `None` for the default disk directory.
+    /// The host lacks disk space in storage pool `pool`, or in its default disk directory if
+    /// `None`.
     #[error("{wanted} disk wanted{}, {free} free", in_pool(.pool))]
     Disk { pool: Option<Name>, wanted: ByteCount, free: ByteCount },
     #[error("it has reached the limit of {VMS_PER_HOST_MAX} VMs")]
     VmLimit,
-    /// The VM's entry would make the host's desired set too large for one frame.
+    /// Adding the VM would make the host's desired-state message too large for one protocol frame.
     #[error("the VM's spec needs {wanted} in the host's desired set, {free} free")]
     DesiredSetFull { wanted: ByteCount, free: ByteCount },
     #[error("it has no pool {0}")]
@@ -61,10 +62,11 @@ pub enum FilterReason {
     /// The host's agent has no address for connections from other hosts.
     #[error("other hosts cannot reach its agent")]
     NoAddress,
-    /// The host has not resynced since a restore.
+    /// The host has not reported its VMs since the control plane was restored.
     #[error("it has not resynced since the cluster was restored")]
     ResyncPending,
-    /// The VM may already run on a host that has not resynced.
+    /// The VM may already be running on a host that has not reported its VMs since the control
+    /// plane was restored.
     #[error("the VM may already run on a host that has not resynced since the restore")]
     MayRunAlready,
     /// The host still has an old copy of the VM.
@@ -84,7 +86,8 @@ pub enum FilterReason {
     ReplicaLimit,
 }
 
-/// One term of a host's score, worth `weight` x `permille`. `Display` describes it for users.
+/// One component of a host's placement score: a rating from 0 to 1000 (`permille`) and its
+/// `weight`. `Display` describes it for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScorePart {
     pub aspect: ScoreAspect,
@@ -92,15 +95,15 @@ pub struct ScorePart {
     pub weight: u32,
 }
 
-/// The property that a score term measures.
+/// The host property that one component of a placement score rates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ScoreAspect {
-    /// Share of the host's memory that stays free.
+    /// Fraction of the host's memory that would remain free after placing the VM.
     Memory,
-    /// Share of the host's CPUs that stay free.
+    /// Fraction of the host's CPUs that would remain free after placing the VM.
     Cpus,
-    /// Share of the host's disk space that stays free.
+    /// Fraction of the host's disk space that would remain free after placing the VM.
     Disk,
     /// Anti-affinity between sibling VMs, whose names differ only in a trailing number.
     Spread { siblings: u32 },
@@ -109,7 +112,7 @@ pub enum ScoreAspect {
 /// How well a host suits a VM; more is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostScore {
-    /// Weighted mean of the parts, 0 to 1000.
+    /// The host's overall placement score from 0 to 1000: the weighted mean of `parts`.
     pub permille: u32,
     pub parts: [ScorePart; 4],
 }
@@ -129,13 +132,15 @@ pub struct PlacementExplanation {
     pub hosts: Vec<(HostId, HostEvaluation)>,
 }
 
-/// Maximum number of hosts listed in a rejection. `vm explain` lists all.
+/// Maximum number of hosts listed in a placement error message. `novacron vm explain` lists all
+/// hosts.
 const HOSTS_NAMED_MAX: usize = 5;
 
 const WEIGHT_MEMORY: u32 = 3;
 const WEIGHT_CPUS: u32 = 2;
 const WEIGHT_DISK: u32 = 1;
-/// Spreading siblings has the highest weight, so that one host failure does not take down a whole
+/// Placement score weight for keeping similarly named VMs, such as `web-1` and `web-2`, on
+/// different hosts. It is the highest weight, so that one host failure does not take down a whole
 /// service.
 const WEIGHT_SPREAD: u32 = 4;
 
@@ -159,7 +164,8 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
     };
     reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
-        // A full file system matters only if the VM needs more of it.
+        // A full file system blocks a spec edit only if the edit increases the VM's disk space on
+        // that file system.
         FilterReason::Disk { pool, .. } => has_grown(pool),
         _ => true,
     });
@@ -240,7 +246,8 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     scored.max().map(|(.., Reverse(id))| id)
 }
 
-/// Explains why the first few hosts cannot store a replica of `vm`.
+/// Builds a message that explains why no host can store a replica of `vm`, listing the reasons of
+/// up to five hosts.
 pub fn why_no_replica(state: &State, vm: &Vm) -> String {
     rejections(state, vm, |host| reasons_against_replica(state, vm, host))
 }
@@ -256,12 +263,14 @@ fn best(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) ->
     scored.max().map(|(_, Reverse(id))| id)
 }
 
-/// Explains why `vm` cannot migrate to the first few other hosts.
+/// Builds a message that explains why `vm` has no migration destination, listing the reasons of up
+/// to five hosts.
 pub fn why_no_destination(state: &State, vm: &Vm) -> String {
     rejections(state, vm, |host| reasons_against_move(vm, host))
 }
 
-/// Explains why the unplaced `vm` does not fit on the first few hosts.
+/// Builds a message that explains why `vm` cannot be placed, listing the reasons of up to five
+/// hosts.
 pub fn why_unplaced(state: &State, vm: &Vm) -> String {
     match state.hosts().next() {
         Some(_) => rejections(state, vm, |host| reasons_against(state, vm, host)),
@@ -315,15 +324,17 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     PlacementExplanation { placed_on: vm.status.host, hosts }
 }
 
-/// Filters a host for a VM that starts there without migrating, so its replica or its volumes must
-/// be present.
+/// Returns every reason why `vm` cannot start on `host`. Unlike a migration, a start copies no
+/// disks, so the VM's replica or volumes must already be on that host.
 fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
     let replicas = &vm.status.replicas;
-    // The replica becomes the VM's disks, so its space is not counted twice.
+    // A replica on this host would become the VM's disks, so subtract its reserved space to avoid
+    // counting it twice.
     let without = replicas.on(host.meta.id).map(|replica| used.minus(&replica.usage()));
     let mut reasons = common_reasons(vm, host, without.as_ref().unwrap_or(used));
     if without.is_some() {
-        // The replica already occupies the same pools.
+        // Ignore a lack of space in named storage pools, because the VM's replica on this host
+        // already occupies the space that it needs there.
         reasons.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
     }
     match replicas.complete() {
@@ -371,7 +382,9 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
         reasons.push(FilterReason::VmLimit);
     }
-    // Leftovers are in the desired set too. Their stripped specs use the frame's remaining margin.
+    // Old copies of failed-over VMs also take space in the host's desired-state message. Count only
+    // their fixed overhead; their reduced specs use the margin between `DESIRED_BYTES_MAX` and the
+    // frame size limit.
     let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
     let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
     if wanted.desired_set_bytes > free {

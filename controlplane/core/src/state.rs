@@ -1,6 +1,6 @@
-//! The replicated state and its queries.
+//! The cluster state that Raft replicates, and queries on it.
 //!
-//! All collections are persistent, so [`Clone`] is O(1) and readers never block the writer.
+//! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
 mod idempotency;
 pub mod selection;
@@ -178,7 +178,8 @@ impl State {
         self.resources.operations.get(id)
     }
 
-    /// The outage after which the autopilot removes a member. `None` disables removal.
+    /// How long a control-plane member may be unreachable before it is removed automatically.
+    /// `None` disables removal.
     pub fn remove_dead_after(&self) -> Option<Millis> {
         self.remove_dead_after
     }
@@ -264,7 +265,7 @@ impl State {
         self.resources.operations.with_key(&OperationKey::Open)
     }
 
-    /// The open operation on a VM. There is at most one.
+    /// Returns the unfinished operation on a VM. A VM has at most one.
     pub fn open_operation_of(&self, vm: VmId) -> Option<&Operation> {
         self.open_operation_on(OperationSubject::Vm(vm))
     }
@@ -313,15 +314,16 @@ impl State {
         self.last_restore.as_ref()
     }
 
-    /// Whether an unplaced VM may have been placed after the restored backup was taken, on a host
-    /// that has not resynced yet.
+    /// Whether a VM with no recorded host may nevertheless be running. After a restore, it may have
+    /// been placed since the backup on a host that has not reported its VMs yet.
     pub fn may_run_already(&self, vm: &Vm) -> bool {
         self.last_restore.is_some_and(|last_restore| vm.meta.created_at < last_restore.at)
             && vm.status.host.is_none()
             && self.hosts().any(|host| host.status.needs_resync)
     }
 
-    /// The VMs and replicas that `host` must have. `None` if it is unknown or must resync first.
+    /// Builds the desired state for `host`'s agent: its VMs and disk replicas. Returns `None` if
+    /// the host is unknown or has not reported its VMs since a restore.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
         let host = self.host(host).filter(|host| !host.status.needs_resync)?;
         let placed = self.vms_on(host.meta.id).map(|vm| vm.desired_on(host.meta.id));
@@ -331,7 +333,8 @@ impl State {
         let involved = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
         let mut replicas: Vec<DesiredReplica> =
             involved.filter_map(|vm| vm.desired_replica(host.meta.id)).collect();
-        // A VM that is migrating to its replica host appears in both lists.
+        // Remove duplicates: a VM that is migrating to its replica's host is returned by both
+        // `vms_on` and `replicas_on`.
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
         Some(DesiredSet { generation, disarmed, vms, replicas })
@@ -348,7 +351,8 @@ impl State {
         holding > all / 2
     }
 
-    /// Counts the siblings of `vm` on each host. A migrating sibling counts at its destination.
+    /// Counts, per host, the other VMs whose names differ from `vm`'s only in a trailing number. A
+    /// migrating VM counts at its destination.
     pub(crate) fn siblings(&self, vm: &Vm) -> BTreeMap<HostId, u32> {
         let siblings = self.resources.vms.with_key(&vm.sibling_key());
         let others = siblings.filter(|other| other.meta.id != vm.meta.id);
@@ -359,10 +363,10 @@ impl State {
         counts
     }
 
-    /// Whether `host` is the only host that can run `vm` or report on it soon.
+    /// Whether `vm` is assigned to `host` and no migration prevents its failover.
     ///
-    /// During a migration the peer may have the running copy. In the cleanup phase, a connected
-    /// peer reports within seconds.
+    /// During a migration, the other host may have the running copy. In the cleanup phase, failover
+    /// waits only if that host is connected, because it then finishes within seconds.
     pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
         let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
         vm.status.host == Some(host) && vm.status.migration.as_ref().is_none_or(is_over)

@@ -20,13 +20,16 @@ use crate::rejection::{Rejection, RejectionCode, check_limit};
 
 pub use self::object::{DEFAULT_PROJECT, Manifest, Metadata, Object, Spec, default_project};
 
-/// The objects of one kind, indexed by id, name, label and [`Spec::keys`]. Cloning is O(1).
+/// Stores all resources of one kind, indexed by id, name, label and [`Spec::keys`]. Cloning is
+/// O(1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Store<S: Spec> {
-    /// Objects are shared between clones, so that a change copies only the changed object.
+    /// Resources by id. Clones of the store share them, so that a change copies only the affected
+    /// resource.
     objects: OrdMap<S::Id, Arc<Object<S>>>,
-    /// A name can repeat: in another project, or while a member is being replaced. Every id is
-    /// `Some`; `None` serves as the lower bound of a search.
+    /// Name index of `(name, id)` pairs. A name can repeat in another project, or while a member is
+    /// being replaced. Stored ids are always `Some`; `None` is used only as the lower bound of a
+    /// range search.
     names: OrdSet<(Arc<str>, Option<S::Id>)>,
     labels: Index<(String, String), S::Id>,
     keys: Index<S::Key, S::Id>,
@@ -135,7 +138,8 @@ impl<S: Spec> Store<S> {
         names.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, id)| *id)
     }
 
-    /// Checks the kind's limit, and that the project exists and the name and id are free.
+    /// Checks that a resource can be created: its kind is below the count limit, its project
+    /// exists, and its name and id are unused.
     pub(crate) fn check_new(&self, manifest: &Manifest<S>) -> Result<(), Rejection> {
         let Manifest { id, project, name, .. } = manifest;
         check_limit(self.len(), S::LIMIT, format_args!("{}s", S::NOUN))?;
@@ -223,7 +227,8 @@ impl<S: Spec> Serialize for Store<S> {
 impl<'de, S: Spec> Deserialize<'de> for Store<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut store = Self::default();
-        // Boxing frees each object as it moves into the store, which lowers peak memory.
+        // Decode into boxes, so that each object's temporary memory is freed as soon as it moves
+        // into the store. This lowers peak memory use.
         for object in Vec::<Box<Object<S>>>::deserialize(deserializer)? {
             store.put(object.meta.generation, *object);
         }

@@ -1,7 +1,8 @@
-//! Generic routes for the standard verbs of stored resource kinds, with their OpenAPI operations.
+//! Generic list, get, create, update and delete routes for resources, with their OpenAPI
+//! descriptions.
 //!
-//! A plain kind uses [`plain_kind`]. Other kinds combine single generic routes with hand-written
-//! ones. The conformance test checks that all kinds behave alike.
+//! A resource kind with no special behaviour uses [`plain_kind`]. Other kinds combine individual
+//! generic routes with hand-written ones. The conformance test checks that all kinds behave alike.
 
 pub(crate) mod handlers;
 mod kind;
@@ -20,12 +21,12 @@ use super::routes::{Route, RouteGroup};
 
 pub(crate) use kind::{ApiKind, Creatable, NewObject, Updatable};
 
-/// Returns the routes of a kind that supports all standard verbs.
+/// Returns the generic list, get, create, update and delete routes for resource kind `S`.
 pub(crate) fn plain_kind<S: Creatable>() -> RouteGroup {
     group::<S>().with([list::<S>(), get::<S>(), create::<S>(), update::<S>(), delete::<S>()])
 }
 
-/// Starts the route group of a kind.
+/// Creates an empty route group with the name and access policy of resource kind `S`.
 pub(crate) fn group<S: ApiKind>() -> RouteGroup {
     RouteGroup::kind(&S::KIND.to_string(), S::PLURAL, S::POLICY)
 }
@@ -81,7 +82,8 @@ fn route<S: ApiKind, T>(verb: ResourceVerb, handler: impl Handler<T, SharedApi>)
     Route::new(method, path, GuardedHandler::new(handler), operation)
 }
 
-/// Documents a manifest as the request body, and the `dry_run` parameter.
+/// Adds the resource manifest request body and the `dry_run` parameter to a route's OpenAPI
+/// description.
 fn with_manifest<S: Updatable>(mut route: Route) -> Route {
     let (name, labels) = (reference::<Name>(&mut route), reference::<Labels>(&mut route));
     let spec = reference::<S::Input>(&mut route);
@@ -97,7 +99,7 @@ fn with_manifest<S: Updatable>(mut route: Route) -> Route {
     route
 }
 
-/// Documents a JSON response.
+/// Adds a JSON response to a route's OpenAPI description.
 fn respond(mut route: Route, status: &str, text: &str, schema: &Value) -> Route {
     route.operation["responses"][status] =
         json!({ "description": text, "content": { "application/json": { "schema": schema } } });

@@ -91,7 +91,8 @@ async fn handle_request(
     if let Ok(mut id) =
         HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
     {
-        // Keep unique ids out of the HPACK table, where they would evict repeated headers.
+        // Mark the request id as sensitive to keep it out of the HPACK table, where unique values
+        // would evict reusable headers.
         id.set_sensitive(true);
         headers.insert(const { HeaderName::from_static(REQUEST_ID_HEADER) }, id);
     }
@@ -119,7 +120,8 @@ async fn admit(
         api.authenticator.audit(caller.actor, parts, error.problem.detail.clone());
         return Err(error);
     }
-    // A precondition on a write must never be ignored (RFC 9110 section 13.1.1).
+    // Reject `If-Match` on a write route that does not support it, because a precondition must
+    // never be ignored (RFC 9110 section 13.1.1).
     if parts.headers.contains_key(header::IF_MATCH)
         && parts.method != Method::GET
         && !rule.conditional

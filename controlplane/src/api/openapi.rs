@@ -40,7 +40,8 @@ pub(crate) fn document(table: &RouteTable) -> String {
 
 fn operation(group: &RouteGroup, route: &Route) -> Value {
     let mut operation = route.operation.clone();
-    // Handler names repeat across groups, and operation ids must be unique.
+    // Prefix the OpenAPI operation id with the route group's tag, because the ids must be unique
+    // and handler names repeat across groups.
     let name = route.operation["operationId"].as_str().unwrap_or_default();
     operation["operationId"] = json!(format!("{}_{name}", group.tag));
     operation["tags"] = json!([group.tag]);

@@ -21,9 +21,11 @@ use super::http::problem::ApiError;
 use super::{find, random};
 use crate::cluster::{ClusterError, Consistency, StateView};
 
-/// An authorized request.
+/// Context of an authorized API request, through which a handler reads and changes the cluster
+/// state.
 ///
-/// A handler takes its query parameters first: reads and changes reject any that remain.
+/// A handler must consume its query parameters first, because the read and change methods reject
+/// any remaining ones as unknown.
 #[derive(Debug)]
 pub(crate) struct RequestContext {
     pub(crate) api: SharedApi,
@@ -31,7 +33,7 @@ pub(crate) struct RequestContext {
     pub(crate) params: QueryParams,
     /// The first path parameter, an id or a name. Empty if the route has none.
     pub(crate) target: String,
-    /// The generation that `If-Match` requires.
+    /// The resource version (ETag) that the request's `If-Match` header requires, if any.
     pub(crate) expected: Option<LogIndex>,
 }
 
@@ -39,7 +41,7 @@ pub(crate) struct RequestContext {
 #[derive(Debug)]
 pub(crate) struct AppliedChange {
     pub(crate) outcome: Outcome,
-    /// The state after the command.
+    /// The cluster state after the command was applied.
     pub(crate) state: Arc<State>,
 }
 
@@ -59,7 +61,8 @@ impl FromRequestParts<SharedApi> for RequestContext {
 }
 
 impl RequestContext {
-    /// Reads the state at the level in the `consistency` parameter.
+    /// Reads the cluster state at the consistency level that the `consistency` query parameter
+    /// requests.
     pub(crate) async fn read(&mut self) -> Result<StateView, ApiError> {
         let consistency = self.params.consistency()?;
         self.params.finish()?;
@@ -109,8 +112,8 @@ impl RequestContext {
         Ok(AppliedChange { outcome, state: Arc::new(state) })
     }
 
-    /// Proposes a command for the object in the request's path. An id needs no prior read, because
-    /// the state machine checks that the object exists.
+    /// Proposes a command for the resource named in the request's path. A name is first resolved to
+    /// an id; an id is used directly, because the state machine checks that the resource exists.
     pub(crate) async fn change_target<S: Kind>(
         &self,
         command: impl FnOnce(S::Id) -> Command,
@@ -120,7 +123,8 @@ impl RequestContext {
             return self.change(command(id)).await;
         }
         let state = self.read_latest().await?.state;
-        // Check for a retry first: the original request may have deleted the object.
+        // Check for a retried request before resolving the name, because the first attempt may have
+        // deleted the resource.
         if let Some(outcome) = self.previous_outcome(&state)? {
             return Ok(AppliedChange { outcome, state });
         }

@@ -29,7 +29,7 @@ macro_rules! routes {
 }
 pub(crate) use routes;
 
-/// One method of one path, with its handler and documentation.
+/// An API route: an HTTP method and path, with its handler and OpenAPI description.
 pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) path: String,
@@ -82,7 +82,8 @@ impl Route {
         self
     }
 
-    /// Authorizes the route as console access instead of by its method.
+    /// Makes the route require permission for VM console access instead of the permission implied
+    /// by its HTTP method.
     pub(crate) fn console(self) -> Self {
         Self { verb: AccessVerb::Connect, ..self }
     }
@@ -93,23 +94,23 @@ pub(crate) struct RouteGroup {
     /// The OpenAPI tag. For a resource kind this is its plural name.
     pub(crate) tag: &'static str,
     pub(crate) routes: Vec<Route>,
-    /// Singular name, if the group is a resource kind.
+    /// Singular name of the resource kind that this route group serves, if any.
     kind: Option<String>,
     policy: Option<KindPolicy>,
 }
 
 impl RouteGroup {
-    /// Starts a group of routes that need no token.
+    /// Creates an empty group for routes that need no authentication.
     pub(crate) fn public(tag: &'static str) -> Self {
         Self { tag, routes: Vec::new(), kind: None, policy: None }
     }
 
-    /// Starts a group of routes that do not form a resource kind.
+    /// Creates an empty group for authenticated routes that do not belong to a resource kind.
     pub(crate) fn new(tag: &'static str, policy: KindPolicy) -> Self {
         Self { policy: Some(policy), ..Self::public(tag) }
     }
 
-    /// Starts the group of a resource kind.
+    /// Creates an empty group for the routes of one resource kind.
     pub(crate) fn kind(name: &str, plural: &'static str, policy: KindPolicy) -> Self {
         Self { kind: Some(name.to_owned()), ..Self::new(plural, policy) }
     }
@@ -122,7 +123,8 @@ impl RouteGroup {
         self
     }
 
-    /// Returns the standard verb that `route` implements for this group's kind, if any.
+    /// Returns whether `route` lists, creates, gets, updates or deletes this group's resources, or
+    /// `None` for any other route.
     pub(crate) fn verb_of(&self, route: &Route) -> Option<ResourceVerb> {
         let rest = route.path.strip_prefix(&format!("{PREFIX}/{}", self.tag))?;
         let is_object = rest == format!("/{{{}}}", self.kind.as_ref()?);

@@ -19,7 +19,8 @@ use super::routes::RouteTable;
 
 /// Builds the route table.
 ///
-/// A kind comes after the kinds that it refers to: `novacron apply` creates objects in this order.
+/// List each resource kind after the kinds that it depends on, because `novacron apply` creates
+/// resources in this order.
 pub(super) fn routes() -> RouteTable {
     RouteTable(vec![
         about::health_group(),

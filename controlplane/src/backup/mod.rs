@@ -30,7 +30,7 @@ pub use schedule::run_backup_schedule;
 
 /// Format version of the record that holds the Raft log entries.
 pub(crate) const LOG_FORMAT: u16 = 1;
-/// Number of archive chunks buffered for the reader.
+/// Number of backup archive chunks buffered before the writer waits for the reader.
 const CHUNKS_MAX: usize = 4;
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -57,7 +57,7 @@ pub enum CreateBackupError {
     Log(#[from] CodecError),
 }
 
-/// Streams an archive to a channel.
+/// Writes a backup archive to an mpsc channel in chunks.
 struct ArchiveStream {
     chunks_tx: mpsc::Sender<io::Result<Bytes>>,
     at: UtcTime,

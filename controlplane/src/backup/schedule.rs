@@ -26,7 +26,8 @@ use crate::config::BackupConfig;
 const SUFFIX: &str = ".backup";
 /// Delay before retrying a failed backup.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Maximum interval between scans of the directory, which an operator may have emptied.
+/// Maximum interval between scans of the backup directory, so that a new backup is taken soon if an
+/// operator deletes the existing ones.
 const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Error from a scheduled backup.
@@ -68,7 +69,8 @@ pub async fn run_backup_schedule(backups: BackupSource, schedule: BackupConfig) 
     }
 }
 
-/// Waits for the cluster's name. Returns `None` if the member shuts down first.
+/// Waits until the cluster is initialised and returns its name, or `None` if this member shuts down
+/// first.
 async fn cluster_name(backups: &BackupSource) -> Option<Name> {
     let mut states = backups.cluster.watch();
     let named = states.wait_for(|state| state.cluster().is_some()).await.ok()?;
@@ -86,7 +88,8 @@ async fn take(
     let key = BackupKey::obtain(Some(&schedule.key_file), KeyPurpose::Encrypt)?;
     let (directory, keep) = (schedule.directory.clone(), schedule.keep);
     remove_interrupted(&directory, cluster);
-    // Check the directory first, so that no event is recorded for a backup that cannot be written.
+    // Check that the backup directory is writable first, so that no audit event is recorded for a
+    // backup that cannot be written.
     check_writable(&directory)
         .map_err(|source| ScheduleError::Disk { directory: directory.clone(), source })?;
     let (actor, at) = (Actor::Member(backups.cluster.status().member), backups.clock.timestamp());
@@ -95,7 +98,8 @@ async fn take(
         .propose(Envelope::from_actor(at, actor, ClusterCommand::RecordBackup.into()))
         .await?;
     let mut states = backups.cluster.watch();
-    // Wait, so that the backup contains its own audit event.
+    // Wait until this member has applied the backup's audit event, so that the backup contains the
+    // event.
     let _ = states.wait_for(|state| state.applied() >= written.index).await;
     let images = if schedule.images { ImageInclusion::Included } else { ImageInclusion::LeftOut };
     let chunks = backups.begin(images).await?;
@@ -109,7 +113,7 @@ async fn take(
     written.map_err(|source| ScheduleError::Disk { directory, source })
 }
 
-/// Deletes the temporary files of scheduled backups during which the member was killed.
+/// Deletes the temporary files left behind if this member was killed during a scheduled backup.
 fn remove_interrupted(directory: &Path, cluster: &Name) {
     remove_partial_files(directory, |target| is_scheduled(target, cluster));
 }
@@ -126,7 +130,8 @@ fn file_name(cluster: &Name, at: UtcTime) -> String {
     format!("{cluster}-{}{SUFFIX}", time.split('.').next().unwrap_or_default())
 }
 
-/// Whether [`file_name`] gave this name to a backup of `cluster`.
+/// Returns whether `name` matches the pattern that [`file_name`] uses for scheduled backups of
+/// `cluster`.
 fn is_scheduled(name: &str, cluster: &Name) -> bool {
     let time = name.strip_prefix(cluster.as_str()).and_then(|rest| rest.strip_prefix('-'));
     let time =

@@ -13,7 +13,7 @@ use novacron_protocol::{ByteCount, Digest, ImageId};
 
 use super::{BlobDir, BlobError, BlobStore, disk_error};
 
-/// Number and total size of the blobs removed by a collection.
+/// Number and total size of the blobs removed by one garbage collection pass.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct GcStats {
     pub(super) blobs: u64,
@@ -34,8 +34,8 @@ impl BlobStore {
         Ok(needed)
     }
 
-    /// Returns each blob's size on disk and restarts its grace period, which is longer than a
-    /// backup takes.
+    /// Returns each blob's size on disk and restarts its garbage collection grace period, so that
+    /// the blob is not removed while a backup is running.
     pub(crate) async fn touch_all(
         &self,
         digests: BTreeSet<Digest>,

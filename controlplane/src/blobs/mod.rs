@@ -48,7 +48,7 @@ pub struct StoredBlob {
     pub content_len: Option<u64>,
 }
 
-/// Maximum size of a zstd frame header.
+/// Maximum size of a zstd frame header, in bytes.
 const FRAME_HEAD_BYTES: usize = 18;
 
 /// Error from storing or reading a blob.
@@ -65,7 +65,7 @@ pub enum BlobError {
     Malformed(String),
     #[error("the content is larger than {max}")]
     TooLarge { max: ByteCount },
-    /// The sender disconnected.
+    /// The uploading client disconnected before sending the whole blob.
     #[error("the upload ended early: {0}")]
     Interrupted(String),
     #[error("there is no blob {0}")]
@@ -170,7 +170,10 @@ impl BlobStore {
         .await
     }
 
-    /// Starts an upload, waiting for a free slot if necessary.
+    /// Starts a blob upload, first waiting if the maximum number of concurrent uploads is reached.
+    ///
+    /// # Errors
+    /// None at present: [`BlobUpload::write`] and [`BlobUpload::finish`] report upload failures.
     pub async fn upload(&self, digest: Digest) -> Result<BlobUpload, BlobError> {
         let slot = self.inner.slots.clone().acquire_owned().await;
         let slot = slot.expect("the semaphore is never closed");

@@ -45,20 +45,23 @@ enum CopyError {
     Announce(#[from] ClusterError),
 }
 
-/// Concurrent blob fetches: enough to hide the round trip for a 1 MiB chunk.
+/// Number of blobs fetched concurrently from other members, enough to keep the link busy during the
+/// round trip of each request for a 1 MiB chunk.
 const PARALLEL: usize = 4;
 /// A fetch fails if no data arrives for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// State changes within this interval are handled together.
+/// Delay between a cluster state change and the check for missing images, so that a burst of
+/// changes causes one check.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed image copy.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Interval between repair and garbage collection passes.
+/// Interval between passes that repair damaged images and remove unreferenced blobs.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
-/// Backoff after a failed pass. A member that has just started may not be connected to its peers
-/// yet.
+/// Backoff after a failed image repair pass. The first retry comes early because a member that has
+/// just started may simply not be connected to its peers yet.
 const SCRUB_BACKOFF: Backoff = Backoff { first: RETRY_DELAY, max: SCRUB_INTERVAL };
-/// Grace period for unreferenced blobs. An import over a slow link can take hours.
+/// Time for which garbage collection keeps a blob that no image references. An import uploads its
+/// blobs before creating the image, which can take hours over a slow link.
 const GC_GRACE: Duration = Duration::from_secs(24 * 3600);
 
 /// Keeps a replica of every image on this member. Runs until the member stops.
@@ -84,7 +87,8 @@ pub async fn replicate(
             tracing::warn!("{failure}");
         }
         last_failure = failure;
-        // Collect garbage even while copies fail, because the cause may be a full disk.
+        // Remove unreferenced blobs even while image replication is failing, because the cause may
+        // be a full disk.
         if Instant::now() >= scrub_at {
             let pause;
             (pause, failures) = match replicator.scrub().await {
@@ -147,8 +151,9 @@ impl ImageReplicator {
     /// Repairs this member's images and removes unreferenced blobs. Returns whether all its images
     /// are complete.
     ///
-    /// Uses a linearizable read, because a lagging member may not know the newest images. Collected
-    /// blobs of a partly copied image are fetched again.
+    /// Uses a linearizable read, because a lagging member may not know the newest images. The blobs
+    /// of a partly replicated image count as unreferenced; if they are removed, replication fetches
+    /// them again.
     async fn scrub(&self) -> bool {
         let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;

@@ -1,4 +1,5 @@
-//! Serves blobs to members and agents, either as stored or as a delta against the caller's data.
+//! Serves blobs to members and agents, either as stored or as a delta against data that the
+//! requesting peer already has.
 
 use bytes::Bytes;
 use novacron_hde::delta::{BaseSignature, encode_once};
@@ -9,15 +10,16 @@ use novacron_transport::{IncomingCall, Session, SessionError};
 
 use super::{BlobDir, BlobError, BlobStore, StoredBlob};
 
-/// Largest stored blob that is re-encoded for a caller. Covers chunks but not large manifests.
+/// Size in bytes of the largest stored blob that is recompressed or delta-encoded before sending.
+/// Image chunks fit; large manifests are sent as stored.
 const RECODE_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
-/// Above this bandwidth (200 Mbit/s), recompressing a chunk takes longer than it saves, so only
-/// deltas are encoded.
+/// Link bandwidth (200 Mbit/s) above which recompressing an image chunk takes longer than the
+/// transfer time it saves. Faster links get either a delta or the stored bytes.
 const RECODE_BYTES_PER_S_MAX: f64 = 25e6;
 /// A re-encoded blob is sent only if it is at least 5 % smaller than the stored one.
 const SIZE_RATIO_MAX: f64 = 0.95;
 
-/// A blob re-encoded for one caller.
+/// A blob that was recompressed or delta-encoded for one requesting peer.
 #[derive(Debug)]
 pub(super) struct EncodedBlob {
     pub(super) bytes: Bytes,
@@ -83,14 +85,16 @@ impl BlobStore {
                 session.count_compressed(content_len, delta_len);
                 Ok(())
             }
-            // Fall back to the stored bytes. That path also reports any read error.
+            // Fall back to sending the blob as stored. If the blob is unreadable, `serve` reports
+            // the error to the peer.
             Ok(None) | Err(_) => self.serve(session, call, digest).await,
         }
     }
 }
 
 impl BlobDir {
-    /// Re-encodes a blob, or returns `None` if the stored bytes would arrive sooner.
+    /// Recompresses a blob or encodes it as a delta against `signature`. Returns `None` if sending
+    /// the blob as stored would be about as fast, or the blob is too large to re-encode.
     pub(super) fn encoded(
         &self,
         digest: Digest,

@@ -85,7 +85,8 @@ async fn aborted_upload_leaves_no_files() {
     let mut upload = store.upload(Digest::of(&content)).await.unwrap();
     upload.write(Bytes::from(compressed(&content)[..10].to_vec())).await.unwrap();
     drop(upload);
-    // All slots are free again once every writer has ended.
+    // Wait for the upload's writer thread to exit by acquiring every permit of the upload
+    // semaphore.
     let slots = u32::try_from(UPLOADS_MAX).unwrap();
     let _all = store.inner.slots.acquire_many(slots).await.unwrap();
     assert_eq!(store.size(Digest::of(&content)).await.unwrap(), None);
@@ -186,7 +187,8 @@ async fn verify_detects_manifest_mismatches() {
 #[tokio::test]
 async fn truncated_qcow2_is_rejected_despite_valid_digests() {
     const CLUSTER: usize = 64 << 10;
-    // The L1 table spans two chunks and points to an L2 table after it.
+    // The qcow2 L1 table straddles the boundary between two image chunks and points to an L2 table
+    // later in the file.
     let (l1_at, l2_at) = (CHUNK_BYTES as usize - 8, CHUNK_BYTES as usize + CLUSTER);
     let mut disk = vec![0; l2_at + CLUSTER];
     disk[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

@@ -19,13 +19,13 @@ pub struct BlobUpload {
     writer: JoinHandle<Result<ByteCount, BlobError>>,
 }
 
-/// Disk space that blobs must leave free for the Raft log. A member exits if it cannot write its
-/// log, and without a leader no host gets a lease.
+/// Disk space in bytes that blob uploads must leave free for the Raft log. A member exits if it
+/// cannot write its log, and once quorum is lost, hosts cannot renew their leases to run HA VMs.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// Bytes written between checks of free disk space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
-/// Buffers queued for the writer before the sender blocks. Each is one socket read, up to about 64
-/// KiB.
+/// Number of buffers queued for the disk writer thread before [`BlobUpload::write`] waits. Each
+/// buffer is one socket read, up to about 64 KiB.
 const QUEUE_CHUNKS: usize = 8;
 
 impl BlobUpload {
@@ -47,7 +47,8 @@ impl BlobUpload {
         if self.bytes_tx.send(bytes).await.is_ok() {
             return Ok(());
         }
-        // The writer has exited early; return its error.
+        // The channel is closed, so the disk writer thread has exited early. Return that thread's
+        // error.
         match (&mut self.writer).await {
             Ok(Err(error)) => Err(error),
             Ok(Ok(_)) => Err(BlobError::Malformed("bytes after the end".to_owned())),
@@ -136,7 +137,7 @@ struct TeeReader {
     current: Bytes,
     file: File,
     stored: u64,
-    /// Value of `stored` at the last free space check.
+    /// Number of bytes that had been written when free disk space was last checked.
     checked_at: Option<u64>,
     /// A file write error, kept separately so that it is not reported as invalid content.
     failed: Option<io::Error>,

@@ -14,9 +14,11 @@ use crate::cluster::ClusterHandle;
 
 /// Minimum interval between audit events.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-/// An audit event that is not committed within this time is dropped; the log line remains.
+/// Time to wait for an audit event to commit. If the event is lost, the denied request still
+/// appears in this member's log output.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum length of the recorded action, which contains a client-supplied path.
+/// Maximum number of characters in an audit event's description of a denied request, which contains
+/// a client-supplied URL path.
 const ACTION_CHARS_MAX: usize = 200;
 
 /// Records denied requests in the background.
@@ -59,7 +61,8 @@ impl Auditor {
         });
     }
 
-    /// Returns the number of denials since startup, including suppressed ones.
+    /// Returns the number of requests denied since startup, including denials that got no audit
+    /// event because of rate limiting.
     pub fn denials(&self) -> u64 {
         self.locked().total
     }
@@ -70,7 +73,8 @@ impl Auditor {
 }
 
 impl AuditThrottle {
-    /// Returns the number of suppressed denials if an event may be recorded now.
+    /// Counts a denied request. If the rate limit allows an audit event now, returns the number of
+    /// denials left unrecorded since the previous event.
     fn try_acquire(&mut self, now: Duration) -> Option<u64> {
         self.total += 1;
         if self.recorded_at.is_some_and(|at| now < at + RECORD_INTERVAL) {

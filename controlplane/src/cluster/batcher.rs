@@ -1,12 +1,13 @@
 //! Batches concurrent requests.
 //!
-//! Waking another thread or calling another member costs far more than one extra request. The first
-//! request therefore yields to all runnable tasks and takes their requests along, so batches grow
-//! with load.
+//! Waking another thread or calling another member costs far more than adding one request to a
+//! batch. The task that collects a batch therefore first yields, so that all runnable tasks can
+//! queue their requests, and batches grow with load.
 //!
 //! Clients of one batch get their responses together and tend to send their next requests together.
-//! To keep an early client from repeatedly getting a Raft round to itself, a batch lingers briefly
-//! for a target size derived from the previous batch. A single sequential client never waits.
+//! To keep the fastest client from repeatedly using a Raft round trip for a single request, each
+//! batch waits briefly to reach a target size derived from the previous batch. A single sequential
+//! client never waits.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,25 +21,27 @@ use tokio::time::timeout;
 const BATCH_MAX: usize = 512;
 /// Maximum number of queued requests. Further requests are rejected as busy.
 const WAITING_MAX: usize = 2_048;
-/// Cap on the target batch size, which is three quarters of the previous batch. At this size the
-/// cost of a Raft round is already amortized.
+/// Upper limit on the number of requests that a new batch waits for, which is otherwise three
+/// quarters of the previous batch's size. At this limit the cost of a Raft round trip is already
+/// amortized.
 const TARGET_SIZE_MAX: usize = 64;
-/// Maximum time to wait for the target batch size. Tokio rounds timers up to whole milliseconds.
+/// Maximum time to delay a batch while waiting for more requests. Tokio rounds timers up to whole
+/// milliseconds.
 const LINGER: Duration = Duration::from_micros(500);
 
 /// Processes batches of requests for a [`Batcher`].
 pub(crate) trait BatchService: Send + Sync + 'static {
     type Request: Send;
     type Response: Send;
-    /// Maximum number of batches in flight.
+    /// Maximum number of request batches processed concurrently.
     const BATCHES_MAX: usize;
 
     /// Returns a request's size. A batch of several requests has at most [`COMMAND_BYTES_MAX`]
     /// bytes.
     fn bytes(request: &Self::Request) -> usize;
 
-    /// Returns one response per request, in order. Called only after every request in the batch has
-    /// arrived.
+    /// Processes a batch and returns one response per request, in order. No request joins the batch
+    /// after this call starts.
     fn serve(&self, batch: Vec<Self::Request>) -> impl Future<Output = Vec<Self::Response>> + Send;
 }
 
@@ -59,12 +62,15 @@ pub(crate) enum BatchError {
 struct PendingRequests<S: BatchService> {
     /// Queued requests, oldest first.
     waiting: Vec<(S::Request, oneshot::Sender<S::Response>)>,
-    /// Number of batches in flight, including the one being gathered.
+    /// Number of request batches in progress, including the batch that is still collecting
+    /// requests.
     batches: usize,
     is_gathering: bool,
-    /// Number of requests that the next batch lingers for.
+    /// Number of queued requests to wait for, for at most `LINGER`, before processing the next
+    /// batch.
     target_size: usize,
-    /// Dropped when the queue reaches `target_size`.
+    /// Dropped when `target_size` requests are queued, which wakes the task that collects the next
+    /// batch.
     filled_tx: Option<oneshot::Sender<()>>,
 }
 
@@ -95,7 +101,8 @@ impl<S: BatchService> Batcher<S> {
         response.await.map_err(|_| BatchError::NoResponse)
     }
 
-    /// Updates the queue and starts a batch if one is due.
+    /// Applies `change` to the request queue, then starts collecting a batch if requests are
+    /// waiting, no other batch is being collected and the concurrency limit allows.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut PendingRequests<S>) -> T) -> T {
         let mut queue = self.queue();
         let changed = change(&mut queue);
@@ -191,7 +198,8 @@ mod tests {
 
     use super::*;
 
-    /// Test service: a request is its own size in bytes, and the response is the size of its batch.
+    /// Test service whose requests are integers that stand for a size in bytes. Each response is
+    /// the number of requests that were batched together.
     struct Count;
 
     impl BatchService for Count {

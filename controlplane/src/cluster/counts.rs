@@ -1,4 +1,5 @@
-//! Counts the objects in the state, for the cluster overview and for backups.
+//! Counts the members, hosts, VMs, images and open operations, for the cluster overview and for
+//! backups.
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::member::MemberRole;

@@ -8,7 +8,7 @@ use novacron_transport::{Session, SessionError};
 
 use crate::cluster::batcher::{BatchError, BatchService, Batcher};
 
-/// Forwards commands over one session. Cheap to clone.
+/// Forwards commands to the Raft leader over one QUIC session. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Forwarder(Arc<Batcher<ForwardService>>);
 
@@ -39,7 +39,8 @@ impl Forwarder {
 impl BatchService for ForwardService {
     type Request = Vec<u8>;
     type Response = Result<ProposalResult, SessionError>;
-    /// More concurrent calls would only make each batch smaller.
+    /// Maximum number of concurrent forwarding calls to the leader. A higher limit would only
+    /// spread the same commands over smaller batches.
     const BATCHES_MAX: usize = 4;
 
     fn bytes(command: &Vec<u8>) -> usize {

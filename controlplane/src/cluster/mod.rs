@@ -41,10 +41,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum interval at which background tasks read the state.
+/// Minimum interval between two reads of the cluster state by a background task.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum batches in flight to the Raft driver. Equals the API's connection limit, so connections
-/// do not block each other.
+/// Maximum number of proposal batches, and of read batches, pending at the Raft driver. Equals the
+/// API's connection limit, so that no connection has to wait for another connection's batch.
 const BATCHES_MAX: usize = 1_024;
 /// The `Retry-After` value for unavailable and busy errors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ pub struct ClusterHandle {
     clock: Clock,
     proposals: Arc<Batcher<ProposalService>>,
     reads: Arc<Batcher<ReadService>>,
-    /// Forwarder for the most recently used leader session.
+    /// Forwards commands over the most recently used session with the leader.
     forwarder: Arc<Mutex<Option<Forwarder>>>,
 }
 
@@ -86,7 +86,7 @@ pub struct StateView {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     /// There is no leader or quorum, or the request timed out. The command may have been applied;
-    /// retry with the same request key.
+    /// retry with the same idempotency key.
     #[error("the cluster is unavailable: {reason}")]
     Unavailable { reason: String, retry_after: Duration },
     /// A request queue is full. The command was not applied.
@@ -94,7 +94,7 @@ pub enum ClusterError {
     Busy { retry_after: Duration },
     #[error("the request cannot be replicated: {0}")]
     TooLarge(String),
-    /// The command needs a version that not all members run yet. It was not applied.
+    /// The command needs a protocol version that not all members support yet, and was not applied.
     #[error("{0}")]
     TooNew(String),
     #[error("not the leader")]
@@ -117,7 +117,8 @@ impl ClusterHandle {
 
     /// Proposes a command and waits until it is applied, retrying across leader changes.
     ///
-    /// An envelope without a request key gets a random one, so the command is applied at most once.
+    /// If `envelope` has no idempotency key, a random one is added, so that the retries apply the
+    /// command at most once.
     ///
     /// # Errors
     /// See [`ClusterError`]. A rejection by the state machine is returned in
@@ -236,7 +237,7 @@ impl ClusterHandle {
         self.raft.state().borrow().clone()
     }
 
-    /// Subscribes to the applied state.
+    /// Subscribes to changes of this member's copy of the replicated state.
     pub fn watch(&self) -> watch::Receiver<Arc<State>> {
         self.raft.state()
     }
@@ -266,7 +267,7 @@ impl ClusterHandle {
     }
 
     /// Subscribes to the Raft status. The value is always current, but receivers are woken only
-    /// when the leader or its readiness changes.
+    /// when the leader or term changes, or this member becomes ready to serve as leader.
     pub fn watch_status(&self) -> watch::Receiver<RaftStatus> {
         self.raft.status()
     }
@@ -293,8 +294,8 @@ impl ClusterHandle {
         envelope.encode().map_err(|error| error.to_string())
     }
 
-    /// Makes one attempt, abandoning it if the leader changes: the old leader may never respond,
-    /// and the request key makes a retry safe.
+    /// Proposes the command once, and abandons the attempt if the leader changes: the old leader
+    /// may never respond, and the command's idempotency key makes a retry safe.
     async fn try_until_change(
         &self,
         status: &mut watch::Receiver<RaftStatus>,
@@ -310,8 +311,8 @@ impl ClusterHandle {
                 return ProposeAttempt::Retry("the leader has changed".to_owned());
             },
         }
-        // This member is stopping and gets no more status updates, but the leader may still
-        // respond.
+        // This member is stopping and gets no more Raft status updates. Keep waiting for the
+        // proposal's result, because the leader may still respond.
         attempt.await
     }
 
@@ -333,7 +334,8 @@ impl ClusterHandle {
                 | ProposeRejection::Lost
                 | ProposeRejection::TransferringLeadership),
             ) => ProposeAttempt::Retry(error.to_string()),
-            // Do not retry: that would add to the overload.
+            // Do not retry a proposal that was rejected as busy: retries would add to the leader's
+            // overload.
             Err(ProposeRejection::Busy) => ProposeAttempt::Fail(busy()),
             Err(error @ ProposeRejection::TooNew(_)) => {
                 ProposeAttempt::Fail(ClusterError::TooNew(error.to_string()))
@@ -369,7 +371,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns the shared forwarder for `session`.
+    /// Returns the [`Forwarder`] that batches commands to the leader over `session`, creating a new
+    /// one if the session has changed.
     fn forwarder(&self, session: &Session) -> Forwarder {
         let mut current = self.forwarder.lock().unwrap_or_else(PoisonError::into_inner);
         let forwarder = current.take().filter(|forwarder| forwarder.uses_session(session));
@@ -381,8 +384,8 @@ impl ClusterHandle {
     /// # Errors
     /// [`ClusterError::Unavailable`] on timeout or shutdown.
     pub async fn state_after(&self, written: LogIndex) -> Result<Arc<State>, ClusterError> {
-        // A follower may learn the commit index only milliseconds later; a ReadIndex request
-        // fetches it sooner.
+        // The leader may delay sending the commit index to a follower by a few milliseconds. Issue
+        // a ReadIndex request in parallel to learn the commit index sooner.
         tokio::select! {
             biased;
             state = state_at(&self.raft, written, Instant::now() + REQUEST_TIMEOUT) => state,
@@ -391,7 +394,7 @@ impl ClusterHandle {
     }
 }
 
-/// Batches the leader's local proposals.
+/// Passes batches of commands to the local Raft driver while this member is the leader.
 struct ProposalService(RaftHandle);
 
 impl BatchService for ProposalService {
@@ -508,7 +511,8 @@ fn unavailable(reason: String) -> ClusterError {
     ClusterError::Unavailable { reason, retry_after: RETRY_AFTER }
 }
 
-/// Generates a random request key. Its id is unique, so it needs no fingerprint.
+/// Generates a random idempotency key. No other request can reuse the key, so the request
+/// fingerprint that detects reuse is left as zeros.
 pub fn fresh_key() -> RequestKey {
     RequestKey { id: RequestId::from_uuid(Uuid::new_v4()), fingerprint: Digest([0; 32]) }
 }

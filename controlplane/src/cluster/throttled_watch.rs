@@ -1,4 +1,5 @@
-//! A rate-limited watch on the state, for tasks that scan all of it and tolerate a short delay.
+//! A rate-limited watch on the cluster state, for tasks that scan the whole state and tolerate a
+//! short delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 #[derive(Debug)]
 pub struct ThrottledWatch {
     states: watch::Receiver<Arc<State>>,
-    /// Minimum interval between reads.
+    /// Minimum interval between two reads of the cluster state.
     pause: Duration,
     read_at: Instant,
     next_read: Instant,
@@ -23,21 +24,23 @@ impl ThrottledWatch {
         Self { states, pause, read_at: now, next_read: now }
     }
 
-    /// Returns the current state and marks it as seen.
+    /// Returns the current cluster state and marks it as seen, so that [`Self::changed`] waits for
+    /// a newer one.
     pub fn current(&mut self) -> watch::Ref<'_, Arc<State>> {
         self.read_at = Instant::now();
         self.next_read = self.read_at + self.pause;
         self.states.borrow_and_update()
     }
 
-    /// Marks the end of a pass over the state. Delays the next one so that passes take at most half
-    /// the time.
+    /// Records that the caller has finished scanning the cluster state. Delays the next change
+    /// notification so that the caller spends at most half of its time scanning.
     pub fn finish_pass(&mut self) {
         let took = self.read_at.elapsed();
         self.next_read = self.read_at + self.pause.max(2 * took);
     }
 
-    /// Waits for a newer state. Returns `false` if the member is stopping. Cancel-safe.
+    /// Waits until the cluster state has changed and the rate limit allows another read. Returns
+    /// `false` if the member is stopping. Cancel-safe.
     pub async fn changed(&mut self) -> bool {
         sleep_until(self.next_read).await;
         self.states.changed().await.is_ok()

@@ -40,18 +40,20 @@ use crate::raft::RaftHandle;
 pub const AGENT_QUEUE_MAX: usize = 4_096;
 /// Maximum interval between reconciliation passes.
 const RECONCILE_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Minimum interval between passes that are triggered by state changes.
+/// Minimum interval between reconciliation passes that are triggered by cluster state changes.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// Timeout for a controller's proposal. The next pass proposes it again.
+/// Time to wait for a controller's command to be applied. After a timeout, the next reconciliation
+/// pass proposes the command again if it is still needed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a quorum to confirm leadership: several intercontinental round trips.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An error is logged if the cluster time is further ahead of the leader's clock than this.
+/// A new leader logs an error if its clock is more than this far behind the newest timestamp in the
+/// replicated state.
 const SKEW_MAX: Millis = Millis(60_000);
 
-/// A message from an agent, with its origin.
+/// A message from an agent, with the host and session that it came from.
 #[derive(Debug)]
 pub struct AgentEvent {
     pub host: HostId,
@@ -102,8 +104,9 @@ impl LeaderLoop {
         while status.has_changed().is_ok() {
             let now = *status.borrow_and_update();
             if !now.ready {
-                // Agents may send before this leader is ready, and do not resend. Keep their
-                // messages queued unless another member is known to be the leader.
+                // Agents may send messages before this member is ready to act as leader, and do not
+                // resend them. Keep the messages queued unless another member is known to be the
+                // leader.
                 let is_another = now.leader.is_some_and(|leader| leader != now.member);
                 tokio::select! {
                     biased;
@@ -144,8 +147,8 @@ impl LeaderLoop {
         let proposals = commands.into_iter().filter_map(|command| {
             match Envelope::system(self.clock.timestamp(), command).encode() {
                 Ok(bytes) => Some(timeout(PROPOSAL_TIMEOUT, raft.propose(bytes))),
-                // Controllers bound their command sizes. Log instead of panicking, so that a host's
-                // input cannot crash the leader.
+                // Encoding should not fail, because controllers limit the size of their commands.
+                // Log instead of panicking, so that data from a host can never crash the leader.
                 Err(error) => {
                     tracing::error!(%error, "cannot encode a controller command");
                     None
@@ -189,7 +192,8 @@ impl LeaderTerm<'_> {
             states.finish_pass();
             self.handle_agents_during(self.leader.propose(commands), inbox).await;
             let reconcile_at = Instant::now() + self.idle_time(&state);
-            // Heartbeats alone do not trigger a pass: a thousand hosts send a thousand per second.
+            // Agent heartbeats alone do not trigger a reconciliation pass, because a thousand hosts
+            // send a thousand heartbeats per second.
             while !self.needs_reconcile {
                 self.confirm();
                 tokio::select! {
@@ -234,13 +238,15 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Checks the term too, because an intermediate leader may have granted leases that this term's
-    /// state lacks.
+    /// Returns whether this member is still the leader in the term in which this loop started.
+    /// After a term change, another leader may have granted host leases that this loop does not
+    /// know about.
     fn is_current(&self, status: RaftStatus) -> bool {
         status.ready && status.term == self.term
     }
 
-    /// Awaits `work` while handling agent messages, so that a slow disk does not delay leases.
+    /// Awaits `work` while handling agent messages, so that a slow Raft commit does not delay the
+    /// renewal of host leases.
     async fn handle_agents_during(
         &mut self,
         work: impl Future<Output = ()>,
@@ -259,14 +265,16 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Starts a quorum check of leadership if heartbeats are waiting for one.
+    /// Asks a quorum to confirm that this member is still the leader, if agent heartbeats are
+    /// waiting for a lease renewal.
     fn confirm(&mut self) {
         if self.fleet.leases().poll_confirmation() {
             self.confirming.spawn(confirmed(self.leader.raft.clone()));
         }
     }
 
-    /// Grants leases for the heartbeats that the last quorum check covers.
+    /// If a quorum has `confirmed` this member's leadership, renews the leases of the hosts whose
+    /// heartbeats arrived before the confirmation was requested.
     fn grant_leases(&mut self, confirmed: bool) {
         if !confirmed || !self.is_current(*self.leader.raft.status().borrow()) {
             self.fleet.leases().handle_unconfirmed();
@@ -294,7 +302,8 @@ impl LeaderTerm<'_> {
         commands
     }
 
-    /// Returns the time until the next timer-driven pass.
+    /// Returns the time until the next reconciliation pass is due, if no event triggers one
+    /// earlier.
     fn idle_time(&self, state: &State) -> Duration {
         let next = self.fleet.poll_timeout(state).unwrap_or(Duration::MAX);
         next.saturating_sub(self.leader.clock.now())
@@ -318,8 +327,9 @@ impl LeaderTerm<'_> {
     }
 }
 
-/// Logs an error if this clock is behind the cluster time. Cluster time is monotonic, so a previous
-/// leader with a fast clock affects it until real time catches up.
+/// Logs an error if this member's clock is far behind the cluster time, the newest timestamp in the
+/// replicated state. Cluster time never goes backwards, so after a leader with a fast clock it
+/// stays ahead until real time catches up.
 fn check_clock(local: Timestamp, cluster: Timestamp) {
     if cluster - local > SKEW_MAX {
         let (local, cluster) = (UtcTime(local), UtcTime(cluster));
@@ -332,8 +342,8 @@ fn check_clock(local: Timestamp, cluster: Timestamp) {
     }
 }
 
-/// Returns whether a quorum confirmed this leader after the call and all earlier commits are
-/// applied.
+/// Asks a quorum to confirm this member's leadership, then waits until all entries committed so far
+/// are applied. Returns `false` on failure or timeout.
 async fn confirmed(raft: RaftHandle) -> bool {
     let confirmed = async {
         let index = raft.confirmed_index().await.ok()?;
@@ -342,7 +352,8 @@ async fn confirmed(raft: RaftHandle) -> bool {
     timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()
 }
 
-/// Signs and queues a host's desired set. Returns `false` if the next pass should retry.
+/// Signs a host's desired set and queues it for sending to the agent. Returns `false` if the next
+/// reconciliation pass should retry.
 fn send_desired_set(
     session: &Session,
     authority: &ClusterAuthority,

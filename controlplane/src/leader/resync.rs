@@ -1,7 +1,7 @@
-//! Resyncs the state from agents after a restore.
+//! Updates the cluster state from the agents after the control plane was restored from a backup.
 //!
-//! The leader asks each reconnecting host for its last desired set and proposes it for merging into
-//! the state. A host receives no new desired set until then.
+//! The leader asks each reconnecting host for its last desired set and merges that set into the
+//! cluster state through Raft. A host receives no new desired set until the merge is complete.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,8 @@ const CONCURRENCY: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a host's response. The request is retried afterwards.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of VM data per command: half the limit, leaving space for the envelope.
+/// Maximum bytes of VM records in one resync command: half the Raft command size limit, which
+/// leaves space for the command's other fields.
 const BATCH_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
 
 /// Error from resyncing one host.
@@ -68,7 +69,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     }
     let resyncer = HostResyncer { cluster, clock, slots: Semaphore::new(CONCURRENCY) };
     let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
-    // Never finish: a host that joined after the backup may reconnect at any time.
+    // Keep polling even after all known hosts are resynced: a host that joined after the backup was
+    // taken may reconnect at any time.
     loop {
         let poll_at = Instant::now() + POLL_INTERVAL;
         if resyncer.cluster.status().ready {
@@ -77,7 +79,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
             let due = due.filter(|(host, _)| pending.insert(*host));
             tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
         }
-        // Stop waiting at the next poll, so that an unresponsive host does not delay others.
+        // Wait for running resyncs only until the next check for reconnected hosts, so that an
+        // unresponsive host does not delay the others.
         while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
             pending.remove(&host);
         }
@@ -107,7 +110,8 @@ impl HostResyncer {
         host
     }
 
-    /// Resyncs one host and returns its number of VMs.
+    /// Merges one host's last desired set into the restored cluster state, and returns the host's
+    /// number of VMs.
     async fn resync(&self, host: HostId, session: &Session) -> Result<usize, ResyncError> {
         let pending =
             timeout(RESPONSE_TIMEOUT, session.call(TrafficClass::Command, &CallRequest::HostState))

@@ -28,7 +28,8 @@ use crate::api::auth::bearer::BearerToken;
 use crate::config::{Config, MemberConfigError};
 use crate::raft::{HardState, SegmentStore, StoreError, StoredSnapshot};
 
-/// The first member's log starts with a snapshot taken after the initial command.
+/// Raft log index of the command that initialises a cluster. The first member's log starts with a
+/// snapshot at this index.
 const FIRST_INDEX: LogIndex = LogIndex(1);
 const FIRST_TERM: Term = Term(1);
 /// Format version of the contacts file, which lists the members to dial at startup.
@@ -180,10 +181,11 @@ pub fn log_path(dir: &Path) -> PathBuf {
     dir.join("log")
 }
 
-/// Returns the members to dial before the state is known. Empty for the first member.
+/// Returns the members to connect to until this member has received the cluster state. Empty for a
+/// cluster's first member.
 ///
 /// # Errors
-/// If the contacts file is unreadable or corrupt.
+/// If the `contacts` file in `dir` is unreadable or corrupt.
 pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
     let path = contacts_path(dir);
     let bytes = match fs::read(&path) {
@@ -208,7 +210,8 @@ fn save_contacts(dir: &Path, members: &[MemberAddress]) -> Result<(), BootstrapE
     write_file(&contacts_path(dir), &bytes)
 }
 
-/// Clears the contacts file, so that only members in the state are dialled.
+/// Clears the member addresses that were saved when this member joined, so that only members listed
+/// in the cluster state are dialled.
 pub(crate) fn clear_contacts(dir: &Path) -> Result<(), BootstrapError> {
     save_contacts(dir, &[])
 }
@@ -217,8 +220,8 @@ fn contacts_path(dir: &Path) -> PathBuf {
     dir.join("contacts")
 }
 
-/// Creates the data directory with mode 0700. Removes the log of an incomplete earlier attempt but
-/// keeps its join key.
+/// Creates the data directory with mode 0700. Removes the Raft log left by an interrupted init,
+/// join or restore, but keeps the private key generated for an earlier join request.
 pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
     let file = |source| BootstrapError::File { path: dir.to_owned(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file)?;

@@ -29,11 +29,11 @@ use crate::raft::{
     LoadedLog, LogStore as _, SegmentStore, StoreError, StoredSnapshot, replay_entry,
 };
 
-/// The recovered term is the next multiple of this, which a surviving old group cannot reach
-/// through elections.
+/// Recovery raises the Raft term to the next multiple of this number, so that surviving members of
+/// the old group cannot catch up through elections.
 const TERM_JUMP: u64 = 1_000_000;
-/// Log indexes to skip, so that none is reused: more than the old group can have written without
-/// this member.
+/// Number of Raft log indexes that recovery skips to avoid reusing any: more than the old group can
+/// have written while this member was absent.
 const INDEX_JUMP: u64 = 1_000_000_000;
 /// Timeout for connecting to another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,7 +74,8 @@ pub enum RecoverError {
     Contacts(#[from] BootstrapError),
 }
 
-/// A recovery that is checked but not yet executed. Holds the lock on the member's log.
+/// A forced recovery from quorum loss that has passed its checks but has not run yet. Holds the
+/// lock on the member's Raft log.
 #[derive(Debug)]
 pub struct QuorumRecovery {
     store: SegmentStore,
@@ -153,7 +154,8 @@ impl QuorumRecovery {
         let command = ClusterCommand::Recover { survivor: self.own, last: *last }.into();
         self.state.apply(index, &Envelope::system(*now, command))?;
         let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
-        // Clear contacts first: after a crash here, the old state still lists the other members.
+        // Clear the saved member addresses before replacing the log. A crash between the two steps
+        // is harmless, because the old cluster state still lists the other members.
         bootstrap::clear_contacts(&config.data_dir)?;
         Ok(self.store.install_snapshot(&snapshot, hard_state)?)
     }
@@ -202,7 +204,8 @@ async fn probe(
 ) -> Option<String> {
     match endpoint.connect(*address, Some(Peer::Member(*id))).await {
         Ok(_) => Some(format!("{name} is reachable at {address}")),
-        // An untrusted peer is a different member that reuses the address.
+        // If the peer's certificate is untrusted, a different member has taken over the address, so
+        // the probed member counts as unreachable.
         Err(ConnectError::Unreachable { .. } | ConnectError::Untrusted { .. }) => None,
         Err(error) => Some(format!("{name} is reachable: {error}")),
     }

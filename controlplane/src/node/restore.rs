@@ -28,7 +28,8 @@ use crate::config::Config;
 use crate::node::bootstrap::{self, BootstrapError};
 use crate::raft::replay_entry;
 
-/// Admin user that a restore creates or re-keys, because all earlier tokens may be lost.
+/// Name of the admin user that a restore creates, or issues a new token for, because all earlier
+/// tokens may be lost.
 const ADMIN: &str = "restorer";
 /// Maximum size of the CA file in a backup. A typical one is 1 KiB.
 const AUTHORITY_BYTES_MAX: u64 = 64 << 10;
@@ -190,7 +191,8 @@ async fn store_blob(
     }
 }
 
-/// Returns the images whose blobs are all present. An image deleted after `--to-index` has none.
+/// Returns the images whose blobs were all restored. The backup has no blobs for an image that
+/// existed at `--to-index` but was deleted before the backup was taken.
 fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTreeSet<ImageId> {
     let is_complete = |image: &ImageId| {
         runtime.block_on(async {

@@ -43,8 +43,8 @@ use crate::threads;
 
 /// Minimum interval between snapshots during a burst of writes. Hand-tuned.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
-/// Log entries retained before a snapshot, so that slightly lagging members need no snapshot
-/// transfer.
+/// Number of log entries kept although a snapshot covers them, so that slightly lagging members
+/// need no snapshot transfer.
 const KEEP_ENTRIES: u64 = 2_000;
 /// Timeout for Raft shutdown, which waits up to a second for a leadership transfer.
 const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,7 +77,7 @@ pub enum MemberError {
     Thread(std::io::Error),
     #[error(transparent)]
     Removed(#[from] MemberRemoved),
-    /// The panic message has already been printed.
+    /// The Raft driver panicked. The panic message has already been printed.
     #[error("the Raft thread panicked; see the panic message above")]
     Panicked,
 }

@@ -1,7 +1,8 @@
 //! Tracks snapshot transfers (`InstallSnapshot`) to lagging members.
 //!
-//! Raft pauses replication to a member until its transfer finishes, so a completion must never be
-//! lost. Completions go into a list that the driver polls every turn, bypassing its bounded inbox.
+//! Raft pauses replication to a member until its transfer finishes, so a transfer's result must
+//! never be lost. Results therefore bypass the Raft driver's bounded inbox and go into a list that
+//! the driver polls in every iteration.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +17,8 @@ use raft::SnapshotStatus;
 /// would be sent the whole state on every heartbeat.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Results of transfers that finished since the last poll; at most one per member.
+/// Results of snapshot transfers that the Raft driver has not collected yet; at most one per
+/// member.
 type Completions = Arc<Mutex<Vec<(MemberId, SnapshotStatus)>>>;
 
 /// A snapshot being sent to a member. Dropping it without [`Self::complete`] reports a failure to
@@ -24,14 +26,15 @@ type Completions = Arc<Mutex<Vec<(MemberId, SnapshotStatus)>>>;
 #[derive(Debug)]
 pub struct SnapshotDelivery {
     pub message: RaftMessage,
-    /// The encoded state, which `message` describes.
+    /// The snapshot's data: the encoded cluster state. `message` carries only the snapshot's
+    /// metadata.
     pub state: Bytes,
     completions: Completions,
     arrived: bool,
 }
 
 impl SnapshotDelivery {
-    /// Creates a transfer whose result is not reported to any driver.
+    /// Creates a snapshot transfer for tests, whose result is not reported to any Raft driver.
     #[cfg(test)]
     pub(crate) fn detached(message: RaftMessage, state: Bytes) -> Self {
         Self { message, state, completions: Completions::default(), arrived: false }
@@ -65,8 +68,8 @@ struct DeliveryAttempt {
 }
 
 impl SnapshotDeliveries {
-    /// Starts a transfer. Returns `None` if one to that member is running or ended less than
-    /// [`RETRY_DELAY`] ago.
+    /// Starts a snapshot transfer to the recipient of `message`. Returns `None` if a transfer to
+    /// the same member is running or ended less than [`RETRY_DELAY`] ago.
     pub(super) fn begin(
         &mut self,
         now: Instant,
@@ -87,7 +90,7 @@ impl SnapshotDeliveries {
         })
     }
 
-    /// Returns the results of the transfers that finished since the last call.
+    /// Returns the results of the snapshot transfers that finished since the last call.
     pub(super) fn take_ended(&mut self, now: Instant) -> Vec<(MemberId, SnapshotStatus)> {
         let ended = std::mem::take(&mut *lock(&self.completions));
         for (to, _) in &ended {

@@ -8,7 +8,7 @@
 //! Entries and votes are written in the background. Messages that acknowledge them are held until
 //! the fsync ([`in_flight`]), while a leader replicates in parallel with its own write. Queued
 //! requests ([`batch_queue`]) share one fsync or one `ReadIndex` round ([`rounds`]), which goes
-//! immediately to a quorum only ([`thrifty`]).
+//! to the fastest quorum immediately and to the other members later ([`thrifty`]).
 //!
 //! Any disk error stops the driver, because a retried fsync can report success after data was lost.
 
@@ -70,12 +70,13 @@ use crate::raft::status::RaftStatus;
 /// Capacity of each driver queue. When it is full, messages are dropped and proposals are rejected
 /// as busy.
 const INBOX_MAX: usize = 8_192;
-/// Maximum number of inputs handled in one turn.
+/// Maximum number of inbox messages handled in one iteration of the Raft driver.
 const BATCH_MAX: usize = 1_024;
 /// Maximum size of the entries in one append message. A larger entry is sent alone.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
-/// Maximum unacknowledged append messages per member, enough to keep a high-latency link busy. A
-/// vote queues behind at most 4 MiB of them, a third of a second at 100 Mbit/s.
+/// Maximum number of unacknowledged append messages per member, enough to keep a high-latency link
+/// busy. A vote message on the same stream waits behind at most 4 MiB of appends, a third of a
+/// second at 100 Mbit/s.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 /// Maximum total size of uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
@@ -98,19 +99,21 @@ pub struct DriverOptions {
     /// How long after a heartbeat this member refuses to vote, which lets the leader serve reads
     /// locally. Zero makes every read confirm with a quorum.
     pub read_lease: Duration,
-    /// Minimum number of entries between snapshots. The entries must also be larger than the last
-    /// snapshot.
+    /// Minimum number of log entries between snapshots. A snapshot is also postponed while the
+    /// log's size in bytes is small relative to the previous snapshot.
     pub snapshot_every: u64,
     /// Minimum time between snapshots, unless the WAL reaches its size limit.
     pub snapshot_pause: Duration,
-    /// Number of entries retained before a snapshot, for slightly lagging followers.
+    /// Number of log entries kept although a snapshot covers them, so that slightly lagging
+    /// followers need no snapshot transfer.
     pub keep_entries: u64,
     /// Random value per process start. Makes `ReadIndex` contexts unique and jitters the election
     /// timeout.
     pub nonce: u64,
 }
 
-/// Whether slow work runs on background threads or inline (simulator).
+/// Whether WAL writes and snapshots run on background threads or, in the simulator, on the caller's
+/// thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExecutionMode {
     Background,
@@ -143,23 +146,25 @@ pub struct Driver<O> {
     outbound: O,
     state: State,
     observer: Option<ApplyObserver>,
-    /// Start time of the current turn; the driver's only clock.
+    /// The time passed to the current [`Driver::turn`] call. All Raft timers use this value instead
+    /// of the system clock.
     now: Instant,
     next_tick: Instant,
     deliveries: SnapshotDeliveries,
-    /// Snapshots passed to Raft in this turn, each with the channel for its result.
+    /// Received snapshots that were passed to raft-rs in this driver iteration, each with a channel
+    /// to report whether it was installed.
     received_snapshots: Vec<(State, oneshot::Sender<Result<(), SnapshotRejection>>)>,
     proposals: BatchQueue<Proposal>,
     reads: BatchQueue<ReadRequest>,
     lease: ReadLease,
-    /// Lease reads held until the next turn, which checks that the lease was valid after they
-    /// arrived.
+    /// Reads to be served under the leader's read lease. They wait for the next driver iteration,
+    /// which verifies with a fresh timestamp that the lease was still valid after they arrived.
     leased: Vec<ReadReply>,
     waiters: PendingRequests,
     commit_broadcast: CommitBroadcast,
     thrifty: ThriftySender,
     inbox: Receiver<DriverInput>,
-    /// The input that woke the driver, handled first in the next turn.
+    /// The inbox message that woke the Raft driver, which its next iteration handles first.
     woken_by: Option<DriverInput>,
     inbox_tx: Sender<DriverInput>,
     state_tx: watch::Sender<Arc<State>>,
@@ -297,8 +302,8 @@ impl<O: Outbound> Driver<O> {
     /// [`DriverError`] if the disk fails or a committed entry cannot be applied.
     pub async fn run(mut self) -> Result<(), DriverError> {
         let end = self.event_loop().await;
-        // Dropping the log waits for the disk, which may hang. This thread must stay free to close
-        // the sessions.
+        // Drop the driver on a blocking thread, because closing the WAL waits for the disk, which
+        // may hang. The current thread must stay free to close the QUIC sessions.
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
         end
     }
@@ -306,8 +311,8 @@ impl<O: Outbound> Driver<O> {
     async fn event_loop(&mut self) -> Result<(), DriverError> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         while let Some(next) = self.turn(Instant::now())? {
-            // Only move the timer earlier: an early turn is harmless, and a reset may cost a system
-            // call.
+            // Reset a running timer only to an earlier deadline: waking the driver too early is
+            // harmless, and each reset may cost a system call.
             if timer.is_elapsed() || next < timer.deadline().into_std() {
                 timer.as_mut().reset(next.into());
             }
@@ -345,8 +350,8 @@ impl<O: Outbound> Driver<O> {
         self.handle_persisted()?;
         self.begin_rounds();
         if self.commit_broadcast.poll_due(now) && self.is_leader() {
-            // Send appends, because a heartbeat caps the commit index at the follower's match
-            // index.
+            // Broadcast the commit index in append messages rather than heartbeats, because a
+            // heartbeat caps the commit index at the follower's match index.
             self.node.raft.bcast_append();
         }
         self.handle_ready()?;
@@ -415,7 +420,8 @@ impl<O: Outbound> Driver<O> {
     }
 
     fn handle_message(&mut self, message: RaftMessage) {
-        // On a follower, raft-rs would forward the request under the original sender's ID.
+        // Drop a `ReadIndex` request that reaches a follower, because raft-rs would forward it to
+        // the leader under the original sender's member ID.
         if message.kind == RaftMessageKind::ReadIndex && !self.is_leader() {
             return;
         }
@@ -485,7 +491,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Returns whether `message` responds to an append or read round that has no quorum yet.
+    /// Returns whether `message` acknowledges log entries or a `ReadIndex` heartbeat that a quorum
+    /// has not acknowledged yet.
     fn is_awaited(&self, message: &eraftpb::Message) -> bool {
         let raft = &self.node.raft;
         match message.get_msg_type() {
@@ -559,8 +566,8 @@ impl<O: Outbound> Driver<O> {
             });
     }
 
-    /// Transfers leadership if the WAL disk hangs. Such a leader needs a full quorum of followers
-    /// and cannot change the membership, yet its heartbeats prevent an election.
+    /// Transfers leadership if the WAL disk hangs. A leader that cannot fsync does not count toward
+    /// the commit quorum and cannot change the membership, yet its heartbeats prevent an election.
     fn step_down_if_disk_stalled(&mut self) {
         let is_stuck = |since| self.now.saturating_duration_since(since) >= DISK_STALL_TIMEOUT;
         let is_handing_over = self.node.raft.lead_transferee.is_some();
@@ -597,7 +604,8 @@ impl<O: Outbound> Driver<O> {
 }
 
 fn raft_config(options: &DriverOptions, memory: &MemoryLog) -> Config {
-    // The driver picks the actual election timeout from this range on every tick.
+    // Configure raft-rs with a range that covers every member's election timeout. `Driver::tick`
+    // sets this member's actual timeout within the range.
     let timeout = ElectionTimeout::full_range(options.election_ticks);
     Config {
         id: options.member.0,

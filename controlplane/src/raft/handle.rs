@@ -23,7 +23,8 @@ use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply}
 use super::store::{StoreError, StoredSnapshot};
 use crate::raft::status::{RaftStatus, WriteResult};
 
-/// Number of commands that cost about as much as one Raft round, and so justify their own.
+/// A proposal with at least this many commands is replicated without waiting for earlier proposals
+/// to commit. Processing this many commands costs about as much as the extra Raft round trip.
 const LARGE_BATCH: usize = 24;
 
 /// Why a snapshot from another member was rejected.
@@ -46,7 +47,8 @@ pub(super) enum DriverInput {
     Snapshot {
         message: RaftMessage,
         state: Bytes,
-        /// `state`, decoded by the caller because decoding would block the driver for too long.
+        /// The decoded form of `state`. The caller decodes the snapshot, because doing so would
+        /// block the Raft driver for too long.
         body: Result<Box<State>, RecordError>,
         done: oneshot::Sender<Result<(), SnapshotRejection>>,
     },
@@ -54,9 +56,10 @@ pub(super) enum DriverInput {
     TransferLeadership(MemberId),
     SnapshotMade(Result<StoredSnapshot, SnapshotJobError>),
     CopyLog(oneshot::Sender<Result<LogCopy, CodecError>>),
-    /// Triggers a turn, for example after a WAL fsync.
+    /// Wakes the Raft driver for another iteration, for example after a WAL fsync.
     Wake,
-    /// A large batch is queued and should not wait for the current round.
+    /// A proposal with many commands is queued and should be replicated without waiting for earlier
+    /// proposals to commit.
     LargeBatch,
 }
 
@@ -67,7 +70,7 @@ pub(super) struct Proposal {
     pub(super) reply: ProposeReply,
 }
 
-/// A request for the index of a linearizable read.
+/// A request for the log index that must be applied before a linearizable read (`ReadIndex`).
 #[derive(Debug)]
 pub(super) struct ReadRequest {
     pub(super) proof: LeadershipProof,
@@ -78,7 +81,7 @@ pub(super) struct ReadRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeadershipProof {
     Quorum,
-    /// A valid read lease, or else a quorum.
+    /// Rely on the leader's read lease if it is valid; otherwise confirm leadership with a quorum.
     LeaseOrQuorum,
 }
 
@@ -209,7 +212,8 @@ impl RaftHandle {
         copy.await.ok()
     }
 
-    /// Proposes a membership change, best effort. Watch the state for the result.
+    /// Proposes a Raft membership change, best effort. Watch [`Self::state`] to learn whether the
+    /// change took effect.
     pub fn change_membership(&self, change: MembershipChange) {
         let _ = self.inbox.try_send(DriverInput::ChangeMembership(change));
     }
@@ -240,7 +244,7 @@ impl RaftHandle {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Watches the applied state, which is updated after every batch.
+    /// Watches the cluster state, which is updated after each batch of applied log entries.
     pub fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.clone()
     }

@@ -27,7 +27,8 @@ pub struct RaftMetrics {
     pub leader_changes: Counter,
     /// Proposals and reads rejected because too many were pending.
     pub rejected: Counter,
-    /// Seconds from driver start to the latest snapshot, plus one; zero if there is none.
+    /// Time of the latest snapshot in seconds since the Raft driver started, stored plus one so
+    /// that zero can mean no snapshot.
     snapshot_at: AtomicU64,
 }
 

@@ -12,7 +12,7 @@ use crate::raft::status::WriteResult;
 /// Why a proposal failed or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeRejection {
-    /// Not applied. Retry on the leader.
+    /// The command was not applied, because this member is not the leader. Retry on the leader.
     #[error("not the leader")]
     NotLeader { leader: Option<MemberId> },
     /// Not applied, because too many proposals are pending. Retry later.
@@ -21,7 +21,8 @@ pub enum ProposeRejection {
     /// Not applied, because leadership is being transferred. Retry shortly.
     #[error("leadership transfer in progress")]
     TransferringLeadership,
-    /// Not applied, because some member might be unable to decode the command.
+    /// The command was not applied, because a member that runs an older release might be unable to
+    /// decode it.
     #[error("the command requires protocol {0}, which not all members are known to support")]
     TooNew(Version),
     /// The command may still commit under another leader. Retry with the same idempotency key.
@@ -57,7 +58,8 @@ pub(super) struct PendingRequests {
     proposals: VecDeque<PendingProposal>,
     /// Number of commands that are in the log but not yet applied.
     commands: usize,
-    /// Reads awaiting their index. Reads of one batch share a context.
+    /// Reads awaiting a `ReadIndex` response, keyed by the ID of the `ReadIndex` request that they
+    /// share.
     reads: HashMap<ReadContext, Vec<ReadReply>>,
     /// Finished proposals, held until the state that reflects them is published.
     applied: Vec<ProposalResponses>,
@@ -72,21 +74,22 @@ pub(super) type ReadReply = oneshot::Sender<Result<LogIndex, ReadRejection>>;
 pub(super) struct ProposalResponses {
     reply: ProposeReply,
     each: Vec<Option<Result<WriteResult, ProposeRejection>>>,
-    /// Positions in `each` whose entries are not yet applied.
+    /// Indexes into `each` of the commands that are in the Raft log but not yet applied.
     open: VecDeque<usize>,
 }
 
 #[derive(Debug)]
 struct PendingProposal {
     responses: ProposalResponses,
-    /// Term and index of the next awaited entry; the rest follow consecutively. The pair identifies
-    /// an entry uniquely (Raft's log matching property).
+    /// Term and log index of this proposal's next unapplied command; its remaining commands follow
+    /// consecutively. The pair identifies a log entry uniquely (Raft's log matching property).
     entry: (Term, LogIndex),
     since: Instant,
 }
 
 impl ProposalResponses {
-    /// Takes one item per command: its rejection, or `None` if it gets a log entry.
+    /// Starts collecting a proposal's results. `rejections` has one item per command: the reason it
+    /// was rejected, or `None` if it is being appended to the log.
     pub(super) fn new(
         reply: ProposeReply,
         rejections: impl Iterator<Item = Option<ProposeRejection>>,
@@ -96,7 +99,8 @@ impl ProposalResponses {
         Self { reply, each, open }
     }
 
-    /// Sends the results, using `rest` for commands that have none.
+    /// Sends the results to the proposer. Commands that have no result yet fail with the error
+    /// `rest`.
     pub(super) fn send(self, rest: &ProposeRejection) {
         let each = self.each.into_iter().map(|known| known.unwrap_or_else(|| Err(rest.clone())));
         let _ = self.reply.send(each.collect());
@@ -162,7 +166,8 @@ impl PendingRequests {
         written: WriteResult,
     ) -> Option<Duration> {
         let entry = (term, written.index);
-        // Fail earlier proposals: another leader has overwritten their entries.
+        // Fail proposals that still wait for an earlier term or index: another leader has
+        // overwritten their log entries.
         while self.proposals.front().is_some_and(|waiter| waiter.entry < entry) {
             self.finish_oldest();
         }

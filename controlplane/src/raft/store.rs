@@ -26,7 +26,8 @@ pub struct HardState {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredSnapshot {
     pub meta: SnapshotMeta,
-    /// The encoded, checksummed state. Empty on a member that has not received one yet.
+    /// The encoded, checksummed cluster state. Empty on a member that has not received a snapshot
+    /// yet.
     pub state: Bytes,
 }
 
@@ -127,7 +128,7 @@ impl LoadedLog {
     }
 }
 
-/// Why a log cannot be used.
+/// Error from opening, reading or writing the Raft log.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A write or fsync failed. The member must stop, because a retried fsync can hide data loss.

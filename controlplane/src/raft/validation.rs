@@ -14,8 +14,9 @@ use raft::eraftpb::{self, MessageType};
 
 use super::convert;
 
-/// Highest accepted term, which rules out overflow. The limit is absolute because a restored
-/// cluster starts near term 2^51 (microseconds since 1970) while joining members start at 0.
+/// Highest Raft term accepted from a peer, which rules out overflow. The limit cannot be relative
+/// to this member's term, because a restored cluster starts near term 2^51 (microseconds
+/// since 1970) while joining members start at 0.
 const TERM_MAX: Term = Term(1 << 60);
 /// Maximum number of members in a configuration, allowing for members that are being removed.
 const CONFIGURED_MAX: usize = 2 * MEMBERS_MAX;
@@ -124,8 +125,8 @@ fn check_snapshot(meta: &SnapshotMeta, term: Term) -> Result<(), &'static str> {
     check_configuration(&meta.configuration)
 }
 
-/// Validates a snapshot's configuration. It is never joint, because members do not snapshot in that
-/// state.
+/// Validates the Raft membership in a snapshot. A joint configuration is rejected, because members
+/// never take a snapshot during joint consensus.
 fn check_configuration(configuration: &RaftConfiguration) -> Result<(), &'static str> {
     let RaftConfiguration { voters, learners, voters_outgoing, learners_next, auto_leave } =
         configuration;

@@ -42,18 +42,18 @@ use self::writer::SegmentWriter;
 use super::store::{HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot};
 use novacron_protocol::encoding::record::{RecordError, is_pre_release};
 
-/// Segment and batch sizes of a WAL.
+/// Size limits for a WAL's segment files and for a single write.
 #[derive(Debug, Clone, Copy)]
 pub struct LogSizes {
     /// Number of sectors per segment.
     pub segment_sectors: u32,
-    /// Maximum size of the records in one write; more are split into several. Must be much smaller
-    /// than a segment.
+    /// Maximum bytes of records in one WAL write; larger amounts are split into several writes.
+    /// Must be much smaller than a segment.
     pub batch_bytes: usize,
 }
 
-/// A 16 MiB segment holds about 50,000 small entries. Two or three are normally in use, eight
-/// during a write burst.
+/// Production WAL sizes. A 16 MiB segment holds about 50,000 small log entries. Two or three
+/// segments are normally in use, eight during a write burst.
 const SIZES: LogSizes = LogSizes { segment_sectors: 32_768, batch_bytes: 4 << 20 };
 
 /// Disk access shared by all parts of the WAL.
@@ -114,7 +114,8 @@ impl SegmentStore {
                 detail: "the directory is missing".into(),
             });
         }
-        // Check before locking, which may create a file.
+        // Check the WAL's format before taking the directory lock, so that no lock file is created
+        // in an unsupported directory.
         let backup = std::fs::read(path.join(hard_state_backup::NAME));
         if backup.is_ok_and(|bytes| is_pre_release(&bytes)) {
             return Err(StoreError::PreRelease { path: path.to_owned() });

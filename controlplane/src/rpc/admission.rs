@@ -43,8 +43,8 @@ impl Admission {
                 JoinResponse::Rejected(rejection)
             }
         };
-        // Harmless: a joiner may disconnect before it acknowledges the response, and retries if it
-        // received none.
+        // A failed send is harmless: the joining node may have disconnected right after reading the
+        // response, and retries if it received none.
         if let Err(error) = exchange.respond(&response).await {
             tracing::debug!(
                 name = %request.name, %from, %error,
@@ -134,7 +134,8 @@ impl Admission {
         if self.cluster.state().check_redemption(redemption, now).is_ok() {
             return Ok(());
         }
-        // This replica may lag behind the member that created the token.
+        // This member may not have applied the token's creation yet, so check again after a
+        // linearizable read.
         let view = self.cluster.read(Consistency::Linearizable).await;
         let view = view.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
         view.state.check_redemption(redemption, now).map_err(rejection_to_wire)
@@ -150,7 +151,8 @@ pub fn addresses(state: &State) -> Vec<MemberAddress> {
         .collect()
 }
 
-/// Converts a rejection for the joiner. If a host's name is taken, adds a hint on how to rejoin.
+/// Converts the state machine's rejection to an error for the joining node. If a host's name is
+/// taken, adds a hint on how to rejoin.
 fn join_rejection(rejection: Rejection, request: &JoinRequest) -> JoinRejection {
     if rejection.code == RejectionCode::NameTaken && request.role == JoinRole::Host {
         return JoinRejection::Rejected(format!(

@@ -20,7 +20,8 @@ use crate::cluster::ClusterHandle;
 
 /// Interval between bandwidth samples of a session.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Samples between saves. The profile is also saved when the session ends.
+/// Number of bandwidth samples between two saves of a host's profile to disk. The profile is also
+/// saved when the session ends.
 const SAMPLES_PER_SAVE: u32 = 360;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -34,7 +35,8 @@ pub struct BandwidthProfiles {
 /// One host's bandwidth profile and its file.
 #[derive(Debug)]
 pub(crate) struct HostProfile {
-    /// Allocated on the first sample, because most links are never saturated.
+    /// Allocated on the first bandwidth sample. Only a saturated link yields samples, so most hosts
+    /// never need a profile.
     profile: Option<Box<BandwidthProfile>>,
     path: PathBuf,
     clock: Clock,
@@ -42,6 +44,10 @@ pub(crate) struct HostProfile {
 }
 
 impl BandwidthProfiles {
+    /// Opens the bandwidth profile directory under `data_dir`, creating it if needed.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
     pub fn open(data_dir: &Path, clock: Clock) -> io::Result<Self> {
         let dir = data_dir.join("sites");
         fs::create_dir_all(&dir)?;
@@ -56,7 +62,8 @@ impl BandwidthProfiles {
     /// Periodically deletes the profiles of removed hosts. Runs until dropped.
     pub async fn sweep(self, cluster: ClusterHandle) {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
-        // Skip the immediate first tick, when the state is not loaded yet.
+        // Skip the timer's immediate first tick: at startup the cluster state may be incomplete,
+        // and existing hosts would look removed.
         ticks.tick().await;
         loop {
             ticks.tick().await;
@@ -65,7 +72,8 @@ impl BandwidthProfiles {
             for entry in entries.flatten() {
                 let host = entry.file_name().to_str().and_then(|name| name.parse::<HostId>().ok());
                 if host.is_some_and(|host| state.host(host).is_none()) {
-                    // Best effort: a leftover file takes 4 KiB.
+                    // Ignore a failed removal, because a leftover bandwidth profile takes only 4
+                    // KiB.
                     let _ = fs::remove_file(entry.path());
                 }
             }
@@ -92,7 +100,8 @@ impl HostProfile {
         Self { profile: profile.map(Box::new), path, clock, is_saved: true }
     }
 
-    /// Samples a session's bandwidth and feeds the profile to its predictor. Runs until dropped.
+    /// Periodically records the session's bandwidth in the host's profile, and passes the typical
+    /// bandwidth for the current hour to the session's bandwidth predictor. Runs until dropped.
     pub(crate) async fn follow(&mut self, session: &Session) -> Infallible {
         let (mut ticks, mut samples) = (tokio::time::interval(SAMPLE_INTERVAL), 0_u32);
         loop {

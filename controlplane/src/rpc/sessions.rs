@@ -66,8 +66,8 @@ pub struct ClusterInfo {
 }
 
 impl ClusterInfo {
-    /// Spawns a task that derives this value from the state, so that sessions wake only when it
-    /// changes.
+    /// Spawns a task that publishes the leader and member addresses on a separate watch channel, so
+    /// that agent sessions are not woken by other cluster state changes.
     pub fn follow(cluster: ClusterHandle) -> watch::Receiver<Self> {
         let (cluster_info_tx, cluster_info) = watch::channel(Self::default());
         tokio::spawn(async move {
@@ -212,7 +212,8 @@ impl SessionServer {
                         self.metrics.push(host, batch);
                         continue;
                     }
-                    // The agent dropped a batch because its queue was full.
+                    // The telemetry decoder is out of sync, because the agent dropped an earlier
+                    // message when its send queue was full. Skip the undecodable samples.
                     Err(BatchError::OutOfSync) => continue,
                     Err(error) => return violation(session, &error.to_string()),
                 },

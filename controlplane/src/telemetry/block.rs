@@ -5,10 +5,11 @@ use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::wire::telemetry::SampleBatch;
 
-/// A fast level, because blocks are packed while the metric store is locked.
+/// A fast zstd compression level, because samples are compressed while the metric store is locked.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Batches of one host, oldest first, in their wire encoding and compressed with zstd.
+/// Consecutive metric reports of one host, oldest first, in their wire encoding and compressed with
+/// zstd.
 #[derive(Debug)]
 pub(super) struct SampleBlock {
     pub(super) last: Timestamp,
@@ -18,7 +19,8 @@ pub(super) struct SampleBlock {
 }
 
 impl SampleBlock {
-    /// Compresses batches that are sorted by time. Returns `None` if there are none.
+    /// Compresses `batches` of metric samples, which must be sorted by time. Returns `None` if
+    /// `batches` is empty.
     pub(super) fn pack(batches: &[SampleBatch]) -> Option<Self> {
         let last = batches.last()?.at;
         let samples = batches.iter().map(|batch| batch.vms.len()).sum();

@@ -28,7 +28,8 @@ const BYTES_MAX: usize = 128 << 20;
 /// Maximum VM samples per response; larger ranges are downsampled. At up to 66 bytes each they fit
 /// a 4 MiB frame.
 const RESPONSE_SAMPLES_MAX: usize = 40_000;
-/// A batch whose timestamp is further in the future than this gets the current time.
+/// Metric samples dated further in the future than this are given this member's current time
+/// instead.
 const CLOCK_AHEAD_MAX: Millis = Millis(60_000);
 
 /// Handle to this member's metric samples. Cheap to clone.
@@ -49,7 +50,8 @@ impl MetricStore {
         Self { clock, inner: Arc::default() }
     }
 
-    /// Stores a batch. Duplicates and batches that are too old are ignored.
+    /// Stores a host's metric samples for one point in time. Duplicates and samples that arrive too
+    /// late are ignored.
     pub fn push(&self, host: HostId, batch: SampleBatch) {
         let batch = sanitize(batch, self.clock.timestamp());
         let oldest = self.oldest();
@@ -101,7 +103,8 @@ impl SeriesByHost {
     }
 }
 
-/// Normalizes an untrusted batch: sorts, deduplicates and limits its VMs, and clamps its timestamp.
+/// Normalizes an agent's untrusted metric report: sorts, deduplicates and limits the VM samples,
+/// and replaces a timestamp far in the future with `now`.
 fn sanitize(mut batch: SampleBatch, now: Timestamp) -> SampleBatch {
     if batch.at > now + CLOCK_AHEAD_MAX {
         batch.at = now;

@@ -8,11 +8,11 @@ use novacron_protocol::wire::telemetry::{SampleBatch, VmSample};
 
 use super::block::SampleBlock;
 
-/// Number of recent batches kept uncompressed, so that late ones can be inserted in order. With 10
-/// VMs they take 11 kB.
+/// Number of metric reports collected before they are compressed into one block. Until then, late
+/// reports can be inserted in order. For a host with 10 VMs, the uncompressed reports take 11 kB.
 const TAIL_BATCHES: usize = 16;
-/// Maximum blocks per host: an hour at one batch every 3.75 s. A shorter interval shortens the
-/// history.
+/// Maximum number of compressed sample blocks per host. Holds one hour of metrics if the host
+/// reports every 3.75 s; a host that reports more often gets a shorter history.
 const BLOCKS_MAX: usize = 60;
 
 /// A host's samples in time order: compressed blocks, then an uncompressed tail.
@@ -24,7 +24,8 @@ pub(super) struct HostSeries {
 }
 
 impl HostSeries {
-    /// Inserts a batch. Ignores duplicates and batches older than the newest block.
+    /// Inserts a metric report in time order. Ignores duplicates and reports older than the newest
+    /// compressed samples.
     pub(super) fn push(&mut self, batch: SampleBatch) {
         if self.blocks.back().is_some_and(|block| batch.at <= block.last) {
             return;
@@ -39,8 +40,8 @@ impl HostSeries {
         }
     }
 
-    /// Returns batches from `since` on, oldest first, downsampled to about `samples_max` VM
-    /// samples. Always includes the newest.
+    /// Returns the host's metric reports from `since` on, oldest first, downsampled to about
+    /// `samples_max` VM samples. Always includes the newest report.
     pub(super) fn range(&self, since: Timestamp, samples_max: usize) -> Vec<SampleBatch> {
         let blocks = self.blocks.iter().filter(|block| block.last >= since);
         let packed: usize = blocks.clone().map(|block| block.samples).sum();
@@ -74,7 +75,8 @@ impl HostSeries {
         }
     }
 
-    /// Drops the oldest block, or else the tail. Returns `false` if the series was empty.
+    /// Drops the oldest block of compressed samples or, if there is none, all uncompressed samples.
+    /// Returns `false` if there were no samples.
     pub(super) fn evict_oldest(&mut self) -> bool {
         let dropped =
             self.blocks.pop_front().is_some() || !std::mem::take(&mut self.tail).is_empty();

@@ -5,10 +5,11 @@ use std::time::Duration;
 use super::MetricStore;
 use crate::cluster::ClusterHandle;
 
-/// Sweep interval, short compared with the one-hour retention.
+/// Interval between evictions of expired metric samples, short compared with the one-hour
+/// retention.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sweeps the metric store until the future is dropped.
+/// Periodically evicts expired metric samples and those of removed hosts. Runs until dropped.
 pub async fn sweep(metrics: MetricStore, cluster: ClusterHandle) {
     let mut ticks = tokio::time::interval(INTERVAL);
     loop {

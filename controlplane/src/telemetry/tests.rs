@@ -13,7 +13,7 @@ fn host(n: u128) -> HostId {
     HostId::from_uuid(Uuid::from_u128(n))
 }
 
-/// Builds a batch whose values vary like real measurements.
+/// Builds metric samples for `vms` VMs, with values that vary like real measurements.
 fn batch(at: u64, vms: u128) -> SampleBatch {
     let mut rng = StdRng::seed_from_u64(at);
     let mut random = |span: u64| rng.random_range(0..span);

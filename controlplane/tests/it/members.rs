@@ -109,7 +109,8 @@ fn old_majority_exits_after_forced_recovery() {
     fleet.start(1);
     fleet.client.only(fleet.api(1));
     fleet.client.call("POST", "/users", Some(&user("bob")));
-    // These two members form a quorum of the old configuration.
+    // Restart members 2 and 3, which together form a quorum of the membership from before the
+    // recovery.
     for number in [2, 3] {
         fleet.start(number);
     }
@@ -145,7 +146,7 @@ fn members_can_join_a_restored_cluster() {
     fleet.restore(2, &backup, &key);
     fleet.add(3, None);
     fleet.add(4, None);
-    // Without the restored member, a quorum needs both new members.
+    // Kill the restored member, so that the next write commits only if both new members take part.
     fleet.kill(2);
     fleet.client.remove(fleet.api(2));
     fleet.client.call(
@@ -168,7 +169,8 @@ fn member_refetches_damaged_blobs() {
     });
     fleet.kill(2);
     for blob in blobs {
-        // Simulate corruption: a blob with a wrong digest is deleted when it is read.
+        // Delete the blob's file to simulate corruption, since a member deletes any blob that it
+        // finds to be corrupt.
         std::fs::remove_file(fleet.blob(2, blob)).unwrap();
     }
     fleet.start(2);

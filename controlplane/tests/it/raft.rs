@@ -220,7 +220,8 @@ async fn membership_change_survives_crash() {
     group.write(2).await;
 }
 
-/// Starts three members that defer every snapshot after their first.
+/// Starts three members with a one-hour minimum snapshot interval, so that every snapshot after the
+/// first is postponed as in a write burst.
 async fn group_in_a_burst() -> RaftGroup {
     let mut group = RaftGroup::new();
     group.net.inner.lock().unwrap().snapshot_pause = Duration::from_secs(3600);

@@ -58,8 +58,9 @@ fn read(path: &Path) -> Result<Table, ConfigError> {
     })
 }
 
-/// Returns the drop-in files of `path`, sorted by name. Each daemon has its own directory, because
-/// it rejects the other's keys.
+/// Returns the drop-in files for the configuration at `path`, sorted by name. The agent and the
+/// control plane have separate drop-in directories, because each rejects the other's keys as
+/// unknown.
 fn fragments(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let dir = path.with_extension("d");
     let entries = match std::fs::read_dir(&dir) {

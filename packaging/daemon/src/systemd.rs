@@ -23,7 +23,7 @@ pub fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
-/// Feeds the watchdog once.
+/// Sends one keep-alive notification to the systemd watchdog.
 pub fn alive() {
     notify(&[NotifyState::Watchdog]);
 }

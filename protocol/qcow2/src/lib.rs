@@ -53,8 +53,9 @@ impl<E> From<InvalidDisk> for InspectError<E> {
 
 /// Validates a qcow2 file of `len` bytes and returns the disk's virtual size.
 ///
-/// `read_at` fills a buffer from an offset. Reads stay within `len`, are at most 32 MiB each and
-/// total little more than `len`. After the first three, they are in ascending order.
+/// `read_at` fills a buffer from a file offset. Reads stay within `len`, are at most 32 MiB each
+/// and total little more than `len`. After the header, refcount table and L1 table, the read
+/// offsets are ascending.
 ///
 /// # Errors
 /// If a read fails, or the disk is malformed, truncated, encrypted or refers to another file.

@@ -8,17 +8,19 @@ use crate::{InspectError, InvalidDisk};
 
 /// Length of the shortest qcow2 header (version 2).
 const LEN_MIN: u64 = 72;
-/// Maximum table size that QEMU accepts.
+/// Maximum size in bytes of a qcow2 metadata table that QEMU accepts.
 const TABLE_BYTES_MAX: u64 = 32 << 20;
-/// Mask of the file offset in a table entry.
+/// Bit mask that extracts the file offset from a qcow2 table entry.
 const OFFSET: u64 = (1 << 56) - (1 << 9);
 const IS_COMPRESSED: u64 = 1 << 62;
 /// L2 entry flag: the cluster reads as zeros, regardless of the file content.
 const IS_ZERO: u64 = 1;
-/// Unit of a compressed cluster's length. The data may end inside the last sector.
+/// Size in bytes of the sectors in which qcow2 counts a compressed cluster's length. The compressed
+/// data may end partway through its last sector.
 const SECTOR: u64 = 512;
 
-/// Returns the minimum length that the tables require of a file that has `file_len` bytes.
+/// Returns the file length needed to hold every cluster that the qcow2 tables reference. `file_len`
+/// is the file's actual length.
 pub(crate) fn required_len<E>(
     header: &Header,
     file_len: u64,
@@ -47,8 +49,8 @@ struct TableScanner<'a, R> {
     header: &'a Header,
     read_at: R,
     file_len: u64,
-    /// Remaining budget for table bytes. Valid tables do not overlap, so they cannot exceed the
-    /// file size.
+    /// Number of bytes of qcow2 tables that may still be read before the disk counts as damaged.
+    /// Valid tables do not overlap, so their total size cannot exceed the file size.
     unread: u64,
     /// Minimum file length according to the tables read so far.
     required_len: u64,
@@ -63,7 +65,7 @@ impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> TableScanner<'_, R> {
         self.required_len = self.required_len.max(at.saturating_add(len));
     }
 
-    /// Reads the entries of a table that lie within the file.
+    /// Reads the entries of a qcow2 table, omitting any that lie beyond the end of the file.
     fn table(&mut self, Extent { at, len }: Extent) -> Result<Vec<u64>, InspectError<E>> {
         self.require(at, len);
         let available = len.min(self.file_len.saturating_sub(at));
@@ -79,13 +81,14 @@ impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> TableScanner<'_, R> {
         Ok(entries.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
     }
 
-    /// Accounts for the L2 table at offset `at` and its clusters, which start at guest offset
-    /// `guest_at`.
+    /// Raises the required file length to cover the L2 table at file offset `at` and its data
+    /// clusters. `guest_at` is the guest disk offset that the table's first entry maps.
     fn scan_l2_table(&mut self, at: u64, mut guest_at: u64) -> Result<(), InspectError<E>> {
         let cluster = self.cluster();
         let entries = self.table(Extent { at, len: cluster })?;
         for entry in entries.chunks(if self.header.extended_l2 { 2 } else { 1 }) {
-            // The last cluster needs to be stored only up to the virtual size.
+            // The file may omit the part of the last qcow2 cluster that lies beyond the disk's
+            // virtual size.
             let visible = self.header.virtual_size.saturating_sub(guest_at).min(cluster);
             guest_at += cluster;
             match *entry {
@@ -96,7 +99,8 @@ impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> TableScanner<'_, R> {
                     self.require((first + sectors) * SECTOR, 1);
                 }
                 [entry, parts] if entry & OFFSET != 0 => {
-                    // The low 32 bits mark the allocated subclusters.
+                    // The low 32 bits of an extended L2 entry's bitmap mark the allocated
+                    // subclusters.
                     let parts = u64::from(u32::BITS - (parts as u32).leading_zeros());
                     self.require(entry & OFFSET, visible.min(parts * cluster / 32));
                 }
@@ -124,7 +128,8 @@ mod tests {
         })
     }
 
-    /// A disk of 700 bytes in clusters of 512: header, refcounts and their table, L1, L2, two clusters.
+    /// Builds a qcow2 file with a 700-byte virtual size and seven 512-byte clusters: header,
+    /// refcount table, refcount block, L1 table, L2 table and two data clusters.
     fn disk() -> Vec<u8> {
         let mut disk = vec![0; 7 * 512];
         disk[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

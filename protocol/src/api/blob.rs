@@ -28,7 +28,7 @@ pub struct MissingBlobsResponse {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlobStored {
     pub digest: Digest,
-    /// Compressed size on disk.
+    /// Compressed size of the blob on disk, in bytes.
     pub size: ByteCount,
 }
 

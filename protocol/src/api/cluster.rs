@@ -28,7 +28,8 @@ pub struct ClusterView {
     pub protocol: Option<ProtocolVersions>,
 }
 
-/// Progress of a rolling upgrade. New features are rejected while `cluster` is below `member`.
+/// Protocol versions, which show the progress of a rolling upgrade. Requests that need a newer
+/// version than `cluster` are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProtocolVersions {

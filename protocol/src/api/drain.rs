@@ -58,7 +58,7 @@ pub struct PlannedVm {
 pub enum DrainAction {
     /// The VM is live-migrated.
     Live,
-    /// The VM is stopped, and its disks are copied to another host.
+    /// The VM is not running, so only its disks are copied to another host.
     Cold,
     /// The VM is migrated after another operation finishes.
     Later,

@@ -46,7 +46,7 @@ pub struct DwcpSession {
     pub congestion_window_bytes: u64,
     /// The congestion controller's bandwidth estimate for this session; 0 until measured.
     pub bandwidth_bps: u64,
-    /// Send rate while the session is not application-limited.
+    /// Pacing rate in bit/s: the rate at which the session sends when it has enough data queued.
     pub pacing_rate_bps: u64,
     /// Bandwidth cap configured on the host, if any.
     pub rate_max_bps: Option<u64>,
@@ -70,9 +70,9 @@ pub struct DwcpSession {
 pub struct DwcpPrediction {
     pub ahead_s: u64,
     pub bandwidth_bps: u64,
-    /// 10th percentile of the prediction.
+    /// 10th percentile of the predicted bandwidth, in bit/s.
     pub low_bps: u64,
-    /// 90th percentile of the prediction; `null` if unknown.
+    /// 90th percentile of the predicted bandwidth, in bit/s; `null` if unknown.
     pub high_bps: Option<u64>,
     pub reason: String,
 }
@@ -85,10 +85,10 @@ pub struct DwcpClass {
     pub sent_bytes: u64,
     /// Bytes that wait to be sent.
     pub queued_bytes: u64,
-    /// Bytes that the class is expected to be allowed to send in the next second.
+    /// Predicted number of bytes that this traffic class can send in the next second.
     pub allocated_bytes: u64,
-    /// Why the stream scheduler last selected this class.
+    /// Why the stream scheduler last let this traffic class send.
     pub sent_because: Option<String>,
-    /// Why this class is not sending at the moment.
+    /// Why this traffic class is not sending at the moment.
     pub held_because: String,
 }

@@ -46,6 +46,6 @@ pub struct ImageView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageAccepted {
     pub operation: OperationView,
-    /// `null` if the image has already been deleted.
+    /// The imported image; `null` if it has already been deleted.
     pub image: Option<ImageView>,
 }

@@ -69,7 +69,8 @@ pub struct AutopilotSettings {
     pub remove_dead_after_ms: Option<Millis>,
 }
 
-/// Minimum of `remove_dead_after_ms`, long enough for a machine to reboot.
+/// Smallest allowed value of `remove_dead_after_ms`, long enough that a rebooting member is not
+/// removed.
 pub const DEAD_AFTER_MIN: Millis = Millis(60_000);
 pub const DEAD_AFTER_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 

@@ -12,7 +12,7 @@ use crate::wire::telemetry::HostSample;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostMetricsView {
     pub host: HostRef,
-    /// Samples, oldest first; empty if no member has any.
+    /// The host's metric samples, oldest first; empty if no control-plane member has any.
     pub samples: Vec<HostPoint>,
 }
 
@@ -29,11 +29,12 @@ pub struct HostPoint {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmMetricsView {
     pub vm: VmRef,
-    /// Samples, oldest first; empty if no member has any.
+    /// The VM's metric samples, oldest first; empty if no control-plane member has any.
     pub samples: Vec<VmPoint>,
 }
 
-/// One sample of a VM. Rates are over the interval that ended at `at`.
+/// One sample of a VM's resource usage. Rates are averages over the sampling interval that ended at
+/// `at`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmPoint {

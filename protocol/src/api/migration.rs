@@ -26,8 +26,8 @@ pub struct MigrateVm {
 pub struct MigrationPlan {
     pub from: HostRef,
     pub to: HostRef,
-    /// Initial progress figures. They ignore compression, so the estimated duration is an upper
-    /// bound.
+    /// Amounts to transfer, bandwidth and dirty rate at the start of the migration. The figures
+    /// ignore compression, so the estimated duration is an upper bound.
     pub progress: MigrationProgress,
     /// Estimated duration and downtime; `null` if the migration would not converge.
     pub forecast: Option<MigrationForecast>,
@@ -62,6 +62,7 @@ pub enum MigrationPhase {
     Cancelling,
     /// The destination owns the VM but has not reported it running yet.
     Switchover,
-    /// The leftover copy of the VM is being removed from the other host.
+    /// The migration has ended, and the VM's leftover copy is being removed from the host that does
+    /// not own the VM.
     Cleanup,
 }

@@ -16,7 +16,8 @@ pub struct ResourceMeta<Id> {
     pub id: Id,
     /// The object's project. `default` is the only project.
     pub project: Name,
-    /// Unique per kind and project. Tokens and operations use their id as their name.
+    /// Name of the object, unique per resource kind and project. Tokens and operations use their id
+    /// as their name.
     pub name: Name,
     pub labels: Labels,
     pub created_at: UtcTime,
@@ -53,7 +54,8 @@ pub struct KindInfo {
     pub name: String,
     /// Path segment of the kind's routes, such as `vms`.
     pub plural: String,
-    /// Supported verbs. Kinds with `update` accept manifests.
+    /// Actions that the resource kind supports. A kind that supports `update` can be changed with a
+    /// manifest.
     pub verbs: Vec<ResourceVerb>,
 }
 
@@ -83,7 +85,8 @@ pub struct UpdatePlan {
 pub struct SpecChange {
     /// Path of the field in the spec, such as `networks/0/vlan`.
     pub field: String,
-    /// Old value, as JSON unless it is a string; `null` if unset.
+    /// The field's old value: a string as is, any other type as JSON text; `null` if the field was
+    /// unset.
     pub from: Option<String>,
     pub to: Option<String>,
     pub effect: ChangeEffect,

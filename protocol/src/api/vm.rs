@@ -128,7 +128,8 @@ pub struct VmView {
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     pub observed: ObservedView,
-    /// One-word summary of target, placement and observed state.
+    /// One-word status of the VM, derived from its requested state, its placement and the state
+    /// that its host last reported.
     pub state: VmStatus,
     /// Whether some changes to `spec` take effect only after a restart.
     #[serde(default)]
@@ -194,7 +195,7 @@ pub enum VmStatus {
     Running,
     Paused,
     Stopping,
-    /// The agent's last step failed; `observed.reason` has the error.
+    /// The agent's last action on the VM failed; `observed.reason` has the error.
     Failed,
     Deleting,
     /// The VM's host is unreachable.
@@ -221,7 +222,7 @@ impl VmStatus {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmAccepted {
     pub operation: OperationView,
-    /// `null` if the VM has already been deleted.
+    /// The VM that the request acts on; `null` if it has already been deleted.
     pub vm: Option<VmView>,
 }
 
@@ -240,11 +241,12 @@ pub struct VmDryRun {
 pub struct PlacementExplanation {
     /// The VM's host; `null` while the VM is pending.
     pub placed_on: Option<HostRef>,
-    /// One-sentence summary of the decision.
+    /// One-sentence summary of the placement decision.
     pub summary: String,
     /// Up to `limit` evaluated hosts, best first.
     pub hosts: Vec<HostEvaluation>,
-    /// Number of hosts that can run the VM, regardless of `limit`.
+    /// Number of hosts that can run the VM, including those that the request's `limit` omits from
+    /// `hosts`.
     pub feasible: u32,
     pub infeasible: u32,
 }
@@ -256,7 +258,7 @@ pub struct HostEvaluation {
     pub host: HostRef,
     /// Placement score from 0 to 1000; `null` if the host cannot run the VM.
     pub score: Option<u32>,
-    /// One-sentence summary of the evaluation.
+    /// One sentence that gives the host's placement score or explains why it cannot run the VM.
     pub summary: String,
     /// Components of the score; empty if the host cannot run the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

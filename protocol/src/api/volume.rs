@@ -12,7 +12,8 @@ use crate::{ByteCount, Labels, Name, VolumeId};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeView {
     pub id: VolumeId,
-    /// Name given at creation, or derived from the former VM and disk. Not necessarily unique.
+    /// Name of the volume, not necessarily unique. A volume that was detached from a VM is named
+    /// after that VM and disk.
     pub name: Name,
     pub project: Name,
     /// Always empty: hosts store no labels for volumes.
@@ -35,7 +36,7 @@ pub struct VolumeSpec {
     pub size: ByteCount,
     /// Id or name of the host that stores the volume.
     pub host: String,
-    /// Storage pool on that host; `null` for the host's default location.
+    /// Storage pool that holds the volume; `null` for the host's default disk location.
     #[serde(default)]
     pub pool: Option<Name>,
 }

@@ -52,7 +52,8 @@ fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize),
     } else if bytes.len() <= FRAME_BYTES_MAX {
         bincode::decode_from_slice(bytes, config.with_limit::<MEDIUM>())
     } else {
-        // Such large inputs are checksummed, and come from the local disk or a leader's snapshot.
+        // The high allocation limit is safe, because inputs larger than a frame are checksummed and
+        // come from the local disk or the leader's Raft snapshot.
         bincode::decode_from_slice(bytes, config.with_limit::<LARGE>())
     };
     decoded.map_err(CodecError::malformed::<T>)
@@ -60,10 +61,11 @@ fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize),
 
 const ALLOCATION_PER_BYTE: usize = 64;
 
-/// Encodes `value`.
+/// Encodes `value` with bincode.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] if the value has no encoding, which no protocol type causes.
+/// [`CodecError::Malformed`] if the value cannot be encoded, which never happens for this crate's
+/// types.
 pub fn encode<T: Encode>(value: &T) -> Result<Vec<u8>, CodecError> {
     bincode::encode_to_vec(value, config::standard()).map_err(CodecError::malformed::<T>)
 }

@@ -39,7 +39,8 @@ pub fn encode<T: Encode>(version: u16, value: &T) -> Result<Vec<u8>, CodecError>
     encode_with(version, |record| codec::encode_into(value, record))
 }
 
-/// Builds a record of format `version` whose payload `write` appends to the buffer.
+/// Builds an on-disk record of format `version`. The `write` callback appends the payload to the
+/// buffer that it is given.
 ///
 /// # Errors
 /// If `write` fails or the payload exceeds [`RECORD_BYTES_MAX`].
@@ -56,7 +57,8 @@ pub fn encode_with(
     let sum = checksum(version, payload);
     record[1..3].copy_from_slice(&version.to_le_bytes());
     record[3..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
-    // The buffer may have twice the needed capacity, and large records stay in memory for long.
+    // Release unused capacity: the buffer may have grown to twice the needed size, and large
+    // records such as Raft snapshots stay in memory for a long time.
     record.shrink_to_fit();
     Ok(record)
 }

@@ -23,9 +23,10 @@ use crate::limits::TAGGED_DEPTH_MAX;
 /// Encodes `value` as CBOR.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] if the value has no encoding, which no protocol type causes.
+/// [`CodecError::Malformed`] if the value cannot be encoded, which never happens for this crate's
+/// types.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    // Most values fit in this capacity without reallocating.
+    // Most encoded values fit in 512 bytes, so the buffer rarely needs to grow.
     let mut bytes = Vec::with_capacity(512);
     encode_into(value, &mut bytes).map(|()| bytes)
 }
@@ -189,7 +190,7 @@ mod tests {
 
     #[test]
     fn deep_nesting_in_an_ignored_field_is_rejected() {
-        // 0x81 opens an array of one element, and 0xc6 is a tag.
+        // Both CBOR bytes add a nesting level: 0x81 starts a one-element array, and 0xc6 is a tag.
         for opener in [0x81, 0xc6] {
             let nested = |depth| [b"\xa2\x64cpus\x02\x61x", &*vec![opener; depth], b"\0"].concat();
             assert!(decode::<NewSpec>(&nested(3), 64).is_ok());

@@ -58,10 +58,11 @@ pub fn downtime_max(rounds: u32) -> Duration {
     })
 }
 
-/// Returns whether a migration certainly cannot converge without throttling.
+/// Returns whether a migration certainly cannot converge without throttling the guest.
 ///
-/// The guest may rewrite the same pages, so only one second's worth of dirty memory counts. If
-/// sending even that exceeds the maximum downtime (`D * 1 s / B > 3 s`), no round can be the last.
+/// The guest may rewrite the same pages, so the check assumes only one second's worth of dirty
+/// memory. If sending even that amount takes longer than the maximum downtime of 3 s, the migration
+/// can never switch over.
 pub fn diverges(dirty_rate: Bitrate, bandwidth: Bitrate) -> bool {
     dirty_rate * Duration::from_secs(1) / bandwidth > downtime_max(u32::MAX)
 }
@@ -97,8 +98,8 @@ impl MigrationProgress {
         None
     }
 
-    /// Estimates the bytes left to send in this round. The first round skips zero pages, whose
-    /// share is extrapolated from the memory scanned so far.
+    /// Estimates the bytes left to send in the current pre-copy round. The first round skips zero
+    /// pages, whose share is extrapolated from the memory scanned so far.
     fn round_left(&self) -> ByteCount {
         let scanned = self.memory_total.saturating_sub(self.memory_left);
         if self.rounds > 1 || scanned == ByteCount::ZERO {
@@ -161,7 +162,8 @@ mod tests {
         assert_eq!(idle, expected);
         assert_eq!((idle.downtime, idle.slowdown_percent), (Millis(0), 0));
 
-        // Rounds take 128 + 32 + 8 + 2 + 0.5 + 0.125 s; the next one fits the allowed downtime.
+        // The pre-copy rounds take 128 + 32 + 8 + 2 + 0.5 + 0.125 s. The final round takes 31 ms,
+        // which is within the allowed downtime.
         let works = progress(2).forecast().unwrap();
         assert_eq!((works.left.0, works.downtime.0, works.slowdown_percent), (170_656, 31, 0));
     }

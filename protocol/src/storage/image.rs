@@ -165,9 +165,10 @@ impl ImageBoot {
         self.files.iter().map(|file| file.size).sum()
     }
 
-    /// Upper bound of the size in bytes of the tagged encoding.
+    /// Returns an upper bound on the CBOR-encoded size of this image metadata, in bytes.
     pub fn encoded_len_max(&self) -> usize {
-        // Field names, a digest and lengths; each file adds a role, a digest and two sizes.
+        // 64 bytes cover the field names, the image id and the length prefixes. Each file adds at
+        // most 96 bytes for its role, digest and two sizes.
         64 + self.files.len() * 96 + self.cmdline.len()
     }
 }

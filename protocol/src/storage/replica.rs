@@ -19,7 +19,7 @@ use crate::{HostId, Millis, Name, Timestamp, VmId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ReplicationInterval(pub Millis);
 
-/// A host's assignment in the replication of one VM.
+/// Tells a host whether it sends or stores the disk replica of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct DesiredReplica {
     pub vm: VmId,

@@ -73,7 +73,7 @@ macro_rules! uuid_id {
 }
 
 uuid_id! {
-    /// Id of a cluster, assigned by `init`.
+    /// Id of a cluster, assigned when the cluster is initialized.
     ClusterId = "cluster";
     /// Id of a hypervisor host, assigned when its agent joins.
     HostId = "host";
@@ -81,7 +81,7 @@ uuid_id! {
     VmId = "vm";
     /// Id of a detached volume. A disk gets a new id each time it is detached.
     VolumeId = "volume";
-    /// Id of an object of a plain resource kind that needs no id type of its own.
+    /// Generic resource id, for kinds of resource that have no dedicated id type.
     ObjectId = "object";
     /// Id of a long-running operation.
     OperationId = "operation";
@@ -89,8 +89,8 @@ uuid_id! {
     TokenId = "token";
     /// Id of an API user.
     UserId = "user";
-    /// Id of a request to the replicated state. A retry with the same id returns the original
-    /// result.
+    /// Idempotency key of a write to the cluster state. A retry with the same id returns the
+    /// original result.
     RequestId = "request";
 }
 
@@ -135,7 +135,8 @@ macro_rules! counter {
 counter! {
     /// Version number of a host's desired set. An agent rejects sets older than its current one.
     Generation = "generation";
-    /// Position in the Raft log; also the version of the state after it and the cursor of events.
+    /// Index of a Raft log entry. Also serves as the version of the cluster state after that entry
+    /// is applied, and as a cursor into the event history.
     LogIndex = "log index";
     /// Raft term.
     Term = "term";

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 pub const NAME_LEN_MAX: usize = 63;
 /// Maximum number of labels on an object.
 pub const LABELS_MAX: usize = 32;
-/// Maximum length of a label key or value.
+/// Maximum length of a label key or value, in bytes.
 pub const LABEL_LEN_MAX: usize = 63;
-/// Maximum total size of an object's label keys and values.
+/// Maximum total size of an object's label keys and values, in bytes.
 pub const LABELS_BYTES_MAX: usize = 1024;
 
 /// A DNS label: 1 to 63 lower-case letters, digits and hyphens, no hyphen at either end
@@ -167,7 +167,8 @@ impl Labels {
         self.0.is_empty()
     }
 
-    /// The first of `self`'s pairs that `other` lacks, or `None` when `other` has them all.
+    /// Returns the first label of `self` that is missing from `other` or has a different value
+    /// there.
     pub fn first_missing_in(&self, other: &Self) -> Option<(&str, &str)> {
         self.iter().find(|(key, value)| other.value(key) != Some(value))
     }

@@ -209,7 +209,8 @@ impl Mul<Duration> for Bitrate {
 
     /// Returns the bytes transferred at this rate in `duration`, rounded down.
     fn mul(self, duration: Duration) -> ByteCount {
-        // The product can need 158 bits, so saturate.
+        // Rate times nanoseconds can need 158 bits and overflow `u128`, so the multiplication
+        // saturates.
         let bits = u128::from(self.0).saturating_mul(duration.as_nanos()) / 1_000_000_000;
         ByteCount(u64::try_from(bits / 8).unwrap_or(u64::MAX))
     }
@@ -386,7 +387,8 @@ mod tests {
         assert_eq!(ByteCount(1) / Bitrate(24), Duration::from_nanos(333_333_334));
         assert_eq!(ByteCount(1) / Bitrate::ZERO, Duration::MAX);
         assert_eq!(ByteCount::ZERO / Bitrate::ZERO, Duration::ZERO);
-        // The transfer time is rounded up, so it is always long enough for the bytes.
+        // The transfer time is rounded up, so sending at `rate` for that time transfers at least
+        // `bytes`.
         for (bytes, rate) in [(1, 7), (1_350, 333_333_333), (u64::MAX, 9), (12, u64::MAX)] {
             let duration = ByteCount(bytes) / Bitrate(rate);
             assert!(Bitrate(rate) * duration >= ByteCount(bytes), "{bytes} bytes at {rate}");

@@ -58,7 +58,7 @@ impl CloudInit {
 
     /// Returns the size in bytes that counts against [`CLOUD_INIT_BYTES_MAX`].
     fn size(&self) -> usize {
-        /// Encoding overhead per string or list.
+        /// Encoding overhead per string or list, in bytes.
         const OVERHEAD: usize = 6;
         let text = |text: &Option<String>| OVERHEAD + text.as_ref().map_or(0, String::len);
         let keys: usize = self.ssh_keys.iter().map(|key| OVERHEAD + key.len()).sum();

@@ -88,7 +88,7 @@ pub enum DiskBus {
     #[default]
     Virtio,
     Scsi,
-    /// For guests without virtio drivers.
+    /// Emulated SATA, for guests without virtio drivers.
     Sata,
 }
 
@@ -156,7 +156,7 @@ pub fn serial_of(name: &Name) -> &str {
 pub enum NicModel {
     #[default]
     Virtio,
-    /// For guests without virtio drivers.
+    /// Emulated Intel e1000e NIC, for guests without virtio drivers.
     E1000e,
 }
 

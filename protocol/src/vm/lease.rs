@@ -20,15 +20,15 @@ use crate::vm::{HaPolicy, OnDisconnect, VmSpec};
 /// host's VMs run elsewhere within half a minute.
 pub const TTL: Duration = Duration::from_secs(20);
 
-/// How long before lease expiry the agent forces its protected VMs off. A healthy libvirt needs
-/// well under a second.
+/// How long before lease expiry the agent forces off the VMs that need the lease. A healthy libvirt
+/// destroys a domain in well under a second.
 pub const FENCE_MARGIN: Duration = Duration::from_secs(5);
 
 /// How long before lease expiry the fencer kills protected VMs, bypassing the agent and libvirt.
 pub const KILL_MARGIN: Duration = Duration::from_secs(1);
 
-/// Tolerated clock rate difference between machines, in thousandths. Crystal error is about 0.1,
-/// and NTP slews by at most 0.5.
+/// Tolerated clock rate difference between machines, in permille. For comparison, a quartz
+/// oscillator is off by about 0.1 permille, and NTP slews a clock by at most 0.5 permille.
 const DRIFT_PERMILLE: u64 = 10;
 
 /// Time since a host's last heartbeat, on a member's clock, after which its lease has certainly
@@ -38,8 +38,8 @@ pub const EXPIRED_AFTER: Duration = Duration::from_millis(TTL.as_secs() * (1000 
 /// Maximum heartbeat interval, chosen so that a lease survives several lost heartbeats.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the lease's expiry time: [`TTL`] after the last renewal or after the VM became
-/// protected, whichever is later.
+/// Returns the expiry time of a VM's lease: [`TTL`] after the last renewal or after the VM started
+/// to need a lease, whichever is later.
 pub fn expiry(renewed_at: Option<Duration>, protected_since: Option<Duration>) -> Duration {
     renewed_at.max(protected_since).map_or(Duration::ZERO, |begin| begin + TTL)
 }

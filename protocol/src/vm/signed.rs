@@ -17,7 +17,7 @@ use crate::{Digest, HostId, VmId};
 /// so that the journal rewrites only those that changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SignedDesiredSet {
-    /// CBOR encoding of the set without its VMs.
+    /// CBOR encoding of the desired set without its VMs.
     pub header: Vec<u8>,
     /// CBOR encoding of each [`DesiredVm`](super::DesiredVm).
     pub vms: BTreeMap<VmId, Vec<u8>>,
@@ -44,7 +44,7 @@ impl SignedDesiredSet {
         format!("NovaCron desired set of host {host}: {digest}").into_bytes()
     }
 
-    /// Decodes the set, without verifying the signature.
+    /// Decodes the desired set, without verifying the signature.
     ///
     /// # Errors
     /// If the set is malformed or uses a field of a newer release.

@@ -119,11 +119,12 @@ pub struct SpecError {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ChangeEffect {
-    /// Immediately, without affecting the guest.
+    /// The spec change takes effect immediately, without affecting the guest.
     Now,
-    /// Immediately if guest and hypervisor support it, otherwise at the next start.
+    /// The spec change takes effect immediately if guest and hypervisor support it, otherwise at
+    /// the VM's next start.
     Live,
-    /// When the VM is next started.
+    /// The spec change takes effect when the VM is next started.
     NextStart,
 }
 
@@ -265,7 +266,8 @@ impl VmSpec {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
     }
 
-    /// Returns when all changes since `before` will have taken effect, or `None` if the specs are
+    /// Returns whether the changes from the spec `before` apply immediately, through a live update
+    /// or only at the VM's next start. The slowest change decides. Returns `None` if the specs are
     /// equal.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
         let effect = self.changed_fields(before).map(Self::effect_of).max()?;

@@ -18,20 +18,22 @@ use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
 /// A message from an agent to a member.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum FromAgent {
-    /// Sent to the leader at every heartbeat interval, in class `lease`.
+    /// The agent's periodic heartbeat, sent to the leader in traffic class `lease`.
     Heartbeat(Heartbeat),
-    /// Sent to each new leader and on every change, in class `command`.
+    /// The host's inventory, sent to each new leader and on every change, in traffic class
+    /// `command`.
     Inventory(HostInventory),
-    /// The state of all VMs, sent to each new leader and on every change, in class `command`.
+    /// The observed state of the host's VMs, sent to each new leader and on every change, in
+    /// traffic class `command`.
     Report(HostReport),
-    /// An uncompressed batch of samples, in class `telemetry`.
+    /// An uncompressed batch of metric samples, sent in traffic class `telemetry`.
     Telemetry(SampleBatch),
     /// A telemetry batch, delta-encoded by `novacron-hde` against earlier batches of the session.
     CompressedTelemetry(Vec<u8>),
     /// Sets the bandwidth cap for the member's traffic to this host on this session.
     RateMax(Option<Bitrate>),
-    /// Status of all replicas in the desired set, sorted by VM id. Sent after a report, in class
-    /// `command`.
+    /// Status of all disk replicas in the host's desired set, sorted by VM id. Sent after a
+    /// [`Self::Report`], in traffic class `command`.
     Replicas(Vec<ObservedReplica>),
 }
 
@@ -120,7 +122,8 @@ fn check_text(text: &str) -> Result<(), FromAgentError> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct Heartbeat {
-    /// Send time on the agent's monotonic clock. Members only echo it.
+    /// Time at which the heartbeat was sent, on the agent's monotonic clock. The leader echoes the
+    /// value in its lease renewal without interpreting it.
     pub sent: Millis,
     /// Generation of the desired set in the agent's journal.
     pub generation: Generation,
@@ -142,13 +145,14 @@ pub struct HostReport {
 /// A message from a member to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum ToAgent {
-    /// The leader as known to the sender. Sent on connect and on change, in class `command`.
+    /// The Raft term and leader as known to the sending member. Sent when the agent connects and on
+    /// every change, in traffic class `command`.
     Leadership { term: Term, leader: Option<MemberId> },
-    /// The members that the agent should connect to. Sent on connect and on change, in class
+    /// The members that the agent should connect to. Sent on connect and on change, in traffic class
     /// `command`.
     Members(Vec<MemberAddress>),
-    /// The host's desired set, signed with the cluster CA's key. Sent by the leader, in class
-    /// `command`.
+    /// The host's desired set, signed with the cluster CA's key. Sent by the leader, in traffic
+    /// class `command`.
     Desired(SignedDesiredSet),
     /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
     /// [`lease`](crate::vm::lease) from that time.

@@ -29,16 +29,17 @@ pub enum CallRequest {
     Metrics { host: HostId, since: Timestamp },
     /// Fetches the tail of a VM's serial console log from its agent.
     ConsoleTail { vm: VmId, bytes_max: u32 },
-    /// Sends a Raft snapshot from the leader to a member. The state has `state_len` bytes with the
-    /// given digest, and follows from offset `from`.
+    /// Sends a Raft snapshot from the leader to a member. `state_len` and `digest` describe the
+    /// whole encoded snapshot. Its bytes follow on the stream, starting at offset `from`.
     InstallSnapshot {
         message: Box<super::raft::RaftMessage>,
         state_len: u64,
         digest: Digest,
         from: u64,
     },
-    /// Fetches a blob as a delta against similar data, described by a `novacron-hde` `signature`.
-    /// The member may respond with the full blob instead.
+    /// Fetches an image blob as a delta against similar data that the caller already has.
+    /// `signature` is the `novacron-hde` delta signature of the caller's data. The member may
+    /// respond with the full blob instead.
     DeltaBlob { digest: Digest, signature: Vec<u8> },
     /// Asks the leader to transfer leadership to `to`, or else to the most up-to-date voter.
     /// Responds once the transfer has started.
@@ -47,7 +48,8 @@ pub enum CallRequest {
     PrepareMigration { vm: VmId, attempt: u32, socket_dir_id: u128 },
     /// Opens a tunnel to one of the destination hypervisor's migration sockets.
     MigrationSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
-    /// Confirms to the destination that the source domain has stopped and that it now owns the VM.
+    /// Tells the migration destination that the source domain has stopped and that the destination
+    /// now owns the VM.
     ConfirmMigration { vm: VmId, attempt: u32 },
     /// Sends the tail of the serial console log to the migration destination. The log follows.
     ConsoleHistory { vm: VmId, attempt: u32 },
@@ -61,7 +63,8 @@ pub enum CallRequest {
     Console { vm: VmId, port: ConsoleKind },
     /// Asks an agent to create, grow or delete a volume.
     Volume(VolumeRequest),
-    /// Fetches the signature of the destination's migration cache for a VM that ran there before.
+    /// Fetches the delta signature of the pages that the migration destination cached when the VM
+    /// last ran there, so that the source can skip those pages.
     MigrationCache { vm: VmId, attempt: u32 },
     /// Like [`Self::MigrationSocket`], for a stream deduplicated against the migration cache.
     DeduplicatedSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
@@ -80,9 +83,11 @@ pub enum CallRequest {
     Nvram { vm: VmId, attempt: u32 },
     /// Asks a member whether a VM's migration may throttle the guest without limit.
     AutoConvergeAllowed { vm: VmId },
-    /// Asks the source agent to measure the initial progress figures for a migration dry run.
+    /// Asks the source agent for the measurements from which a migration dry run estimates duration
+    /// and downtime.
     ProbeMigration { vm: VmId, to: MigrationTarget },
-    /// Measures the bandwidth between two agents. Filler bytes follow.
+    /// Measures the bandwidth between two agents. The request is followed on the stream by dummy
+    /// data.
     BandwidthProbe,
     /// Subscribes to the number of memory bytes that the destination hypervisor has read, as a
     /// stream of big-endian `u64`.
@@ -93,8 +98,8 @@ pub enum CallRequest {
     SnapshotOffset { digest: Digest },
     /// Asks a replica host for the age of its replica of a VM.
     Replica { vm: VmId },
-    /// Asks a replica host for the delta signature of its copy of `file`, which now has `len`
-    /// bytes.
+    /// Asks a replica host for the delta signature of its copy of `file`, so that only changed data
+    /// needs to be sent. `len` is the current size of the original file.
     ReplicaBase { vm: VmId, file: ReplicaFile, len: ByteCount },
     /// Sends `file` to a replica host. A `novacron-hde` delta stream follows.
     ReplicaFile { vm: VmId, file: ReplicaFile, len: ByteCount, digest: Digest },
@@ -103,16 +108,16 @@ pub enum CallRequest {
     CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
     /// Like [`Self::MemoryConsumed`], for the multifd channel `number`.
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
-    /// Subscribes to the hashes (8 bytes, big-endian) of pages appended to the migration cache
-    /// after [`Self::MigrationCache`].
+    /// Subscribes to the hashes (8 bytes each, big-endian) of pages that the destination appends to
+    /// its migration cache after it has answered [`Self::MigrationCache`].
     CacheExtension { vm: VmId, attempt: u32 },
 }
 
 /// Whether a migration destination is ready to receive a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum DestinationStatus {
-    /// Empty disks backed by the VM's image exist. Maps each storage location's name to its path on
-    /// the destination.
+    /// The destination has created empty disks backed by the VM's image. Each pair is the name of a
+    /// storage location and its path on the destination.
     Ready(Vec<(String, String)>),
     /// The destination is still preparing; the source should retry shortly.
     Preparing,
@@ -123,11 +128,11 @@ pub enum DestinationStatus {
 pub enum CallResponse {
     /// The renewed certificate (DER).
     Certificate { certificate: Vec<u8> },
-    /// The blob's zstd bytes follow.
+    /// The requested blob follows on the stream, compressed with zstd.
     Blob { stored_len: u64 },
     /// The result of each forwarded command, in request order.
     Proposed(Vec<ProposalResult>),
-    /// A host's samples; `None` if the member has none.
+    /// A host's metric samples; `None` if the member has stored none.
     Metrics(Option<HostMetrics>),
     /// The tail of a serial console log.
     Console(Vec<u8>),
@@ -141,7 +146,8 @@ pub enum CallResponse {
     DestinationStatus(DestinationStatus),
     /// Migration progress; `None` if no transfer is running.
     Migration(Option<MigrationProgress>),
-    /// The agent's state, for a resync.
+    /// The host's inventory, desired set and VM states, with which the control plane resyncs after
+    /// a restore.
     HostState(Box<HostState>),
     /// The snapshots of a VM.
     Snapshots(Vec<VmSnapshot>),
@@ -153,7 +159,7 @@ pub enum CallResponse {
     Screenshot,
     /// The unmanaged domains of a host.
     Domains(Vec<UnmanagedDomain>),
-    /// The identity reported by a guest agent.
+    /// The host name, OS and IP addresses reported by a QEMU guest agent.
     Guest(GuestIdentity),
     /// Whether the migration may throttle the guest without limit.
     AutoConvergeAllowed(bool),

@@ -49,8 +49,8 @@ pub enum HelloResponse {
 pub struct CertificateUpdate {
     /// The new certificate (DER), which must have the same identity as the old one.
     pub certificate: Vec<u8>,
-    /// Signature by the certificate's key over exported TLS keying material, which binds it to this
-    /// session and side.
+    /// Signature by the new certificate's key over exported TLS keying material, so that the update
+    /// cannot be replayed on another session or in the opposite direction.
     pub signature: Vec<u8>,
 }
 

@@ -42,7 +42,7 @@ pub enum JoinResponse {
 pub struct HostWelcome {
     pub cluster: ClusterId,
     pub host: HostId,
-    /// Certificate (DER) of the key in the request.
+    /// The new host's certificate (DER), issued for the public key in its join request.
     pub certificate: Vec<u8>,
     /// The cluster CA's certificate (DER).
     pub ca: Vec<u8>,

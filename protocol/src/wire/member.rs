@@ -4,7 +4,7 @@ use bincode::{Decode, Encode};
 
 use crate::wire::raft::RaftMessage;
 
-/// A message between members, in class `lease`.
+/// A message between members, sent in traffic class `lease`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FromMember {
     /// A Raft message that fits in a frame. Snapshots use

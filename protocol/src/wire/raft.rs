@@ -51,7 +51,8 @@ pub struct RaftEntry {
     pub context: Vec<u8>,
 }
 
-/// Voters and learners, with the outgoing half of a joint configuration.
+/// Raft membership: the voters and learners, plus the old voters while a joint-consensus change is
+/// in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Timestamp, VmId};
 
-/// The samples of one interval. Rates are over that interval.
+/// The host and VM metrics of one sampling interval. Rates are averages over the interval.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct SampleBatch {
     pub at: Timestamp,
@@ -14,7 +14,7 @@ pub struct SampleBatch {
     pub vms: Vec<VmSample>,
 }
 
-/// One sample of a host.
+/// One sample of a host's CPU, memory, disk and network usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostSample {
@@ -28,7 +28,7 @@ pub struct HostSample {
     pub net_tx_bytes_per_s: u64,
 }
 
-/// One sample of a VM.
+/// One sample of a VM's CPU, memory, disk and network usage.
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct VmSample {
     pub vm: VmId,

@@ -537,7 +537,8 @@ pub(crate) fn metrics() -> impl Strategy<Value = HostMetrics> {
     vec(batch(), 0..4).prop_map(|batches| HostMetrics { batches })
 }
 
-/// Generates chunks of arbitrary length, for manifests that may be inconsistent.
+/// Generates image chunks of arbitrary length, to build manifests whose chunks may not add up to
+/// the file size.
 pub(crate) fn chunk() -> impl Strategy<Value = ImageChunk> {
     (digest(), any::<u32>()).prop_map(|(digest, len)| ImageChunk { digest, len })
 }

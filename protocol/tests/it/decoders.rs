@@ -112,7 +112,7 @@ fn bytes_over_the_limit_are_rejected_before_they_are_read() {
     }
 }
 
-/// Replaces each byte in turn with the largest possible length prefix.
+/// Replaces each byte of a valid message, one at a time, with the largest possible length prefix.
 #[test]
 fn huge_length_prefix_never_panics() {
     for decoder in decoders() {
@@ -122,8 +122,8 @@ fn huge_length_prefix_never_panics() {
                 inflated.push(253);
                 inflated.extend(u64::MAX.to_le_bytes());
                 inflated.extend(&valid[at + 1..]);
-                // The input may still be valid if the replaced byte was a number rather than a
-                // length.
+                // Either result is acceptable: if the replaced byte was an integer field rather
+                // than a length prefix, the message may still be valid.
                 let _ = decoder.try_on(&inflated);
             }
         }
@@ -269,7 +269,8 @@ proptest! {
 }
 
 proptest! {
-    /// Placement relies on these bounds to keep a host's desired set within one frame.
+    /// VM placement relies on the `encoded_len_max` size bounds to keep a host's desired set small
+    /// enough for one protocol frame.
     #[test]
     fn encoded_size_bounds_hold(set in arbitrary::desired_set()) {
         for vm in &set.vms {

@@ -26,7 +26,7 @@ fn bytes_of<T: Encode + Decode<()> + PartialEq + std::fmt::Debug>(
     lines
 }
 
-/// Like [`bytes_of`], for the tagged encoding, in which variant names are part of the format.
+/// Like [`bytes_of`], for the CBOR encoding, in which enum variant names are part of the format.
 fn cbor_of<T>(family: &str, samples: Samples<T>) -> String
 where
     T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,

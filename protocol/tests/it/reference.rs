@@ -24,7 +24,8 @@ applied to a running guest where possible, and *restart* waits for the VM's next
 |---|---|---|---|---|
 ";
 
-/// Appends a row for each field of `object`, followed by the rows of its nested fields.
+/// Appends a Markdown table row for each field of the JSON schema `object`, followed by the rows of
+/// its nested fields.
 fn write_rows(
     page: &mut String,
     schemas: &BTreeMap<String, Value>,

@@ -10,7 +10,7 @@ use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
 use novacron_hde::{DecodedPiece, StreamDecoder};
 use novacron_protocol::Digest;
 
-/// Maximum decompressed size of a stream.
+/// Maximum decompressed size of a stream, in bytes.
 const CONTENT_MAX: u64 = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

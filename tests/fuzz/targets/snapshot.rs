@@ -8,7 +8,8 @@ use novacron_fuzz::with_checksum;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let _ = State::from_snapshot(bytes);
-    // Decode the CBOR directly too, because few mutations yield a valid LZ4 frame.
+    // Snapshots are LZ4-compressed CBOR, and few fuzz inputs are valid LZ4, so also pass the input
+    // directly to the CBOR decoder.
     if let Ok(state) = novacron_protocol::encoding::tagged::decode(bytes, bytes.len()) {
         check(&state);
     }

@@ -10,9 +10,11 @@ use crate::env::rng::SimRng;
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Period at the end without faults or new requests, in which the cluster must converge.
 const QUIET_PERIOD: Duration = Duration::from_secs(40);
-/// Duration of the optional leader partition just before the quiet period.
+/// How long the leader is partitioned in test cases that end with
+/// [`FaultKind::FinalLeaderPartition`].
 const LEADERLESS: Duration = Duration::from_secs(2);
-/// Faults are always planned for this duration, so a shorter run gets a prefix of the same faults.
+/// Simulated time for which faults are planned, regardless of the run's length. Shortening a run
+/// therefore does not change its earlier faults.
 const PLANNED: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub struct TestCase {
 pub struct CaseLimits {
     pub length: Duration,
     pub clients: Option<usize>,
-    /// The faults to keep, by number.
+    /// The faults to inject, by position in the seed's fault plan; `None` injects all.
     pub faults: Option<Vec<usize>>,
 }
 

@@ -118,7 +118,10 @@ impl Checks {
         }
     }
 
-    /// Checks a Raft message for a double vote.
+    /// Checks that a Raft message does not grant a member's second vote in a term.
+    ///
+    /// # Errors
+    /// If the member has already voted for another candidate in the same term.
     pub fn observe_message(&mut self, message: &RaftMessage) -> Result<(), Violation> {
         if message.kind != RaftMessageKind::RequestVoteResponse || message.reject {
             return Ok(());
@@ -132,7 +135,10 @@ impl Checks {
         Err(Invariant::OneVotePerTerm.violated(detail))
     }
 
-    /// Checks a member's status for a second leader in its term.
+    /// Checks a member's Raft status against the rule that a term has one leader.
+    ///
+    /// # Errors
+    /// If the member leads a term in which another member was leader.
     pub fn observe_status(&mut self, place: usize, status: &RaftStatus) -> Result<(), Violation> {
         self.logs.observe_term(place, status.term);
         if !status.is_leader() {
@@ -146,13 +152,19 @@ impl Checks {
         Err(Invariant::OneLeaderPerTerm.violated(detail))
     }
 
-    /// Checks the writes to a member's log.
+    /// Checks the writes to a member's Raft log.
+    ///
+    /// # Errors
+    /// If a write makes logs diverge, loses an applied entry, or reverts a term or vote.
     pub fn observe_notes(&mut self, place: usize, notes: Vec<LogWrite>) -> Result<(), Violation> {
         notes.into_iter().try_for_each(|note| self.logs.observe(place, note))
     }
 
-    /// Checks a member's state after an entry of term `entry`, or after a snapshot if that is
-    /// `None`.
+    /// Checks a member's cluster state after it has applied a Raft entry or snapshot. `entry` is
+    /// the term of the applied entry, or `None` for a snapshot.
+    ///
+    /// # Errors
+    /// The first invariant that the state violates.
     pub fn observe_state(
         &mut self,
         place: usize,
@@ -167,13 +179,19 @@ impl Checks {
         self.states.observe(place, state)
     }
 
-    /// Runs the final checks on the converged `state`.
+    /// Runs the end-of-run checks on `state`, the cluster state on which all members agree.
+    ///
+    /// # Errors
+    /// If an operation or failover did not finish, or the client history is not linearizable.
     pub fn conclude(&self, state: &State) -> Result<(), Violation> {
         self.fleet.check_ended(state)?;
         self.history.check()
     }
 
     /// Checks that an acknowledged request is the committed entry at `index`.
+    ///
+    /// # Errors
+    /// If no entry with the idempotency key `key` was committed at `index`.
     pub fn observe_acknowledged(&self, index: LogIndex, key: RequestId) -> Result<(), Violation> {
         self.logs.check_acknowledged(index, key)
     }

@@ -34,14 +34,14 @@ pub enum ClientReply {
     State(Box<State>),
     /// Rejected because the command is newer than the cluster version.
     TooNew,
-    /// The outcome is unknown.
+    /// The member could not complete the request, which may or may not have taken effect.
     Unavailable,
 }
 
-/// The purpose of a request, for the checks.
+/// Describes a client request's intended effect to the invariant checks.
 #[derive(Debug, Clone)]
 pub enum ClientIntent {
-    /// An operation on a contended user name.
+    /// A request to create, delete or look up a user whose name several clients compete for.
     Name { name: String, op: RegisterOp },
     /// A request about VMs or hosts.
     Fleet {
@@ -57,7 +57,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longest pause between requests of a burst.
 const BURST_PAUSE: Duration = Duration::from_millis(5);
-/// Clients often align requests to multiples of this interval, to create contention.
+/// Clients often delay a request to the next multiple of this many seconds, so that their requests
+/// race.
 const SYNC_INTERVAL_S: u64 = 2;
 /// Maximum delay before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -70,7 +71,7 @@ pub struct Client {
     workload: Workload,
     /// Number of the current request. Replies to older ones are ignored.
     pub request: u64,
-    /// Number of the latest scheduled wake-up. Older ones are ignored.
+    /// Sequence number of the client's latest timer. Timer events with an older number are ignored.
     pub turn: u64,
     pending: Option<PendingRequest>,
     /// Maximum pause between requests outside of bursts.
@@ -94,7 +95,7 @@ struct PendingRequest {
 /// A client's next step.
 #[derive(Debug)]
 pub enum ClientStep {
-    /// Sends a request to `member`, with a retry at `until`.
+    /// Sends a request to `member`. The client retries if no reply has arrived by the time `until`.
     Send { member: usize, payload: Send, until: Duration },
     /// The client has finished.
     Stop,
@@ -106,14 +107,15 @@ pub enum ClientStep {
 #[derive(Debug)]
 pub struct CompletedRequest {
     pub intent: ClientIntent,
-    /// The history record of an operation on a name.
+    /// The record for the linearizability checker; `None` unless the request accessed a user name.
     pub record: Option<RequestRecord>,
     /// The result and idempotency key of a write.
     pub written: Option<(WriteResult, RequestId)>,
 }
 
 impl Client {
-    /// Creates a client. Even-numbered clients contend for names; odd-numbered ones manage VMs.
+    /// Creates a client. Even-numbered clients compete to create and delete the same user names;
+    /// odd-numbered clients manage VMs.
     pub fn new(node: usize, case: &TestCase, mut rng: SimRng) -> Self {
         let pause = Duration::from_secs([2, 5, 10][rng.index(3)]);
         let workload = match node % 2 {
@@ -156,8 +158,8 @@ impl Client {
         ClientStep::Send { member: self.rng.index(members), payload, until: now + ATTEMPT_TIMEOUT }
     }
 
-    /// Handles a reply. Returns the completed request, unless it needs a retry, and the next
-    /// wake-up time.
+    /// Handles a member's reply. Returns the completed request (`None` if it needs a retry) and the
+    /// time at which to poll the client next.
     pub fn handle_reply(
         &mut self,
         now: Duration,
@@ -213,12 +215,14 @@ impl Client {
     }
 }
 
-/// Only requests for names time out. Requests about VMs are retried until they get a response.
+/// Returns whether the request accesses a user name. Only such requests time out; requests about
+/// VMs are retried until they get a response.
 fn is_name_request(pending: &mut PendingRequest) -> bool {
     matches!(pending.intent, ClientIntent::Name { .. })
 }
 
-/// Wraps a command in an envelope. The receiving member sets the timestamp.
+/// Builds a write request for `command` with the idempotency key `key`. The leader fills in the
+/// timestamp.
 fn write_request(command: Command, key: RequestId) -> Send {
     let envelope = release::envelope(Timestamp(0), command);
     Send::Write(Box::new(envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) })))

@@ -10,7 +10,7 @@
 //!                      checks: invariants, observed from outside
 //! ```
 //! The production code under test is raft-rs under `novacron_controlplane::raft::Driver`, its WAL,
-//! `State::apply`, the leader's loops, `novacron_agent_core::Host`. Only the environment is
+//! `State::apply`, the leader's loops, `HostReconciler` of the agent. Only the environment is
 //! simulated: time, network, disks, power, hypervisors.
 
 pub mod bootstrap;

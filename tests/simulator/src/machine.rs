@@ -32,7 +32,8 @@ pub struct Machine {
     /// Number of times that the agent has started.
     pub incarnation: u32,
     pub turns: u64,
-    /// The incarnation during the last power cut. Work started up to then is dropped.
+    /// Value of `incarnation` (the agent's start count) at the last power cut. Unfinished work from
+    /// that agent process or an earlier one is discarded.
     power_cut_in: u32,
     /// Whether the host is permanently off.
     is_lost: bool,
@@ -56,7 +57,7 @@ pub enum AgentWork {
         vm: VmId,
         task: VmTask,
     },
-    /// A guest reacts to its power button.
+    /// A guest powers off in response to an ACPI shutdown request.
     PowerOff {
         vm: VmId,
         boot: u64,
@@ -66,7 +67,8 @@ pub enum AgentWork {
 /// The output of one iteration of an agent's event loop.
 #[derive(Debug, Default)]
 pub struct AgentTurn {
-    /// Newly started work, with its duration.
+    /// Asynchronous work that the agent has just started, each item with the simulated time that it
+    /// takes.
     pub started: Vec<(Duration, AgentWork)>,
     /// Outgoing messages, each with the index of the receiving member.
     pub messages: Vec<(usize, FromAgent)>,
@@ -152,7 +154,7 @@ impl Machine {
         !overdue.is_empty()
     }
 
-    /// Protected VMs that the host may run, and until when.
+    /// Returns each VM on this host that needs a lease, with the lease's expiry time.
     pub fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
         self.fencer.leases()
     }
@@ -162,7 +164,8 @@ impl Machine {
         self.fencer.may_halt(now, vm)
     }
 
-    /// The generation that the agent acts on, if it runs.
+    /// Returns the generation of the agent's current desired set, or `None` if the agent is
+    /// stopped.
     pub fn generation(&self) -> Option<Generation> {
         self.agent.as_ref().map(|agent| agent.core.generation())
     }
@@ -172,7 +175,7 @@ impl Machine {
         let Some(agent) = &mut self.agent else { return };
         match message {
             ToAgent::Leadership { term, leader } => agent.reporter.receive_leadership(term, leader),
-            // The agent rejects a stale set.
+            // Ignore the result: the agent is expected to reject outdated desired sets.
             ToAgent::Desired(set) => drop(
                 agent
                     .core
@@ -212,7 +215,8 @@ impl Machine {
                     let max_ms = if matches!(task, VmTask::Prepare(_)) { 3_000 } else { 500 };
                     (max_ms, AgentWork::Task { vm, task })
                 }
-                // Cancellation is best-effort, so ignoring it is valid.
+                // Cancelling a VM task is best-effort, so the simulator may let the task run to
+                // completion.
                 HostAction::Abandon { .. } => continue,
             };
             let takes = self.rng.duration(Duration::from_millis(1)..Duration::from_millis(max_ms));
@@ -224,8 +228,9 @@ impl Machine {
         turn
     }
 
-    /// Completes work of the incarnation `started_in`. If that process has died, the work may still
-    /// take effect, but its result is not delivered.
+    /// Completes an agent's asynchronous work. `started_in` identifies the agent process that
+    /// started the work. If that process has died, the work may still take effect, but its result
+    /// is not delivered.
     pub fn finish(
         &mut self,
         now: Duration,
@@ -277,7 +282,8 @@ impl Machine {
         follows
     }
 
-    /// Powers a guest off. The domain event is sometimes lost.
+    /// Powers a guest off. One time in ten the agent is not notified, to simulate a lost libvirt
+    /// event.
     fn power_off(&mut self, now: Duration, vm: VmId, boot: u64) {
         self.hypervisor.power_off(vm, boot);
         if self.rng.chance(900)
@@ -288,5 +294,6 @@ impl Machine {
     }
 }
 
-/// Maximum guest shutdown time. It exceeds the agent's grace period.
+/// Maximum time that a simulated guest takes to shut down. It exceeds the agent's grace period, so
+/// some guests are forced off.
 const POWER_OFF_MAX: Duration = Duration::from_secs(14);

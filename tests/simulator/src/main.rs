@@ -20,24 +20,24 @@ const SHRINKING: Duration = Duration::from_secs(60);
 /// Simulate the control plane under faults and check its invariants
 #[derive(Debug, Parser)]
 struct Options {
-    /// Run this many seeds
+    /// Set the number of simulation runs, each with its own random seed
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// Run only this seed
+    /// Run a single simulation with the given random seed
     #[arg(long)]
     seed: Option<u64>,
-    /// Simulate this many seconds per seed
+    /// Set the simulated duration of each run, in seconds
     #[arg(long, default_value_t = 600)]
     seconds: u64,
     /// Override the number of clients
     #[arg(long)]
     clients: Option<usize>,
-    /// Keep these faults of the seed: all, none, or numbers like 3,7
+    /// Select which of the generated faults to inject: all, none, or fault numbers such as 3,7
     #[arg(long, default_value = "all")]
     faults: FaultSelection,
 }
 
-/// Faults to keep.
+/// The value of `--faults`: the numbers of the faults to inject, or `None` for all.
 #[derive(Debug, Clone)]
 struct FaultSelection(Option<Vec<usize>>);
 
@@ -78,7 +78,8 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs all seeds. The first failure is shrunk and printed with its trace.
+/// Runs a simulation for each seed and reports failures. The first failing test case is minimized
+/// and printed with its event trace.
 fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u64) {
     let (mut total, mut failed) = (RunSummary::default(), 0);
     run_seeds(first, seeds, limits, |(case, result)| match result {
@@ -108,7 +109,8 @@ fn report_failure(case: &TestCase, failure: &Failure, is_first: bool) {
     let smaller = shrink(case, failure, SHRINKING);
     let shown = match run(&smaller, TraceLog::enabled()) {
         Err(failure) => failure,
-        // A nondeterministic bug may not reproduce.
+        // The rerun can pass if the bug is nondeterministic. Report the original failure in that
+        // case.
         Ok(_) => failure.clone(),
     };
     println!("  smaller: {smaller}");

@@ -27,7 +27,8 @@ use crate::env::clock::Clock;
 use crate::env::disk::SimDisk;
 use crate::env::rng::SimRng;
 
-/// A member's machine, which outlives its process.
+/// The simulated machine of a control-plane member. Its disk and clock survive restarts of the
+/// member process.
 #[derive(Debug)]
 pub struct Member {
     pub node: usize,
@@ -53,7 +54,7 @@ pub struct MemberProcess {
     outbox: Outbox,
     states: Arc<Mutex<Vec<AppliedState>>>,
     pub calls: PendingCalls,
-    /// Time of the next driver iteration.
+    /// Simulation time at which the Raft driver runs next.
     pub due: Duration,
     /// The leader's controllers, while this member is leader.
     lead: Option<LeaderTerm>,
@@ -66,10 +67,10 @@ pub struct MemberProcess {
     is_snapshotting: bool,
 }
 
-/// The output of one driver iteration.
+/// The output of one iteration of a member's Raft driver.
 #[derive(Debug)]
 pub struct MemberTurn {
-    /// Time of the next iteration, or `None` if the driver has stopped.
+    /// Simulation time at which the Raft driver must run next, or `None` if it has stopped.
     pub next: Option<Duration>,
     pub sent: SentMessages,
     pub replies: Vec<(Caller, ClientReply)>,
@@ -77,7 +78,8 @@ pub struct MemberTurn {
     pub installed: Vec<SnapshotDelivery>,
 }
 
-/// A state, and the term of the entry that led to it; `None` for that of a snapshot.
+/// A cluster state and the term of the Raft entry that produced it. The term is `None` if the state
+/// was loaded from a snapshot.
 type AppliedState = (State, Option<Term>);
 
 impl Member {
@@ -130,7 +132,7 @@ impl Member {
         Ok(())
     }
 
-    /// Runs one driver iteration.
+    /// Runs one iteration of the member's Raft driver.
     ///
     /// # Errors
     /// If the driver fails, for example on a disk error.

@@ -64,7 +64,8 @@ enum Event {
     StartAgent(usize),
     /// A host's fencer checks its leases.
     Fence(usize),
-    /// An agent's timer fires. Ignored if the agent has run since it was set.
+    /// An agent's timer fires. The event is ignored if the agent's event loop has run since the
+    /// timer was set.
     Agent {
         machine: usize,
         turn: u64,
@@ -81,12 +82,12 @@ enum Event {
         incarnation: u32,
         attempt: u32,
     },
-    /// Messages on a session are due.
+    /// Queued messages between an agent and a member reach their delivery time.
     Deliver {
         pair: SessionKey,
         session: u64,
     },
-    /// A client's pause or timeout ends.
+    /// A client's timer fires, so the client sends its next request or retries the pending one.
     Client {
         client: usize,
         turn: u64,
@@ -106,7 +107,7 @@ struct Packet {
 enum Payload {
     Raft(RaftMessage),
     Snapshot(SnapshotDelivery),
-    /// Acknowledges a snapshot to its sender.
+    /// Tells the member that sent a Raft snapshot that the snapshot was installed.
     Installed(SnapshotDelivery),
     Request(Caller, Send),
     Reply(Caller, ClientReply),
@@ -116,7 +117,7 @@ enum Payload {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RunSummary {
     pub events: u64,
-    /// Entries that were committed.
+    /// Number of committed Raft entries.
     pub entries: u64,
     /// The final Raft term.
     pub term: u64,
@@ -248,7 +249,8 @@ impl World {
         }
     }
 
-    /// Checks that all members run and agree, and that all clients have their responses.
+    /// Checks at the end of the run that all members are running with the same cluster state, and
+    /// that no client is waiting for a response.
     fn conclude(&mut self) -> Result<RunSummary, Violation> {
         let states: Vec<_> = self.members.iter().map(Member::state).collect();
         let broken = |detail: String| Err(Invariant::Convergence.violated(detail));

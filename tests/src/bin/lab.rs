@@ -41,7 +41,7 @@ enum Command {
     Down {
         #[arg(default_value = "lab")]
         name: String,
-        /// Tear down all labs, including leftovers of killed processes
+        /// Tear down all test fleets, including those left behind by killed processes
         #[arg(long)]
         all: bool,
     },

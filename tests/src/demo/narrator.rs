@@ -18,7 +18,7 @@ pub struct Narrator {
     is_after_table: bool,
 }
 
-/// The step in progress.
+/// The demo step in progress.
 #[derive(Debug)]
 struct Step {
     label: String,
@@ -59,7 +59,8 @@ impl Narrator {
     /// Updates the status text of the current step.
     pub fn progress(&mut self, doing: &str) {
         if let Some(Step { ticker: Some((doing_tx, _)), .. }) = &self.step {
-            // The ticker thread lives as long as the step.
+            // Sending should not fail, because the thread that redraws the progress line runs until
+            // the demo step ends.
             let _ = doing_tx.send(doing.to_owned());
         }
     }
@@ -115,7 +116,7 @@ impl Step {
 }
 
 impl Drop for Narrator {
-    /// A step that failed leaves its line on the terminal.
+    /// Prints a failure mark for the unfinished demo step, if there is one.
     fn drop(&mut self) {
         if let Some(step) = self.step.take() {
             let label = step.label.clone();
@@ -142,5 +143,5 @@ fn tick(label: &str, mut doing: String, started: Instant, doing_rx: &mpsc::Recei
     let _ = write!(out, "\r\x1b[K").and_then(|()| out.flush());
 }
 
-/// Refresh interval of the timer.
+/// Interval at which the elapsed time of the current demo step is redrawn.
 const TICK: Duration = Duration::from_millis(100);

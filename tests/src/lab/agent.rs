@@ -21,7 +21,7 @@ pub struct Host {
     /// Host number, starting at 1.
     pub number: u8,
     pub space: HostNamespace,
-    /// `None` unless the lab uses QEMU.
+    /// The host's libvirtd; `None` unless the lab uses QEMU.
     pub libvirtd: Option<Libvirtd>,
     pub agent: Daemon,
     binary: PathBuf,
@@ -31,6 +31,9 @@ pub struct Host {
 
 impl Host {
     /// Creates the host's mounts and agent configuration, without starting any daemon.
+    ///
+    /// # Errors
+    /// If the directories, mounts or configuration file cannot be created.
     pub fn prepare(
         number: u8,
         lab_dir: &Path,
@@ -53,6 +56,10 @@ impl Host {
         Ok(Self { number, space, libvirtd: None, agent, binary, config, data })
     }
 
+    /// Starts the host's libvirtd, configuring it on first use.
+    ///
+    /// # Errors
+    /// If libvirtd does not start or respond.
     pub fn start_libvirtd(&mut self) -> Result<()> {
         match self.libvirtd.as_mut() {
             Some(libvirtd) => libvirtd.start(&self.space),
@@ -63,12 +70,18 @@ impl Host {
         }
     }
 
-    /// Enrols the agent with a token that an admin made.
+    /// Joins this host to the cluster with a join token.
+    ///
+    /// # Errors
+    /// If the agent's `join` command fails.
     pub fn join(&self, token: &str) -> Result<()> {
         self.join_with(&[token])
     }
 
-    /// Rejoins an agent that was enrolled before.
+    /// Rejoins the cluster with a host that already has a certificate.
+    ///
+    /// # Errors
+    /// If the agent's `join --again` command fails.
     pub fn join_again(&self, token: &str) -> Result<()> {
         self.join_with(&["--again", token])
     }
@@ -84,6 +97,9 @@ impl Host {
     }
 
     /// Appends a line to the agent's configuration and restarts the agent.
+    ///
+    /// # Errors
+    /// If the file cannot be updated or the agent cannot be restarted.
     pub fn configure(&mut self, line: &str) -> Result<()> {
         fs::write(&self.config, format!("{}{line}\n", fs::read_to_string(&self.config)?))?;
         self.agent.kill()?;
@@ -91,15 +107,22 @@ impl Host {
     }
 
     /// Simulates power loss by killing the guests, libvirtd and the agent.
+    ///
+    /// # Errors
+    /// If a process cannot be killed.
     pub fn power_off(&mut self) -> Result<()> {
         self.space.kill_all()?;
         self.agent.kill()?;
-        // A lease is tied to the boot ID, which a simulated reboot does not change.
+        // A real reboot invalidates the lease by changing the kernel's boot ID. A simulated reboot
+        // does not, so delete the lease file.
         let _ = fs::remove_file(self.data.join("lease.bin"));
         self.libvirtd.as_mut().map_or(Ok(()), Libvirtd::kill)
     }
 
     /// Restarts libvirtd and the agent after [`Self::power_off`].
+    ///
+    /// # Errors
+    /// If either daemon fails to start.
     pub fn power_on(&mut self) -> Result<()> {
         self.start_libvirtd()?;
         self.agent.start()
@@ -110,6 +133,9 @@ impl Host {
     }
 
     /// Lists the host's domains directly from libvirt.
+    ///
+    /// # Errors
+    /// If `virsh` fails.
     pub fn domains(&self) -> Result<Vec<Domain>> {
         hypervisor::domains(&self.space)
     }
@@ -130,6 +156,9 @@ impl Host {
     }
 
     /// The file that QEMU writes the serial console of VM `uuid` to.
+    ///
+    /// # Errors
+    /// If the agent's data directory is unreadable or no file in it has the VM's boot message.
     pub fn console_file(&self, uuid: &str) -> Result<PathBuf> {
         let marker = format!("{} {uuid} ", guest::READY);
         let mut dirs = vec![self.data.clone()];
@@ -149,6 +178,9 @@ impl Host {
     }
 
     /// Finds files and directories whose name contains `needle`, to detect leftovers of a VM.
+    ///
+    /// # Errors
+    /// If a directory entry cannot be read.
     pub fn files_about(&self, needle: &str) -> Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         let mut dirs = vec![self.space.dir().to_owned()];
@@ -156,7 +188,8 @@ impl Host {
             let Ok(entries) = fs::read_dir(&dir) else { continue };
             for entry in entries {
                 let entry = entry?;
-                // libvirt never deletes its per-domain logs.
+                // Skip the log directory, because libvirt keeps per-domain logs even after a VM is
+                // deleted.
                 if entry.path() == self.space.dir().join("log") {
                     continue;
                 }
@@ -175,11 +208,17 @@ impl Host {
 }
 
 /// Creates a join token for one host.
+///
+/// # Errors
+/// If the CLI command fails.
 pub fn host_token(cli: &Cli) -> Result<String> {
     Ok(cli.run(&["token", "create", "--role", "host"])?.trim().to_owned())
 }
 
 /// Creates a token with which `host` can rejoin.
+///
+/// # Errors
+/// If the CLI command fails.
 pub fn rejoin_token(cli: &Cli, host: &str) -> Result<String> {
     let args = ["token", "create", "--role", "host", "--host", host];
     Ok(cli.run(&args)?.trim().to_owned())
@@ -191,8 +230,8 @@ pub fn host_name(number: u8) -> String {
 
 fn agent_config(number: u8, data: &Path, hypervisor: (Driver, Acceleration)) -> String {
     let (driver, acceleration) = hypervisor;
-    // Sample every 2 s, so that the demo shows metrics early. Overcommit CPUs, because test guests
-    // are mostly idle.
+    // Sample metrics every 2 s, so that the demo can show them early. Overcommit CPUs, because test
+    // guests are mostly idle.
     format!(
         "name = \"{}\"\n\
          data_dir = \"{}\"\n\
@@ -208,5 +247,6 @@ fn agent_config(number: u8, data: &Path, hypervisor: (Driver, Acceleration)) -> 
     )
 }
 
-/// Larger files are images and disks, not consoles.
+/// Size limit for files searched for a VM's console log. Larger files are assumed to be images or
+/// disks.
 const CONSOLE_BYTES_MAX: u64 = 1 << 20;

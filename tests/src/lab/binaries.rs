@@ -7,7 +7,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
-/// Paths of the three binaries and of the build directory.
+/// Paths of the control-plane, agent and CLI binaries, and of the build directory.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     pub member: PathBuf,
@@ -65,6 +65,9 @@ pub fn workspace() -> &'static Path {
 }
 
 /// Cargo's target directory.
+///
+/// # Errors
+/// If Cargo's target directory cannot be derived from the executable's path.
 pub fn target_dir() -> Result<PathBuf> {
     build_dirs().map(|(target, _)| target)
 }

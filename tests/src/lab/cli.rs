@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use super::namespace::NetNamespace;
 use super::process;
 
-/// `novacron` with a context file, in the members' namespace.
+/// Runs the `novacron` CLI with a given context file in the network namespace of the control-plane
+/// members.
 #[derive(Debug, Clone)]
 pub struct Cli {
     entry: Vec<String>,
@@ -49,7 +50,10 @@ impl Cli {
         command
     }
 
-    /// Runs the CLI and returns its stdout, failing on a non-zero exit status.
+    /// Runs the CLI and returns its stdout.
+    ///
+    /// # Errors
+    /// If the CLI cannot start or exits with a non-zero status.
     pub fn run(&self, args: &[&str]) -> Result<String> {
         let output = self.output(args)?;
         if !output.status.success() {
@@ -60,6 +64,9 @@ impl Cli {
     }
 
     /// Runs the CLI and returns its output, regardless of the exit status.
+    ///
+    /// # Errors
+    /// If the process cannot be started.
     pub fn output(&self, args: &[&str]) -> Result<Output> {
         let mut command = self.command(args);
         command.stdin(std::process::Stdio::null());
@@ -67,6 +74,9 @@ impl Cli {
     }
 
     /// Runs the CLI with `-o json` and parses the output.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn json<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T> {
         let text = self.run(&[args, &["-o", "json"]].concat())?;
         serde_json::from_str(&text)
@@ -74,6 +84,9 @@ impl Cli {
     }
 
     /// Writes a shell script that runs this CLI from outside the lab.
+    ///
+    /// # Errors
+    /// If the script cannot be written or made executable.
     pub fn write_wrapper(&self, path: &Path) -> Result<()> {
         use std::os::unix::fs::PermissionsExt;
         let words = self.entry.iter().map(String::as_str).collect::<Vec<_>>().join(" ");

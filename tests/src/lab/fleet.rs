@@ -32,17 +32,24 @@ impl Fleet {
         Self { cli }
     }
 
+    /// Returns the cluster status.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn status(&self) -> Result<ClusterView> {
         self.cli.json(&["cluster", "status"])
     }
 
     /// Returns the name of the current leader.
+    ///
+    /// # Errors
+    /// If the status query fails or there is no leader.
     pub fn leader(&self) -> Result<String> {
         let leader = self.status()?.leader.context("no member leads")?;
         Ok(leader.name.to_string())
     }
 
-    /// The fleet as member `number` sees it.
+    /// Returns a client that sends all requests to member `number`.
     #[must_use]
     pub fn via(&self, number: u8) -> Self {
         Self { cli: self.cli.via(&endpoint(number)) }
@@ -60,56 +67,101 @@ impl Fleet {
         leaders
     }
 
+    /// Lists the control-plane members.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn members(&self) -> Result<Vec<MemberView>> {
         self.list(&["member", "list"])
     }
 
+    /// Lists the hosts.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn hosts(&self) -> Result<Vec<HostView>> {
         self.list(&["host", "list"])
     }
 
+    /// Looks up a host by name.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn host(&self, name: &str) -> Result<HostView> {
         self.cli.json(&["host", "show", name])
     }
 
+    /// Lists the images.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn images(&self) -> Result<Vec<ImageView>> {
         self.list(&["image", "list"])
     }
 
+    /// Lists the VMs.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn vms(&self) -> Result<Vec<VmView>> {
         self.list(&["vm", "list"])
     }
 
+    /// Looks up a VM by name.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn vm(&self, name: &str) -> Result<VmView> {
         self.cli.json(&["vm", "show", name])
     }
 
+    /// Lists the running and finished operations.
+    ///
+    /// # Errors
+    /// If the CLI command fails or its output cannot be parsed.
     pub fn operations(&self) -> Result<Vec<OperationView>> {
         self.list(&["operation", "list"])
     }
 
-    /// The newest part of a VM's serial console.
+    /// Returns the tail of a VM's serial console log.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn console(&self, vm: &str) -> Result<String> {
         self.cli.run(&["vm", "console", vm, "--tail", CONSOLE_TAIL])
     }
 
+    /// Imports the Linux test guest's kernel and initrd as an image.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn import_linux(&self, image: &str, guest: &Guest) -> Result<()> {
         let (kernel, initrd) = (guest.kernel.to_string_lossy(), guest.initrd.to_string_lossy());
         let files = ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", guest::CMDLINE];
         self.cli.run(&[&["image", "import", image], files.as_slice()].concat()).map(drop)
     }
 
+    /// Imports the test guest that consists only of a boot sector as a disk image.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn import_disk(&self, image: &str, guest: &Guest) -> Result<()> {
         let disk = guest.disk.to_string_lossy();
         self.cli.run(&["image", "import", image, "--disk", &disk]).map(drop)
     }
 
     /// Imports a Linux guest that continuously writes and verifies its disk and part of its memory.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn import_worker(&self, image: &str, guest: &Guest) -> Result<()> {
         self.import_with_disk(image, guest, guest::AT_WORK)
     }
 
     /// Imports a Linux guest with a blank disk and `more` appended to its kernel command line.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn import_with_disk(&self, image: &str, guest: &Guest, more: &str) -> Result<()> {
         let (kernel, initrd) = (guest.kernel.to_string_lossy(), guest.initrd.to_string_lossy());
         let disk = guest.blank.to_string_lossy();
@@ -119,7 +171,10 @@ impl Fleet {
         self.cli.run(&[&["image", "import", image], files.as_slice()].concat()).map(drop)
     }
 
-    /// Creates a VM of the size that the tiny guest needs and waits until it runs.
+    /// Creates a VM with enough memory for the Linux test guest and waits until it runs.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn create(&self, vm: &str, image: &str) -> Result<()> {
         self.cli
             .run(&[&["vm", "create", vm, "--image", image], SMALL.as_slice()].concat())
@@ -127,6 +182,9 @@ impl Fleet {
     }
 
     /// Like [`Self::create`], but returns once the request is accepted.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
     pub fn create_detached(&self, vm: &str, image: &str) -> Result<()> {
         let flags = [SMALL.as_slice(), &["--detach"]].concat();
         self.cli
@@ -136,6 +194,9 @@ impl Fleet {
 
     /// Waits until all members are voters and agree on the leader, and all hosts are connected and
     /// have reported their capacity.
+    ///
+    /// # Errors
+    /// If the fleet is not ready within `limit`.
     pub fn wait_complete(&self, members: u8, hosts: u8, limit: Duration) -> Result<()> {
         let all: Vec<u8> = (1..=members).collect();
         wait::for_true("the fleet to be complete", limit, || {
@@ -155,6 +216,10 @@ impl Fleet {
         })
     }
 
+    /// Waits until `vm` is in `state`, and returns the VM.
+    ///
+    /// # Errors
+    /// If the VM does not reach the state within `limit`.
     pub fn wait_state(&self, vm: &str, state: VmStatus, limit: Duration) -> Result<VmView> {
         wait::until(&format!("{vm} to be {state}"), limit, || {
             Ok(Some(self.vm(vm)?).filter(|vm| vm.state == state))
@@ -162,6 +227,9 @@ impl Fleet {
     }
 
     /// Waits for the guest's boot marker and returns the console output so far.
+    ///
+    /// # Errors
+    /// If the VM cannot be queried or does not boot within `limit`.
     pub fn wait_booted(&self, vm: &str, limit: Duration) -> Result<String> {
         let uuid = self.vm(vm)?.meta.id.to_string();
         wait::until(&format!("the boot marker of {vm}"), limit, || {
@@ -171,7 +239,7 @@ impl Fleet {
 
     fn list<T: DeserializeOwned>(&self, args: &[&str]) -> Result<Vec<T>> {
         let mut response: Value = self.cli.json(args)?;
-        // Accept both a JSON array and a page object.
+        // The CLI's output is either a JSON array or a paginated object with an `items` array.
         if let Some(items) = response.get_mut("items") {
             response = items.take();
         }
@@ -185,6 +253,9 @@ fn endpoint(member: u8) -> String {
 }
 
 /// Copies the context file written by `init`, listing every member as an endpoint.
+///
+/// # Errors
+/// If the original cannot be read or parsed, or the copy cannot be written.
 pub fn write_context(made: &Path, context: &Path, members: u8) -> Result<()> {
     let mut table: toml::Table = fs::read_to_string(made)?.parse().context("read admin.toml")?;
     let endpoints = (1..=members).map(|member| toml::Value::from(endpoint(member))).collect();

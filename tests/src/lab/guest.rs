@@ -1,7 +1,8 @@
 //! Minimal test guests: a Linux that boots in 3 s under emulation, and a 1 MiB bootable disk.
 //!
 //! The Linux guest is Debian's cloud kernel with a busybox initrd. The disk has a hand-written boot
-//! sector. Both print a boot marker and then a heartbeat on the serial console.
+//! sector. Both print a boot marker on the serial console; the Linux guest then prints a heartbeat
+//! every second.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::process;
 
-/// The files of the tiny guests, on disk.
+/// Paths of the kernel, initrd and disk images of the test guests.
 #[derive(Debug, Clone)]
 pub struct Guest {
     pub kernel: PathBuf,
@@ -26,7 +27,8 @@ pub struct Guest {
 pub const READY: &str = "NOVACRON GUEST READY";
 /// Console marker printed every second, followed by a counter.
 pub const TICK: &str = "NOVACRON TICK";
-/// Console marker printed after each workload round, followed by a counter.
+/// Console marker printed after each iteration of the guest's write-and-verify workload, followed
+/// by a counter.
 pub const WORKED: &str = "NOVACRON WORKED";
 /// Console marker: the guest has filled the requested memory with random data.
 pub const FILLED: &str = "NOVACRON FILLED";
@@ -41,7 +43,7 @@ pub const FROZEN: &str = "NOVACRON GUEST FROZEN";
 pub const THAWED: &str = "NOVACRON GUEST THAWED";
 /// Console marker followed by the host name and keys from the cloud-init seed.
 pub const SEED: &str = "NOVACRON SEED";
-/// Boot marker of the disk guest.
+/// Console marker printed at boot by the test guest that consists only of a boot sector.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
 /// Kernel command line. `no_timer_check` avoids a false timer failure when emulated CPUs are
 /// starved.
@@ -49,11 +51,15 @@ pub const DISK_READY: &str = "NOVACRON DISK READY";
 pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests \
     mitigations=off init_on_alloc=0 nokaslr noreplace-smp rodata=off nowatchdog \
     initcall_blacklist=init_blk_tracer,tracer_init_tracefs,trace_eval_init,init_kprobe_trace";
-/// Kernel argument that starts the workload on the disk and 24 MiB of memory.
+/// Kernel argument that makes the test guest continuously write and verify its disk and 24 MiB of
+/// memory.
 pub const AT_WORK: &str = "work=24";
 
 impl Guest {
     /// Returns the guest files in `cache`, rebuilding them if they are missing or outdated.
+    ///
+    /// # Errors
+    /// If the cache is not writable, or downloading the kernel or building the initrd fails.
     pub fn obtain(cache: &Path) -> Result<Self> {
         fs::create_dir_all(cache)?;
         let _turn = process::lock(&cache.join("lock"))?;
@@ -83,14 +89,15 @@ impl Guest {
     }
 }
 
-/// The number of the newest tick on a console; `None` before the first.
+/// Returns the counter of the guest's latest heartbeat line in `console`, or `None` if there is
+/// none yet.
 pub fn newest_tick(console: &str) -> Option<u64> {
     // Ignore the last line, which may be incomplete.
     let (whole, _) = console.rsplit_once('\n')?;
     whole.lines().rev().find_map(|line| line.trim().strip_prefix(TICK)?.trim().parse().ok())
 }
 
-/// Returns the number of workload rounds that the guest has verified.
+/// Returns how many iterations of its write-and-verify workload the guest has completed.
 pub fn worked(console: &str) -> u64 {
     let number = |line: &str| line.trim().strip_prefix(WORKED)?.trim().parse().ok();
     console.lines().rev().find_map(number).unwrap_or(0)
@@ -211,18 +218,19 @@ fn boot_disk() -> Vec<u8> {
     disk
 }
 
-/// Builds a CD image with the same boot sector: an El Torito 1.0 boot record and catalogue, without
-/// a file system.
+/// Builds a bootable CD image from the boot sector of [`boot_disk`]. The image has an El Torito 1.0
+/// boot record and catalogue, but no file system.
 pub fn boot_cd() -> Vec<u8> {
     const SECTOR: usize = 2048;
     let mut cd = vec![0; 32 * SECTOR];
     let mut put = |sector: usize, offset: usize, bytes: &[u8]| {
         cd[sector * SECTOR + offset..][..bytes.len()].copy_from_slice(bytes);
     };
-    // The record says that the catalogue is in sector 18.
+    // The El Torito boot record in sector 17 points to the boot catalogue in sector 18.
     put(17, 0, b"\0CD001\x01EL TORITO SPECIFICATION");
     put(17, 0x47, &[18]);
-    // Validation entry (its words sum to zero), then the boot entry: 512 bytes from sector 19.
+    // The El Torito boot catalogue: a validation entry, whose 16-bit words must sum to zero, and a
+    // boot entry that loads 512 bytes from sector 19.
     put(18, 0, &[1]);
     put(18, 0x1c, &[0xaa, 0x55, 0x55, 0xaa]);
     put(18, 0x20, &[0x88, 0, 0, 0, 0, 0, 1, 0, 19]);

@@ -38,7 +38,8 @@ impl Driver {
     /// Returns the `hypervisor` value for the agent's configuration.
     pub fn uri(self) -> &'static str {
         match self {
-            // Each host has a private `/run`, so this reaches its own libvirtd.
+            // Each test host has a private `/run`, so the system URI connects to that host's own
+            // libvirtd.
             Self::Qemu => "qemu:///system",
             Self::LibvirtTest => "test:///default",
             Self::Simulated => "sim://?cpus=16&memory=64GiB&disk=1TiB",
@@ -57,6 +58,9 @@ pub enum Acceleration {
 impl Acceleration {
     /// Selects KVM if a guest boots with it. The result is cached, because a hanging probe takes
     /// [`KVM_BOOT_LIMIT`].
+    ///
+    /// # Errors
+    /// If QEMU cannot be run or the result cannot be cached.
     pub fn probe(guest: &Guest, cache: &Path) -> Result<Self> {
         if !Path::new("/dev/kvm").exists() {
             return Ok(Self::Tcg);
@@ -84,8 +88,8 @@ impl Acceleration {
     }
 }
 
-/// Boots a real kernel, because under nested virtualization `/dev/kvm` can open and still hang
-/// guests.
+/// Tests KVM by booting a real kernel. Opening `/dev/kvm` is not proof enough, because guests can
+/// still hang under nested virtualization.
 fn boots_with_kvm(guest: &Guest, cache: &Path) -> Result<bool> {
     let console = cache.join("kvm-console.log");
     let _ = fs::remove_file(&console);
@@ -130,6 +134,9 @@ pub struct Libvirtd {
 
 impl Libvirtd {
     /// Configures and starts libvirtd. `number` gives the host a unique UUID.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written, or libvirtd does not start or respond.
     pub fn start_on(space: &HostNamespace, number: u8) -> Result<Self> {
         reaper::start();
         let etc = space.dir().join("etc");
@@ -145,17 +152,29 @@ impl Libvirtd {
         Ok(libvirtd)
     }
 
+    /// Starts libvirtd again and waits until it responds.
+    ///
+    /// # Errors
+    /// If libvirtd is already running, or does not start or respond.
     pub fn start(&mut self, space: &HostNamespace) -> Result<()> {
         self.daemon.start()?;
         self.wait_ready(space)
     }
 
+    /// Kills libvirtd and removes its PID file.
+    ///
+    /// # Errors
+    /// If the process cannot be killed or reaped.
     pub fn kill(&mut self) -> Result<()> {
         self.daemon.kill()?;
         let _ = fs::remove_file(&self.pid_file);
         Ok(())
     }
 
+    /// Sends `signal` to libvirtd.
+    ///
+    /// # Errors
+    /// If libvirtd is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         self.daemon.signal(signal)
     }
@@ -177,6 +196,9 @@ impl Libvirtd {
 }
 
 /// Every domain that libvirt has on this host, running or only defined.
+///
+/// # Errors
+/// If `virsh` fails.
 pub fn domains(space: &HostNamespace) -> Result<Vec<Domain>> {
     let all = virsh(space, &["list", "--all", "--uuid", "--name"])?;
     let running = virsh(space, &["list", "--uuid"])?;
@@ -192,6 +214,9 @@ pub fn domains(space: &HostNamespace) -> Result<Vec<Domain>> {
 }
 
 /// Pids of the QEMU processes on this host.
+///
+/// # Errors
+/// If the host's processes cannot be listed.
 pub fn qemu_pids(space: &HostNamespace) -> Result<Vec<i32>> {
     let is_qemu = |pid: &i32| {
         let exe = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
@@ -201,6 +226,9 @@ pub fn qemu_pids(space: &HostNamespace) -> Result<Vec<i32>> {
 }
 
 /// Counts the QEMU processes for VM `uuid` across all lab hosts.
+///
+/// # Errors
+/// If `/proc` cannot be read.
 pub fn copies(uuid: &str) -> Result<usize> {
     let mut copies = 0;
     for entry in fs::read_dir("/proc")? {
@@ -219,19 +247,26 @@ pub fn copies(uuid: &str) -> Result<usize> {
 }
 
 /// Runs `virsh` on the host and returns its output.
+///
+/// # Errors
+/// If `virsh` cannot start or exits unsuccessfully.
 pub fn virsh(space: &HostNamespace, args: &[&str]) -> Result<String> {
     let all = [&["-q", "-c", Driver::Qemu.uri()], args].concat();
     process::output(&mut space.command("virsh", &all)?)
 }
 
-/// Version line of the QEMU that will run the guests.
+/// Returns the version number of the installed QEMU.
+///
+/// # Errors
+/// If QEMU cannot be run or prints no version.
 pub fn qemu_version() -> Result<String> {
     let text = process::output(Command::new(QEMU).arg("--version"))?;
     let version = text.split_whitespace().nth(3).context("read QEMU's version")?;
     Ok(version.trim_end_matches(['(', ',']).to_owned())
 }
 
-/// Enables TCP, for comparison with plain libvirt migrations.
+/// Returns a host's `libvirtd.conf`. It enables the TCP listener, so that plain libvirt migrations
+/// can be run for comparison.
 fn libvirtd_conf(number: u8) -> String {
     format!(
         "host_uuid = \"00000000-0000-4000-8000-0000000000{number:02x}\"\n\
@@ -243,8 +278,9 @@ fn libvirtd_conf(number: u8) -> String {
 
 const QEMU: &str = "qemu-system-x86_64";
 
-/// Disables security labels and cgroups, because hosts share one kernel and a killed libvirtd must
-/// not leak state. Certificates for `virsh migrate --tls` go in `/etc/libvirt`.
+/// The `qemu.conf` of test hosts. Disables security labels and cgroups, because the hosts share one
+/// kernel and a killed libvirtd would leave both behind. Certificates for `virsh migrate --tls` go
+/// in `/etc/libvirt`.
 const QEMU_CONF: &str = "\
 user = \"root\"
 migrate_tls_x509_cert_dir = \"/etc/libvirt\"
@@ -257,7 +293,8 @@ remember_owner = 0
 dynamic_ownership = 0
 ";
 
-/// With working KVM the guest is up in 1 s.
+/// Timeout of the boot that tests whether KVM works. With working KVM, the guest boots in 1 s.
 const KVM_BOOT_LIMIT: Duration = Duration::from_secs(8);
-/// The first start probes every QEMU binary, 8 s on an idle core.
+/// Timeout for libvirtd to respond. Its first start probes every QEMU binary, which takes 8 s on an
+/// idle core.
 const READY_LIMIT: Duration = Duration::from_secs(60);

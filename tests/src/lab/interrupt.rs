@@ -22,12 +22,15 @@ pub fn guard(lab: &str) {
     labs().push(lab.to_owned());
 }
 
-/// Lets `lab` survive this program.
+/// Unregisters `lab`, so that a termination signal no longer tears it down.
 pub fn release(lab: &str) {
     labs().retain(|name| name != lab);
 }
 
-/// Fails once the program is being interrupted.
+/// Checks that the process is not shutting down.
+///
+/// # Errors
+/// If a termination signal was received.
 pub fn check() -> Result<()> {
     if INTERRUPTED.load(Ordering::SeqCst) {
         bail!("interrupted");

@@ -12,12 +12,15 @@ use super::namespace::NetNamespace;
 
 const PREFIX: &str = "nclink-";
 
-/// Returns the names of both namespaces of this process's link `number`.
+/// Returns the names of the network namespaces at both ends of the emulated link `number`.
 pub fn names(number: u32) -> [String; 2] {
     ["a", "b"].map(|end| format!("{PREFIX}{}-{number}{end}", process::id()))
 }
 
-/// Removes link namespaces whose creator has exited.
+/// Removes the network namespaces of emulated links whose creating process has exited.
+///
+/// # Errors
+/// If a namespace cannot be listed or removed.
 pub fn sweep() -> Result<()> {
     let is_orphan = |name: &str| {
         creator_pid(name).is_some_and(|maker| !Path::new("/proc").join(maker.to_string()).exists())

@@ -25,6 +25,9 @@ pub struct Member {
 
 impl Member {
     /// Writes the member's configuration without starting it.
+    ///
+    /// # Errors
+    /// If the data directory or configuration file cannot be created.
     pub fn prepare(
         number: u8,
         lab_dir: &Path,
@@ -43,22 +46,34 @@ impl Member {
         Ok(Self { number, config, data, binary, net: net.clone(), daemon })
     }
 
-    /// Makes a new cluster of which this is the first member.
+    /// Initializes a new cluster with this member as its first.
+    ///
+    /// # Errors
+    /// If the `init` command fails.
     pub fn init(&self) -> Result<()> {
         self.setup(&["init", "--cluster-name", "lab"]).map(drop)
     }
 
-    /// Enrols with a token that an admin of the running cluster made.
+    /// Joins this member to a running cluster with a join token.
+    ///
+    /// # Errors
+    /// If the `join` command fails.
     pub fn join(&self, token: &str) -> Result<()> {
         self.setup(&["join", token]).map(drop)
     }
 
     /// Deletes the member's data directory.
+    ///
+    /// # Errors
+    /// If the directory is missing or cannot be removed.
     pub fn wipe(&self) -> Result<()> {
         fs::remove_dir_all(&self.data).context("remove a member's data")
     }
 
     /// Restores this member from a backup and returns the command's output.
+    ///
+    /// # Errors
+    /// If the `restore` command fails.
     pub fn restore(&self, backup: &Path, args: &[&str]) -> Result<String> {
         self.setup(&[&["restore", &text(backup)], args].concat())
     }
@@ -90,6 +105,9 @@ impl Member {
 }
 
 /// Creates a join token for one member.
+///
+/// # Errors
+/// If the CLI command fails.
 pub fn member_token(cli: &Cli) -> Result<String> {
     Ok(cli.run(&["token", "create", "--role", "member"])?.trim().to_owned())
 }

@@ -21,6 +21,10 @@ pub struct NetNamespace {
 }
 
 impl NetNamespace {
+    /// Creates a network namespace and brings its loopback interface up.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn create(name: &str) -> Result<Self> {
         process::run("ip", &["netns", "add", name])?;
         let namespace = Self { name: name.to_owned() };
@@ -28,7 +32,10 @@ impl NetNamespace {
         Ok(namespace)
     }
 
-    /// All namespaces of this machine whose name `wanted` accepts.
+    /// Lists the network namespaces whose name passes the filter `wanted`.
+    ///
+    /// # Errors
+    /// If an entry of `/run/netns` cannot be read.
     pub fn existing(wanted: impl Fn(&str) -> bool) -> Result<Vec<Self>> {
         let entries = match fs::read_dir(NETNS_DIR) {
             Ok(entries) => entries,
@@ -55,6 +62,9 @@ impl NetNamespace {
     }
 
     /// Runs `ip` in this namespace.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn ip(&self, args: &[&str]) -> Result<String> {
         let mut all = vec!["-n", &self.name];
         all.extend(args);
@@ -62,12 +72,18 @@ impl NetNamespace {
     }
 
     /// Lists the processes in this namespace.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn pids(&self) -> Result<Vec<i32>> {
         let listed = process::run("ip", &["netns", "pids", &self.name])?;
         listed.split_whitespace().map(|pid| pid.parse().context("parse a pid")).collect()
     }
 
     /// Kills all processes in the namespace and removes it. Idempotent.
+    ///
+    /// # Errors
+    /// If a process does not exit or the namespace cannot be deleted.
     pub fn remove(&self) -> Result<()> {
         let exists = || Path::new(NETNS_DIR).join(&self.name).exists();
         if !exists() {
@@ -109,8 +125,11 @@ pub struct HostNamespace {
 }
 
 impl HostNamespace {
-    /// Creates and mounts the private directories under `dir`. All hosts share libvirt's capability
-    /// `cache`, which saves 8 s of probing each.
+    /// Creates a host's private `/run` and libvirt directories under `dir` and mounts them. All
+    /// hosts share libvirt's capability `cache`, which saves each host 8 s of probing QEMU.
+    ///
+    /// # Errors
+    /// If a directory cannot be created or mounted.
     pub fn create(net: NetNamespace, dir: &Path, cache: &Path) -> Result<Self> {
         for (private, public) in PRIVATE_DIRS {
             fs::create_dir_all(dir.join(private))?;
@@ -141,6 +160,9 @@ impl HostNamespace {
     }
 
     /// Returns the command prefix that runs a program on this host without forking.
+    ///
+    /// # Errors
+    /// If the process that holds the host's mount namespace is gone.
     pub fn entry(&self) -> Result<Vec<String>> {
         let pid = self.holder.pid().context("the host's mounts are gone")?;
         let target = format!("--target={pid}");
@@ -148,6 +170,9 @@ impl HostNamespace {
     }
 
     /// Builds a command that runs on this host.
+    ///
+    /// # Errors
+    /// If the process that holds the host's mount namespace is gone.
     pub fn command(&self, program: &str, args: &[&str]) -> Result<Command> {
         let entry = self.entry()?;
         let mut command = Command::new(&entry[0]);
@@ -156,11 +181,17 @@ impl HostNamespace {
     }
 
     /// Runs `script` with `sh -e` on this host and returns its output.
+    ///
+    /// # Errors
+    /// If the script cannot start or exits unsuccessfully.
     pub fn shell(&self, script: &str) -> Result<String> {
         process::output(&mut self.command("sh", &["-ec", script])?)
     }
 
     /// Remounts parts of `/sys` to show this host's network interfaces.
+    ///
+    /// # Errors
+    /// If a mount fails.
     pub fn show_own_interfaces(&self) -> Result<()> {
         let script = "mkdir /run/sys; mount -t sysfs sysfs /run/sys
             for it in class/net devices/virtual/net; do mount --bind /run/sys/$it /sys/$it; done";
@@ -168,6 +199,9 @@ impl HostNamespace {
     }
 
     /// Kills all processes on this host but keeps its mounts.
+    ///
+    /// # Errors
+    /// If the processes cannot be listed or do not exit.
     pub fn kill_all(&self) -> Result<()> {
         self.net.kill_all(self.holder.pid().and_then(|pid| i32::try_from(pid).ok()))
     }
@@ -195,7 +229,9 @@ const PRIVATE_DIRS: [(&str, &str); 4] = [
     ("log", "/var/log/libvirt"),
     ("run", "/run"),
 ];
-/// Mounting takes milliseconds; a machine busy with a build may need longer.
+/// Timeout for setting up a host's mounts. Mounting takes milliseconds, but longer while the
+/// machine is compiling.
 const MOUNT_LIMIT: Duration = Duration::from_secs(10);
-/// Allows 10 s in total, because a QEMU blocked on a slow disk is slow to die.
+/// Number of attempts, 20 ms apart, to kill a namespace's processes. Allows 10 s in total, because
+/// a QEMU blocked on disk I/O is slow to exit.
 const KILL_ROUNDS: usize = 500;

@@ -16,6 +16,10 @@ pub struct Network {
 }
 
 impl Network {
+    /// Creates the test fleet's network namespace and a bridge with one address per member.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn create(lab: &str, members: u8) -> Result<Self> {
         let net = NetNamespace::create(&namespace_name(lab))?;
         net.ip(&["link", "add", BRIDGE, "type", "bridge"])?;
@@ -27,6 +31,9 @@ impl Network {
     }
 
     /// Creates the host's namespace and connects it to the bridge.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn attach_host(&self, lab: &str, host: u8) -> Result<NetNamespace> {
         let net = NetNamespace::create(&host_namespace_name(lab, host))?;
         let port = port(host);
@@ -39,11 +46,17 @@ impl Network {
     }
 
     /// Partitions the host by taking its link down.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn cut(&self, host: u8) -> Result<()> {
         self.net.ip(&["link", "set", &port(host), "down"]).map(drop)
     }
 
     /// Brings the host's link back up.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
     pub fn heal(&self, host: u8) -> Result<()> {
         self.net.ip(&["link", "set", &port(host), "up"]).map(drop)
     }
@@ -65,7 +78,8 @@ pub fn host_namespace_name(lab: &str, host: u8) -> String {
     format!("nc-{lab}-h{host}")
 }
 
-/// The lab that a namespace belongs to, if it is one of a lab.
+/// Extracts the lab name from a network namespace name; `None` if the namespace does not belong to
+/// a lab.
 pub fn lab_of(namespace: &str) -> Option<&str> {
     let rest = namespace.strip_prefix("nc-")?;
     let (lab, host) = rest.split_once('-').unwrap_or((rest, "h0"));

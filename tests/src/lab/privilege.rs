@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::process;
 
-/// Whether this process continues as root or has delegated its work.
+/// Whether this process is root, or a copy run under `sudo` has already done its work.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Privilege {
@@ -17,7 +17,10 @@ pub enum Privilege {
     Delegated,
 }
 
-/// Runs `args` of this same program under `sudo` when it is not root; fails when it cannot.
+/// Re-runs this program with `args` under `sudo`, unless the process is already root.
+///
+/// # Errors
+/// If `sudo` is unavailable or the program fails under it.
 pub fn acquire(args: &[&str]) -> Result<Privilege> {
     if rustix::process::geteuid().is_root() {
         return Ok(Privilege::Root);
@@ -53,7 +56,7 @@ pub fn acquire_for_test() -> Result<Privilege> {
 pub fn give_back(path: &std::path::Path) {
     if let (Ok(user), Ok(group)) = (env::var("SUDO_UID"), env::var("SUDO_GID")) {
         let path = path.to_string_lossy();
-        // Best effort: the files work for root either way.
+        // Ignore a failed `chown`, because the files remain usable by root.
         let _ = process::run("chown", &["-R", &format!("{user}:{group}"), &path]);
     }
 }

@@ -19,14 +19,14 @@ use crate::wait;
 #[derive(Debug)]
 pub struct Daemon {
     name: String,
-    /// Program and arguments, namespace entry included.
+    /// The daemon's command line, including the `nsenter` prefix.
     argv: Vec<String>,
     env: Vec<(String, String)>,
     log: PathBuf,
     child: Option<OwnedChild>,
 }
 
-/// A child process that the reaper leaves alone until this handle is dropped.
+/// A child process that the orphan-reaping thread does not reap until this handle is dropped.
 #[derive(Debug)]
 struct OwnedChild(Child);
 
@@ -48,6 +48,11 @@ impl Daemon {
         self
     }
 
+    /// Starts the daemon and appends its output to the log file.
+    ///
+    /// # Errors
+    /// If the daemon is already running or cannot be spawned, or this process received a
+    /// termination signal.
     pub fn start(&mut self) -> Result<()> {
         interrupt::check()?;
         ensure!(!self.is_running(), "{} is running already", self.name);
@@ -58,10 +63,12 @@ impl Daemon {
                 .open(&self.log)
                 .with_context(|| format!("open {}", self.log.display()))
         };
-        // `setsid` execs in place here: a fresh child is never a group leader, so the pid is kept.
+        // `setsid` forks only if it is a process group leader, which a new child never is. The
+        // child's PID is therefore the daemon's PID.
         let mut command = Command::new("setsid");
         without_our_variables(&mut command);
-        // Lock before spawning, so that the reaper cannot take a daemon that exits immediately.
+        // Lock the PID set before spawning, so that the orphan-reaping thread cannot reap a daemon
+        // that exits before its PID is registered.
         let mut owned = reaper::owned_pids();
         let child = command
             .args(&self.argv)
@@ -79,6 +86,9 @@ impl Daemon {
     }
 
     /// Sends SIGKILL and waits for the process to exit.
+    ///
+    /// # Errors
+    /// If the process cannot be killed or reaped.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.0.kill().with_context(|| format!("kill {}", self.name))?;
@@ -87,11 +97,18 @@ impl Daemon {
     }
 
     /// Sends SIGTERM and waits up to `grace` for the process to exit.
+    ///
+    /// # Errors
+    /// If the daemon is not running or does not exit in time.
     pub fn stop(&mut self, grace: Duration) -> Result<()> {
         self.signal(Signal::TERM)?;
         wait::for_true(&format!("{} to stop", self.name), grace, || Ok(!self.is_running()))
     }
 
+    /// Sends `signal` to the daemon.
+    ///
+    /// # Errors
+    /// If the daemon is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self.pid().with_context(|| format!("{} is not running", self.name))?;
         let raw = i32::try_from(pid).context("a pid fits an i32")?;
@@ -119,7 +136,10 @@ impl Daemon {
         running
     }
 
-    /// Fails with the end of the log when the process has ended.
+    /// Checks that the daemon is still running.
+    ///
+    /// # Errors
+    /// If the daemon has exited. The error includes the end of its log.
     pub fn expect_running(&mut self) -> Result<()> {
         if self.is_running() {
             return Ok(());
@@ -132,7 +152,10 @@ impl Daemon {
         tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default()
     }
 
-    /// Resident memory, from `/proc/<pid>/status`.
+    /// Returns the daemon's resident memory in bytes, from `/proc/<pid>/status`.
+    ///
+    /// # Errors
+    /// If the daemon is not running or its status cannot be read.
     pub fn resident_bytes(&self) -> Result<u64> {
         let pid = self.pid().with_context(|| format!("{} is not running", self.name))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -143,6 +166,9 @@ impl Daemon {
 }
 
 /// Last `bytes` of a file, as text.
+///
+/// # Errors
+/// If the file cannot be read.
 pub fn tail(path: &Path, bytes: u64) -> Result<String> {
     let mut file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     let len = file.metadata()?.len();
@@ -161,7 +187,10 @@ pub fn without_our_variables(command: &mut Command) -> &mut Command {
     command
 }
 
-/// Waits until no other process holds `path`; the lock lasts as long as the file.
+/// Waits for an exclusive `flock` on `path`, which is held until the returned file is dropped.
+///
+/// # Errors
+/// If the file cannot be opened or locked.
 pub fn lock(path: &Path) -> Result<File> {
     let open = || File::options().create(true).append(true).open(path);
     let file = open().with_context(|| format!("open {}", path.display()))?;
@@ -185,9 +214,12 @@ pub fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Runs a program and returns its stdout; see [`output`].
+///
+/// # Errors
+/// If the program cannot start or exits unsuccessfully.
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
     output(Command::new(program).args(args))
 }
 
-/// Amount of a daemon's log included in error messages.
+/// Number of bytes from the end of a daemon's log that error messages include.
 const LOG_TAIL_BYTES: u64 = 4096;

@@ -12,7 +12,8 @@ use rustix::process::{
     Pid, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, waitid, waitpid,
 };
 
-/// Polling interval while an exited child has not yet been reaped by its owner.
+/// Pause between scans for exited orphans. Prevents busy looping while an exited child waits for
+/// another thread to reap it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Makes this process the subreaper of its descendants and starts the reaping thread, once.
@@ -32,13 +33,15 @@ pub(super) fn start() {
     });
 }
 
-/// PIDs of daemons that are reaped through their own handle, and must not be reaped here.
+/// Locks the set of PIDs that their `Daemon` handle reaps, and that the orphan-reaping thread must
+/// therefore skip.
 pub(super) fn owned_pids() -> MutexGuard<'static, BTreeSet<u32>> {
     static OWNED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
     OWNED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Reaps exited children of other sessions. Commands in our own session are reaped by their caller.
+/// Reaps exited child processes that belong to another Unix session, such as a daemonized QEMU.
+/// Children in this process's session are reaped by the code that spawned them.
 fn reap_orphans() {
     // The kernel reparents orphans to the main thread.
     let path = format!("/proc/self/task/{}/children", std::process::id());
@@ -53,9 +56,11 @@ fn reap_orphans() {
     }
 }
 
-/// Reads a session ID from `/proc`. In a container it can be 0, which rustix's `getsid` rules out.
+/// Reads a process's session ID from `/proc`. rustix's `getsid` is unsuitable because it assumes a
+/// nonzero ID, and in a container the ID can be 0.
 fn session(pid: u32) -> Option<u32> {
-    // "4711 (qemu-system-x86) S parent group session ..."
+    // The session ID is the fourth field after the command name: "4711 (qemu-system-x86) S parent
+    // group session ...".
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(3)?.parse().ok()
 }

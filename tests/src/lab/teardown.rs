@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use super::namespace::NetNamespace;
 use super::network;
 
-/// Where a lab keeps its hosts' and members' data. Short, because unix sockets are below it and
-/// their paths end at 107 bytes; on disk, because the members' logs are synced for real.
+/// Returns the data directory of a lab's hosts and members. The path is short because it contains
+/// Unix sockets, whose paths are limited to 107 bytes. It is on disk so that WAL fsyncs are real.
 pub fn state_dir(lab: &str) -> PathBuf {
     Path::new(STATE_ROOT).join(lab)
 }
@@ -30,6 +30,9 @@ pub(super) fn make_state_dir(lab: &str) -> Result<()> {
 }
 
 /// Removes every trace of `lab`: processes, namespaces, mounts, files.
+///
+/// # Errors
+/// If a namespace or the data directory cannot be removed.
 pub fn down(lab: &str) -> Result<()> {
     // Remove host namespaces first, because their veth peers are in `nc-<lab>`.
     let mut namespaces = NetNamespace::existing(|name| network::lab_of(name) == Some(lab))?;
@@ -43,12 +46,15 @@ pub fn down(lab: &str) -> Result<()> {
         }
         _ => Ok(()),
     }?;
-    // Succeeds only for the last lab, when the directory is empty.
+    // Remove the parent directory of all labs. This fails harmlessly while another lab exists.
     let _ = fs::remove_dir(STATE_ROOT);
     Ok(())
 }
 
 /// Lists the labs that have namespaces or files on this machine.
+///
+/// # Errors
+/// If the network namespaces cannot be listed.
 pub fn existing() -> Result<BTreeSet<String>> {
     let namespaces = NetNamespace::existing(|name| network::lab_of(name).is_some())?;
     let mut labs: BTreeSet<String> = namespaces

@@ -34,13 +34,14 @@ pub struct SharedLab {
     name: &'static str,
     hosts: u8,
     waiting: AtomicUsize,
-    /// The fleet and its concurrency slot, between two tests.
+    /// Between tests, holds the running fleet and the file lock that counts it against the limit on
+    /// concurrent tests.
     idle: Mutex<Option<(Lab, File)>>,
 }
 
-/// One member and two hosts.
+/// A shared test fleet with one member and two hosts.
 pub static TWO_HOSTS: SharedLab = SharedLab::new("shared2", 2);
-/// One member and three hosts.
+/// A shared test fleet with one member and three hosts.
 pub static THREE_HOSTS: SharedLab = SharedLab::new("shared3", 3);
 
 const RESET_TIMEOUT: Duration = Duration::from_secs(120);
@@ -105,7 +106,8 @@ impl SharedLab {
         let Self { name, hosts, .. } = *self;
         let plan = Plan { name: name.to_owned(), members: 1, hosts, driver: Driver::Qemu };
         let mut lab = Lab::for_test(plan)?;
-        // Cover both single-connection and multifd migration.
+        // Enable multifd on one host only, so that tests cover both single-connection and multifd
+        // migration.
         lab.hosts[1].configure("multifd = 2")?;
         Ok((lab, slot))
     }
@@ -131,8 +133,8 @@ fn reset(lab: &Lab) -> Result<()> {
     fleet.wait_complete(lab.plan.members, lab.plan.hosts, RESET_TIMEOUT)
 }
 
-/// Waits for one of the machine's slots for `load`, of which there is one per CPU. File locks make
-/// the limit hold across processes too.
+/// Waits until another test with this `load` may run, and returns a file lock to hold while it
+/// runs. Each load class has one lock file per CPU, so the limit also applies across processes.
 fn acquire_slot(load: CpuLoad) -> Result<File> {
     fs::create_dir_all(LOCK_DIR)?;
     loop {
@@ -146,7 +148,7 @@ fn acquire_slot(load: CpuLoad) -> Result<File> {
     }
 }
 
-/// Prints the duration of `test`, which excludes the time spent waiting for a slot.
+/// Runs `test` and prints its duration, which excludes the time spent queued behind other tests.
 fn timed(test: impl FnOnce() -> Result<()>) -> Result<()> {
     let started = Instant::now();
     let result = test();

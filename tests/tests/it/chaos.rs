@@ -54,7 +54,8 @@ fn run_rounds(default_rounds: u64) -> Result<()> {
     })
 }
 
-/// Sends the round's requests concurrently while killing and restarting its victim.
+/// Sends the VM requests of one chaos test iteration concurrently, while killing and restarting the
+/// chosen process.
 fn run_round(lab: &mut Lab, round: &Round, model: &mut Model) -> Result<()> {
     let cli = lab.cli();
     let responses = thread::scope(|scope| -> Result<Vec<RequestOutcome>> {
@@ -137,8 +138,8 @@ fn restart(lab: &mut Lab, killed: Killed) -> Result<()> {
     }
 }
 
-/// Waits until the fleet matches the model. Safety violations, such as a duplicated request,
-/// persist and cause a timeout.
+/// Waits until the fleet matches the expected state in `model`. A safety violation, such as a
+/// request applied twice, never resolves and is reported as a timeout.
 fn settle(lab: &Lab, fleet: &Fleet, model: &mut Model, operations_before: usize) -> Result<()> {
     let settled = wait::until("the fleet to match the model", LIMIT, || {
         let mut judge = model.clone();
@@ -199,7 +200,8 @@ fn number(variable: &str) -> Result<Option<u64>> {
 
 const IMAGE: &str = "tiny";
 const HOSTS: u8 = 3;
-/// Covers an election, an agent reconnect and an ACPI shutdown timeout on a loaded machine.
+/// Timeout for the fleet to recover from a killed process. Covers an election, an agent reconnect
+/// and an ACPI shutdown timeout on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);
 
 mod long {

@@ -71,7 +71,8 @@ fn drain(default_guests: usize) -> Result<()> {
             "{guests} guests left their host in {:.1?}, {PARALLEL} at a time",
             began.elapsed()
         );
-        // The source removes the last domain only after the migration is confirmed.
+        // Wait for the drained host to remove its last domain, which happens only after that VM's
+        // migration is confirmed.
         wait::for_true("no copy to be left", DRAIN_LIMIT, || {
             Ok(lab.host("h1")?.domains()?.is_empty())
         })?;

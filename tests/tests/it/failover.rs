@@ -157,6 +157,7 @@ impl CopyMonitor {
 }
 
 const VM: &str = "web";
-/// Time by which an armed cluster would have restarted the VM on another host.
+/// Time after a host failure by which the VM would have restarted on another host if HA were
+/// enabled.
 const FAILED_OVER: Duration = lease::EXPIRED_AFTER.saturating_add(Duration::from_secs(10));
 const LIMIT: Duration = Duration::from_secs(240);

@@ -115,5 +115,6 @@ fn domain(guest: &Guest, console: &Path) -> String {
     )
 }
 
-/// An emulated boot takes 3 s on an idle core; under load it may take ten times that.
+/// Timeout for a guest to boot. An emulated boot takes 3 s on an idle core, and may take ten times
+/// as long under load.
 const BOOT: Duration = Duration::from_secs(240);

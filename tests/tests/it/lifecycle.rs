@@ -68,7 +68,7 @@ fn stop_and_start(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "start", vm])?;
     wait::for_true("the second boot", BOOT, || Ok(boots(fleet, vm)? == 2))?;
 
-    // The boot-sector guest does not handle ACPI shutdown.
+    // Force the stop, because this guest is only a boot sector and ignores ACPI shutdown.
     fleet.cli.run(&["vm", "stop", "--force", DISK])?;
     assert_eq!(fleet.vm(DISK)?.state, VmStatus::Stopped);
     Ok(())
@@ -128,5 +128,6 @@ fn boots(fleet: &Fleet, vm: &str) -> Result<usize> {
     Ok(guest::boots(&fleet.console(vm)?, &uuid))
 }
 
-/// An emulated boot takes 3 s on an idle core; four at once under load take longer.
+/// Timeout for a guest to boot. An emulated boot takes 3 s on an idle core, but this test boots
+/// four guests on a loaded machine.
 const BOOT: Duration = Duration::from_secs(240);

@@ -45,7 +45,8 @@ fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
             let vm = fleet.vm(VM)?;
             ensure!(host_of(&vm)? != from, "migration {round} ended on the same host");
             assert_runs_once(lab, &vm)?;
-            // The console log combines output from both hosts. The source's part arrives last.
+            // The migration source sends its part of the console log last, so wait until the log
+            // has the output from both hosts.
             let console = wait::until("the console of both hosts", LIMIT, || {
                 let console = fleet.console(VM)?;
                 let ticks = ticks(&console);
@@ -159,7 +160,7 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "delete", OFF]).map(drop)
 }
 
-/// User data that dirties tens of megabytes of memory per second.
+/// cloud-init user-data script that dirties tens of megabytes of guest memory per second.
 const BUSY: &str = "#!/bin/sh
 for file in a b; do dd if=/dev/urandom of=/$file bs=1M count=24 2>/dev/null; done
 while :; do cat /a /b >/c; cat /b /a >/c; done &
@@ -218,7 +219,7 @@ fn non_convergent_migration_requires_auto_converge() -> Result<()> {
 
 #[test]
 fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
-    // Copying the full disk takes 17 s on this link.
+    // Copying the full disk takes 17 s at the 16 Mbit/s limit set below.
     let disk_mib = 32;
     let plan = Plan { name: "mirror".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::High, |lab| {
@@ -235,7 +236,8 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         };
         send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
         cancel_migration(lab, &fleet)?;
-        // The mirror is write-blocking by then, so a partition must not stall guest writes forever.
+        // After 6 s the disk mirror is in write-blocking mode, where guest writes wait for the
+        // destination. Check that a partition does not stall those writes forever.
         send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
         inject_fault(lab, usize::from(from == "h1"), MigrationFault::Partition)?;
         wait_settled(&fleet, VM)?;
@@ -251,7 +253,8 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
         wait_settled(&fleet, VM)?;
         ensure!(host_of(&fleet.vm(VM)?)? == from);
-        // After this many rounds the guest has verified its whole disk.
+        // Wait for enough iterations of the guest's write-and-verify workload to cover its whole
+        // disk.
         wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
         let console = fleet.console(VM)?;
         ensure!(!console.contains(guest::DAMAGED), "{console}");
@@ -259,7 +262,7 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
     })
 }
 
-/// User data that writes to consecutive unallocated disk clusters.
+/// cloud-init user-data script that writes to consecutive unallocated qcow2 clusters.
 const APPENDS: &str = "#!/bin/sh
 while dd if=/bin/busybox of=/dev/vda bs=4k count=1 seek=$((16 * at)) oflag=direct conv=notrunc 2>/dev/null; do
     at=$((at + 1))
@@ -288,8 +291,8 @@ fn writes_during_disk_copy_startup_are_not_lost() -> Result<()> {
         let image = info["backing-filename"].as_str().context("disk has no backing file")?;
         let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
         for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
-            // Small clusters create thousands of L2 tables, so the initial scan is as slow as for a
-            // multi-terabyte disk.
+            // Small qcow2 clusters create thousands of L2 tables, so QEMU's allocation scan at the
+            // start of the disk copy is as slow as for a multi-terabyte disk.
             on_disk(
                 VM,
                 "qemu-img",
@@ -383,7 +386,8 @@ fn host_of(vm: &VmView) -> Result<String> {
     Ok(vm.host.as_ref().context("VM has no host")?.name.to_string())
 }
 
-/// Parses the numbers of all complete tick lines, in order.
+/// Returns the counter values of the guest's once-per-second heartbeat lines in `console`, skipping
+/// incomplete lines.
 fn ticks(console: &str) -> Vec<u64> {
     let whole = console.rsplit_once('\n').map_or("", |(whole, _)| whole);
     // The console tail may start in the middle of a line.
@@ -486,7 +490,8 @@ enum MigrationFault {
     Partition,
 }
 
-/// `NOVACRON_KILLS` sets the number of faults. The default injects each fault once on each side.
+/// `NOVACRON_KILLS` sets the number of injected faults. By default, each kind of fault hits the
+/// migration source once and the destination once.
 #[test]
 fn exactly_one_copy_survives_faults_during_migration() -> Result<()> {
     migrate_under_faults(6)
@@ -511,7 +516,8 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
             let at = if kill / 3 % 2 == 0 { from } else { 1 - from };
             wait_settled(&fleet, VM)?;
             fleet.wait_complete(1, 2, LIMIT)?;
-            // Retry, because QEMU may crash late as a result of the previous fault.
+            // Retry the migration request, because the previously injected fault may still crash
+            // QEMU after a delay.
             wait::until("the VM to be sent", LIMIT, || {
                 Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
             })?;

@@ -12,7 +12,8 @@ use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
-/// VM that prints the counters on its two disks at boot, then increments them in order.
+/// Spec of a VM that writes an increasing counter every second, first to its root disk and then to
+/// its data disk. At boot it prints the values found on both disks.
 const SPEC: &str = r#"
 name = "db"
 image = "worker"

@@ -39,7 +39,8 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         load.join().ok().context("the load panicked")??;
         check_refusals(&fleet, &backup, &key)?;
 
-        // These changes are newer than the backup, so only the hosts retain them.
+        // The following VM changes are made after the backup, so the restored control plane can
+        // learn them only from the hosts.
         fleet.create("late", "tiny")?;
         fleet.cli.run(&["vm", "stop", "halted"])?;
         fleet.cli.run(&["vm", "delete", "deleted"])?;
@@ -116,7 +117,7 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
         );
         let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
         ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
-        // The image was restored from the backup.
+        // Creating another VM proves that the image was restored from the backup.
         fleet.create("web-2", "tiny")?;
         Ok(())
     })
@@ -130,7 +131,7 @@ fn take_backup(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that verification reports a wrong key, corruption and truncation.
+/// Checks that `cluster verify` reports a wrong key, a corrupted backup and a truncated backup.
 fn check_refusals(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
     let verify = |backup: &Path, key: &Path| -> Result<String> {
         let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());

@@ -1,5 +1,5 @@
-//! Tries every verb in every VM state on real QEMU and compares the result with the control plane's
-//! verb table.
+//! Tries every VM action (start, stop, migrate and so on) in every VM state on real QEMU, and
+//! compares the results with the control plane's golden table of allowed actions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ use novacron_tests::lab::testing;
 use novacron_tests::wait;
 use rustix::process::Signal;
 
-/// Golden table with the columns verb, state and outcome.
+/// Golden table of the expected outcome of each VM action in each VM state.
 const TABLE: &str = include_str!(
     "../../../controlplane/core/src/resources/vm/snapshots/novacron_controlplane_core__resources__vm__action__tests__verbs.snap"
 );
@@ -40,12 +40,12 @@ fn every_verb_in_every_state_matches_the_table() -> Result<()> {
     })
 }
 
-/// One verb in one state, and the VM to try it on.
+/// A test case: one VM action, such as `start`, and the VM to try it on.
 #[derive(Clone)]
 struct Case {
     verb: &'static str,
     vm: String,
-    /// Expected error message, or `None` if the verb must succeed.
+    /// Expected error message, or `None` if the VM action must succeed.
     rejection: Option<String>,
 }
 
@@ -56,7 +56,8 @@ fn cases(state: VmStatus) -> Result<Vec<Case>> {
             let (verb, rest) = line.split_at_checked(16)?;
             let (status, response) = rest.split_at_checked(11)?;
             let verb = verb.trim();
-            // Rejected verbs leave the VM unchanged, so they share one unless they need their own setup.
+            // A rejected action leaves the VM unchanged, so cases that expect a rejection share one
+            // VM unless they need a special setup.
             let is_shared =
                 response.starts_with("refused") && !matches!(verb, "migrate" | "edit" | "console");
             let vm = format!("{state}-{}", if is_shared { "shared" } else { verb });
@@ -105,7 +106,8 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     let is_off = state == VmStatus::Stopped;
     if is_off || matches!(state, VmStatus::Running | VmStatus::Paused) {
         wait_all(fleet, cases, if is_off { state } else { VmStatus::Running })?;
-        // Skip the cases that a snapshot would block: migration and disk changes.
+        // Create a snapshot of each VM, except those that test migration or disk changes, which a
+        // snapshot would block.
         let kept: Vec<_> =
             cases.iter().filter(|case| !matches!(case.verb, "migrate" | "edit")).collect();
         in_parallel(&kept, |case| run(&["vm", "snapshot", "create", &case.vm, SNAPSHOT]))?;
@@ -142,7 +144,7 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     wait_all(fleet, cases, state)
 }
 
-/// Runs each verb and checks its result against the table.
+/// Runs each case's VM action and checks that it succeeds or is rejected as the golden table says.
 fn run_verbs(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     in_parallel(cases, |case| {
         for mut args in commands(lab, case)? {
@@ -165,7 +167,7 @@ fn run_verbs(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Resul
     })
 }
 
-/// Returns the CLI commands that exercise a verb of the table.
+/// Returns the CLI commands that perform the VM action of `case`.
 fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
     let vm = case.vm.as_str();
     let (clone, picture) = (format!("{vm}-2"), lab.dir().join(format!("{vm}.png")));
@@ -189,7 +191,7 @@ fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
     Ok(lines.iter().map(|line| words(line)).collect())
 }
 
-/// Removes the condition that held the VMs in `state`.
+/// Undoes the cordon, suspended daemon, ignored shutdown or partition that kept the VMs in `state`.
 fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
     for host in &lab.hosts {
         match state {
@@ -204,7 +206,7 @@ fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
     Ok(())
 }
 
-/// Completes pending shutdowns, as a cooperative guest would.
+/// Powers off all guests on `host`, as if they had obeyed the pending ACPI shutdown.
 fn power_off_guests(host: &Host) -> Result<()> {
     for domain in host.domains()? {
         // The agent may already have stopped or deleted the domain.
@@ -213,11 +215,11 @@ fn power_off_guests(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every VM reaches the state implied by its last accepted verb.
+/// Waits until every VM reaches the state that its last accepted action should produce.
 fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let untouched = match state {
         VmStatus::Deleting => None,
-        // `leave` has powered the guest off.
+        // The test's `leave` step has powered off the guests that were stopping.
         VmStatus::Stopping => Some(VmStatus::Stopped),
         state if is_steady(state) || state == VmStatus::Failed => Some(state),
         _ => Some(VmStatus::Running),
@@ -268,7 +270,8 @@ fn signal_libvirtd(host: &Host, signal: Signal) -> Result<()> {
     host.libvirtd.as_ref().context("the host has a libvirtd")?.signal(signal)
 }
 
-/// Whether `state` is stable, so that operations complete without outside help.
+/// Whether a VM stays in `state` without an injected fault, so that the CLI can wait for operations
+/// to finish.
 fn is_steady(state: VmStatus) -> bool {
     matches!(state, VmStatus::Running | VmStatus::Paused | VmStatus::Stopped)
 }
@@ -287,7 +290,8 @@ fn words(words: &[&str]) -> Vec<String> {
 
 const IMAGE: &str = "sector";
 const SNAPSHOT: &str = "before";
-/// Failure reason used in the golden table.
+/// Example reason for a failed VM in the golden table. It is stripped from expected messages,
+/// because real VMs fail for another reason.
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);

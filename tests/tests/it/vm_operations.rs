@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const LAB: &str = "verb";
 const VM: &str = "verb-one";
-/// An emulated boot takes 3 s on an idle core; under load it takes longer.
+/// Timeout for a guest to boot. An emulated boot takes 3 s on an idle core, and longer under load.
 const BOOT: Duration = Duration::from_secs(240);
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample ann@desk";
 
@@ -181,7 +181,8 @@ fn snapshots(fleet: &Fleet) -> Result<()> {
     wait::for_true("some more ticks", BOOT, || Ok(newest_tick(fleet)? > then + 5))?;
     let (boots, later) = (boots(fleet)?, newest_tick(fleet)?);
     fleet.cli.run(&["vm", "snapshot", "revert", VM, "before"])?;
-    // Reverting restores memory: the tick counter goes back without a reboot.
+    // Reverting to the snapshot restores guest memory, so the guest's heartbeat counter goes back
+    // without a reboot.
     wait::for_true("the tick counter to go back", BOOT, || Ok(newest_tick(fleet)? < later))?;
     assert_eq!(self::boots(fleet)?, boots);
     fleet.cli.run(&["vm", "snapshot", "delete", VM, "before"])?;
@@ -364,7 +365,8 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     assert_eq!(run()?, before, "adoption restarted the domain");
     ensure!(vm.needs_restart, "adopted VM must need a restart");
 
-    // Simulate an external backup tool. The agent must keep the guest on the tool's overlay.
+    // Simulate a backup tool that takes an external disk snapshot. The agent must not switch the
+    // guest from the new qcow2 overlay back to the original file.
     let newer = lab.dir().join("newer.qcow2");
     let place = format!("vda,file={}", newer.display());
     let snapshot = ["snapshot-create-as", "Old One", "--disk-only", "--no-metadata", "--diskspec"];
@@ -422,7 +424,8 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
             Ok(runs && fleet.vm(VM)?.state == VmStatus::Running)
         })?;
     }
-    // QEMU's emulator may crash when a device is plugged into a guest that boots.
+    // Wait for the boot to finish, because QEMU under TCG may crash if a device is hot-plugged into
+    // a booting guest.
     let before = newest_tick(fleet)?;
     wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))?;
     let domain = vm.meta.id.to_string();
@@ -462,8 +465,8 @@ fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "delete", "lenient"]).map(drop)
 }
 
-/// Spec strings (marked `@`) that end up in XML or paths, with the expected text of their
-/// rejection.
+/// VM spec fragments whose strings end up in domain XML or file paths, each with the expected error
+/// text. The test replaces `@` with a malicious string.
 const TEXTS: &[(&str, &str)] = &[
     ("labels = { @ = 'a' }", "spec.labels"),
     ("labels = { a = @ }", "spec.labels"),

@@ -1,6 +1,7 @@
-//! Tests the fencer with the kernel's `softdog` watchdog inside a QEMU machine that it may reset.
+//! Tests the fencer with the kernel's `softdog` watchdog. The host under test is a QEMU VM, so the
+//! watchdog can safely reset it.
 //!
-//! `guest/fenced-host` sets up each scenario. Times are on that machine's clock.
+//! The script `guest/fenced-host` sets up each scenario. Times are measured on the VM's clock.
 
 use std::fs;
 use std::path::Path;
@@ -16,10 +17,10 @@ use novacron_tests::lab::process;
 use novacron_tests::lab::testing::{self, CpuLoad};
 
 const VM: &str = "00000000-0000-4000-8000-000000000001";
-/// Timeout for one machine run. The longest takes 34 s on an idle core.
+/// Timeout of one watchdog scenario, in seconds. The longest takes 34 s on an idle core.
 const LIMIT_S: u64 = 180;
-/// Builds an initrd from this directory, the agent `$1` with its libraries, and the test initrd
-/// `$2`.
+/// Shell script that builds an initrd from the current directory, the agent binary `$1` with its
+/// libraries, and the test guest's initrd `$2`.
 const PACK: &str = r#"
 strip -o novacron-agent "$1"
 ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference -t .
@@ -28,7 +29,7 @@ chmod +x fenced-host
 find . | cpio --quiet -o -H newc | cat - "$2" >../initrd
 "#;
 
-/// Runs its arguments at high priority where that is permitted.
+/// Shell script that runs its arguments as a command, at high CPU priority if permitted.
 const PRIORITIZE: &str = r#"echo -15 >/proc/self/autogroup; exec nice -n -15 "$@""#;
 
 #[test]
@@ -68,7 +69,7 @@ fn run_scenario(scenario: &str, check: fn(&MachineRun) -> Result<()>) -> Result<
     testing::as_root(CpuLoad::Low, || check(&MachineRun::of(scenario)?))
 }
 
-/// Console output of one machine, from boot to power-off or reset.
+/// Console output of the QEMU VM that ran a watchdog scenario, from boot to power-off or reset.
 struct MachineRun {
     console: String,
 }
@@ -88,8 +89,8 @@ impl MachineRun {
         pack.args(["-ec", PACK, "pack"]).args([&binaries.agent, &guest.initrd]).current_dir(&root);
         process::output(&mut pack)?;
 
-        // Lease deadlines are in real time, so the machine must not wait for other tests' guests.
-        // With scheduler autogrouping, only a session of its own gives it a full share.
+        // Lease deadlines are in real time, so other tests' guests must not starve this QEMU of
+        // CPU. Linux autogrouping divides CPU time by session, so `setsid` gives QEMU a full share.
         let mut qemu = Command::new("setsid");
         qemu.args(["--wait", "sh", "-c", PRIORITIZE, "sh", "timeout"]);
         qemu.args(["--foreground", &LIMIT_S.to_string(), "qemu-system-x86_64"]);
@@ -120,7 +121,8 @@ impl MachineRun {
     }
 }
 
-/// Writes a lease file for each second of uptime, in a directory named after that second.
+/// Writes one lease file for each second of uptime at which the scenario's lease might start, each
+/// in a subdirectory named after the second.
 fn write_leases(dir: &Path) -> Result<()> {
     let vm = ProtectedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
     for second in 0..LIMIT_S {

@@ -12,7 +12,7 @@ use std::fmt;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,
-    /// Counted from 1; 0 for the file as a whole.
+    /// Line number, starting at 1; 0 if the violation concerns the whole file.
     pub line: usize,
     pub rule: String,
 }
@@ -23,7 +23,8 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Crates of a `cargo tree --prefix none` that a pure core must not reach.
+/// Returns the crates in the output of `cargo tree --prefix none` that a sans-I/O core crate must
+/// not depend on.
 pub fn impure_dependencies(tree: &str) -> Vec<String> {
     let names = tree.lines().filter_map(|line| line.split_whitespace().next());
     let mut found: Vec<String> = names.filter(|name| is_impure(name)).map(str::to_owned).collect();
@@ -74,7 +75,7 @@ fn is_impure(name: &str) -> bool {
     CRATES.contains(&name) || FAMILIES.iter().any(in_family)
 }
 
-/// Finds I/O, clock and randomness use in the non-test source of a pure core.
+/// Finds uses of I/O, clocks and randomness in the non-test source of a sans-I/O core crate.
 pub fn impure_source(path: &str, text: &str) -> Vec<Violation> {
     const FORBIDDEN: [(&str, &str); 14] = [
         ("Instant::now", "pass the time as an argument"),
@@ -95,7 +96,8 @@ pub fn impure_source(path: &str, text: &str) -> Vec<Violation> {
     words(path, without_tests(&code_of(text)), &FORBIDDEN)
 }
 
-/// Names of raft-rs outside the one module that may use them.
+/// Finds uses of the raft-rs crate outside `controlplane/src/raft`, the only module that may use
+/// it.
 pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
     if path.starts_with("controlplane/src/raft") {
         return Vec::new();
@@ -106,14 +108,15 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
         &code_of(text),
         &[(" raft::", RULE), ("(raft::", RULE), ("<raft::", RULE), ("&raft::", RULE)],
     );
-    // Paths to this workspace's own `raft` modules are always qualified.
+    // Ignore lines that refer to this workspace's own `raft` modules, whose paths always have a
+    // prefix such as `crate::`.
     let own = ["crate::raft::", "self::raft::", "crate::", "protocol::raft::"];
     let line = |number: usize| text.lines().nth(number - 1).unwrap_or_default();
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
 }
 
-/// `unsafe` outside the modules that may use it: the libvirt driver, malloc tuning, and the
-/// ioctls of the watchdog and the TUN device.
+/// Finds `unsafe` code outside the modules that may use it: the libvirt driver, malloc tuning, and
+/// the ioctls of the watchdog and the TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let may = [
         "agent/src/allocator.rs",
@@ -130,7 +133,7 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }
 
-/// `unwrap()` outside tests.
+/// Finds calls to `unwrap()` outside tests.
 pub fn stray_unwrap(path: &str, text: &str) -> Vec<Violation> {
     if is_test_file(path) {
         return Vec::new();
@@ -175,7 +178,7 @@ pub fn crowded_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Viol
 
 /// Finds private keys committed to the tree.
 pub fn secrets(path: &str, text: &str) -> Vec<Violation> {
-    // Split the marker, so that this file does not match it.
+    // Build the PEM marker from two parts, so that the check does not match its own source.
     let marker = ["PRIVATE KEY", "-----"].concat();
     let has_body = |rest: &str| {
         rest.lines().nth(1).is_some_and(|line| {
@@ -215,7 +218,7 @@ fn is_test_file(path: &str) -> bool {
             .any(|dir| inside.split('/').any(|part| part == *dir))
 }
 
-/// Files of the modules that the file at `path` declares for tests only.
+/// Returns the file paths of the `#[cfg(test)]` modules declared in the file at `path`.
 pub fn test_modules(path: &str, text: &str) -> Vec<String> {
     let (dir, name) = path.rsplit_once('/').unwrap_or((".", path));
     let stem = name.strip_suffix(".rs").unwrap_or(name);
@@ -237,7 +240,8 @@ fn without_tests(text: &str) -> &str {
     text.find("#[cfg(test)]\nmod ").map_or(text, |at| &text[..at])
 }
 
-/// The text with comments, strings and characters blanked out, line for line.
+/// Returns the Rust source without comments and string or character literals, preserving line
+/// numbers.
 fn code_of(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
@@ -265,7 +269,8 @@ fn ends_in_word(code: &str) -> bool {
     code.chars().next_back().is_some_and(|c| c.is_alphanumeric() || c == '_')
 }
 
-/// Length of the raw string that `text` begins with, or 0.
+/// Returns the length in bytes of the raw string literal at the start of `text`, or 0 if there is
+/// none.
 fn raw_string_len(text: &str) -> usize {
     let hashes = text[1..].chars().take_while(|c| *c == '#').count();
     if !text[1 + hashes..].starts_with('"') {
@@ -276,7 +281,7 @@ fn raw_string_len(text: &str) -> usize {
     text[body..].find(&end).map_or(text.len(), |at| body + at + end.len())
 }
 
-/// Length of the string that `text` begins with.
+/// Returns the length in bytes of the string literal at the start of `text`.
 fn string_len(text: &str) -> usize {
     let mut is_escaped = false;
     for (at, c) in text.char_indices().skip(1) {
@@ -290,7 +295,8 @@ fn string_len(text: &str) -> usize {
     text.len()
 }
 
-/// Length of the character that `text` begins with, or 0 for a lifetime.
+/// Returns the length in bytes of the character literal at the start of `text`, or 0 if the quote
+/// starts a lifetime.
 fn char_len(text: &str) -> usize {
     let mut chars = text.char_indices().skip(1);
     match (chars.next(), chars.next()) {
@@ -304,7 +310,7 @@ fn char_len(text: &str) -> usize {
 
 /// Limit on the number of files and subfolders in one folder.
 const FOLDER_ENTRIES_MAX: usize = 20;
-/// Hard limit on a file's length, excluding tests.
+/// Maximum number of lines in a source file, excluding tests.
 const FILE_LINES_MAX: usize = 1_200;
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ fn check_sources(rule: impl Fn(&str, &str) -> Vec<Violation>) {
     check(&sources, rule);
 }
 
-/// [`check_sources`] without the modules that only tests compile.
+/// Like [`check_sources`], but skips the files of `#[cfg(test)]` modules.
 #[track_caller]
 fn check_product_sources(rule: impl Fn(&str, &str) -> Vec<Violation>) {
     let sources = files(workspace(), |path| path.ends_with(".rs"));
@@ -111,7 +111,8 @@ fn check(files: &[(String, String)], rule: impl Fn(&str, &str) -> Vec<Violation>
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
-/// Every text file of the tree that `wanted` accepts, by its path from the root.
+/// Returns the relative path and content of every text file under `root` whose path passes the
+/// filter `wanted`.
 fn files(root: &Path, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
     const NOT_OURS: [&str; 5] = [".git", "target", "node_modules", "corpus", "artifacts"];
     let (mut found, mut dirs) = (Vec::new(), vec![root.to_owned()]);

@@ -17,7 +17,8 @@ struct Case {
     name: &'static str,
     policy: SchedulerPolicy,
     busy: &'static [TrafficClass],
-    /// Queue a telemetry message with a deadline once per this many decisions.
+    /// Number of scheduler decisions between two telemetry messages with a deadline; `None` queues
+    /// no such messages.
     deadline_every: Option<u32>,
 }
 
@@ -28,7 +29,8 @@ fn cases() -> [Case; 6] {
         .fold(plain(), |policy, class| policy.with_cap(class, Some(Bitrate::gbit(100))))
         .with_site_cap(Some(Bitrate::gbit(100)));
     let shared = &TrafficClass::ALL[2..];
-    // Telemetry is excluded because it carries the messages with deadlines.
+    // Traffic classes that stay backlogged in the deadline benchmarks. Telemetry is left out
+    // because it carries the messages with deadlines.
     let others =
         &[TrafficClass::Event, TrafficClass::Console, TrafficClass::Migration, TrafficClass::Bulk];
     [
@@ -60,7 +62,7 @@ fn main() {
     }
 }
 
-/// Nanoseconds per decision.
+/// Runs the benchmark case once and returns the average nanoseconds per scheduler decision.
 fn round(case: &Case) -> f64 {
     let mut now = Duration::from_secs(1);
     let mut ass = Ass::new(case.policy.clone(), now);
@@ -68,7 +70,8 @@ fn round(case: &Case) -> f64 {
     for class in case.busy {
         ass.handle_queued(now, *class, 1 << 50, None);
     }
-    // Time advances fast enough that the caps are evaluated but never block a class.
+    // Simulated time advances fast enough that the rate caps are evaluated but never block a
+    // traffic class.
     let step = Duration::from_micros(10);
     let start = Instant::now();
     for decision in 0..DECISIONS {

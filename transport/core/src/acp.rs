@@ -80,7 +80,7 @@ pub struct Acp {
     rate: f64,
     cwnd: u64,
     in_flight: u64,
-    /// Queueing delay measured in the last epoch.
+    /// Queueing delay measured in the last control interval (about one RTT).
     queue: Duration,
     base: BaseRtt,
     transit: OneWayDelay,
@@ -152,8 +152,8 @@ impl Acp {
         self.pacer.handle_sent(now, bytes);
     }
 
-    /// Records the ACK of a packet sent at `sent`. Call [`Acp::handle_acks_end`] after the whole
-    /// frame.
+    /// Records the ACK of one packet, which was sent at time `sent`. Call [`Acp::handle_acks_end`]
+    /// after the last packet of the ACK frame.
     pub fn handle_acked(&mut self, _now: Duration, sent: Duration, bytes: u64) {
         self.batch.bytes += bytes;
         self.batch.newest = self.batch.newest.max(sent);
@@ -382,26 +382,30 @@ fn bitrate(bytes_per_second: f64) -> Bitrate {
 const WINDOW_UNPACED: u64 = 10;
 /// Initial congestion window in packets once the RTT is known and pacing is possible.
 const WINDOW_INITIAL: u64 = 32;
-/// Minimum window in packets. It lets the peer ACK every second packet without waiting for its
-/// timer.
+/// Minimum congestion window in packets. Large enough that the peer can ACK every second packet
+/// without waiting for its delayed-ACK timer.
 const WINDOW_MIN: u64 = 4;
 /// Maximum window in bytes: 10 Gbit/s at an RTT of 0.8 s.
 const WINDOW_MAX: f64 = (1_u64 << 30) as f64;
-/// RTT assumed before the first sample. Lower than RFC 9002's 333 ms to suit domestic paths.
+/// RTT assumed before the first sample. Lower than RFC 9002's 333 ms, to suit paths within one
+/// country.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
-/// Below this RTT, 1 ms timers would limit the rate, so ACK clocking replaces pacing unless ACKs
-/// are queued on the reverse path.
+/// Minimum base RTT at which packets are paced. On shorter paths, the 1 ms timer resolution would
+/// limit the send rate, so the sender relies on ACK clocking unless ACKs are queued on the reverse
+/// path.
 const PACED_RTT_MIN: Duration = Duration::from_micros(1_000);
-/// Extra congestion window, as time at the current rate, for delayed and aggregated ACKs.
+/// Headroom for delayed and aggregated ACKs: the congestion window is enlarged by the bytes sent in
+/// this time at the current rate.
 const SLACK: Duration = Duration::from_millis(4);
-/// Per-epoch decay of the ACK burst estimate, giving a memory of about ten epochs.
+/// Factor by which the recorded maximum of bytes acknowledged per ACK frame decays in each control
+/// interval, so that a peak fades after about ten intervals.
 const ACK_BURST_DECAY: f64 = 0.9;
-/// Limit of the ACK burst estimate: four GSO batches. Larger bursts are not caused by host
-/// batching.
+/// Maximum bytes added to the congestion window to allow for ACK aggregation. Equals four GSO
+/// batches; packet batching in the hosts does not cause larger ACK bursts.
 const ACK_BURST_BYTES_MAX: f64 = 262_144.0;
 /// Pacing gain during startup. It exceeds 1 so that pacing does not limit window growth.
 const START_PACING: f64 = 1.1;
-/// Pacing gain while competing. Matches Linux's `tcp_pacing_ca_ratio`.
+/// Pacing gain while competing with loss-based flows. Matches Linux's `tcp_pacing_ca_ratio`.
 const COMPETE_PACING: f64 = 1.2;
 /// Fraction of the previous rate to resume at after an outage. The path is usually unchanged, and
 /// starting at half its rate costs only one RTT.

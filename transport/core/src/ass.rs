@@ -48,49 +48,56 @@ use priority::PriorityBudget;
 use queue::ClassQueue;
 use set::ClassSet;
 
-/// Largest grant for an urgent class, or for the highest-weight shared class while others wait.
+/// Maximum bytes per scheduling decision for the `lease` and `command` traffic classes, and for the
+/// highest-weight class when several classes compete under fair queueing.
 pub const QUANTUM_BYTES: u64 = 16 << 10;
-/// Largest grant when only one class is waiting: one batch of the driver.
+/// Maximum bytes per scheduling decision when only one non-urgent traffic class is ready to send.
+/// Equals one send batch of the QUIC driver.
 pub const QUANTUM_ALONE_BYTES: u64 = 64 << 10;
-/// Consecutive bytes that urgent classes may send while a lower-priority class waits.
+/// Consecutive bytes that the urgent traffic classes (`lease` and `command`) may send while a
+/// lower-priority class waits.
 pub const URGENT_RUN_BYTES: u64 = 64 << 10;
-/// Consecutive bytes of deadline traffic allowed while other shared classes wait.
+/// Consecutive bytes that messages near their deadline may send while other non-urgent traffic
+/// classes wait.
 pub const DUE_RUN_BYTES: u64 = 256 << 10;
-/// Bandwidth assumed until [`Ass::handle_bandwidth`] is called. A low value errs towards meeting
-/// deadlines.
+/// Bandwidth assumed until [`Ass::handle_bandwidth`] is called. The value is low, so that messages
+/// with deadlines get priority too early rather than too late.
 const BANDWIDTH_ASSUMED: Bitrate = Bitrate::mbit(1);
 
 /// Stream scheduler for one connection.
 #[derive(Debug, Clone)]
 pub struct Ass {
     queues: [ClassQueue; TrafficClass::ALL.len()],
-    /// Classes that have queued data and are not blocked by flow control.
+    /// Traffic classes that have queued data and are not blocked by flow control.
     waiting: ClassSet,
     fair: FairQueue,
     site: Option<TokenBucket>,
-    /// Priority budget of `lease` over `command`.
+    /// Bytes that the `lease` traffic class may still send ahead of waiting `command` traffic.
     leases: PriorityBudget,
-    /// Priority budget of urgent classes over shared classes.
+    /// Bytes that the `lease` and `command` traffic classes may still send ahead of other waiting
+    /// classes.
     urgent: PriorityBudget,
-    /// Priority budget of deadline traffic over fair queueing.
+    /// Bytes that messages near their deadline may still send ahead of the fair queueing order.
     due: PriorityBudget,
     pace: SendRate,
-    /// Time of the next deadline check, in nanoseconds.
+    /// Time at which to check next for messages that are near their send deadline, in nanoseconds.
     deadline_check_at: u64,
     decision: Option<PendingGrant>,
     resume_at: Option<Duration>,
 }
 
-/// The last grant, with the classes that competed for it.
+/// The latest scheduling decision and the traffic classes that were ready to send, kept until the
+/// sent bytes are reported.
 #[derive(Debug, Clone, Copy)]
 struct PendingGrant {
     grant: Grant,
     ready: ClassSet,
-    /// Classes with a message near its deadline.
+    /// Traffic classes with a message near its deadline.
     due: ClassSet,
 }
 
-/// Deadlines that a class met and missed. Merged deadlines count once.
+/// Numbers of message send deadlines that a traffic class met and missed. Messages that the
+/// scheduler tracks under one combined deadline count once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadlineCount {
     pub met: u64,
@@ -117,8 +124,8 @@ impl Ass {
         ass
     }
 
-    /// Applies new weights and caps. Call [`Self::poll_grant`] afterwards, since a cap may have
-    /// risen.
+    /// Applies new traffic class weights and rate caps. Call [`Self::poll_grant`] afterwards,
+    /// because a raised cap may unblock a class.
     pub fn handle_policy(&mut self, now: Duration, policy: SchedulerPolicy) {
         self.fair.set_weights(&policy);
         for class in TrafficClass::ALL {
@@ -128,7 +135,8 @@ impl Ass {
         self.resume_at = None;
     }
 
-    /// Updates the bandwidth estimate, which determines how early a deadline gets priority.
+    /// Updates the bandwidth estimate, which determines how long before its deadline a message gets
+    /// priority.
     pub fn handle_bandwidth(&mut self, bandwidth: Bitrate) {
         self.pace = pace_of(bandwidth);
         self.deadline_check_at = 0;
@@ -175,8 +183,9 @@ impl Ass {
         self.refresh(class);
     }
 
-    /// Returns the class that may send next and its part of `budget_bytes`. The grant is not
-    /// consumed until [`Self::handle_sent`], so repeated calls return the same grant.
+    /// Returns the traffic class that may send next and how many bytes it may send, at most
+    /// `budget_bytes`. Repeated calls return the same decision until [`Self::handle_sent`] reports
+    /// the bytes as sent.
     pub fn poll_grant(&mut self, now: Duration, budget_bytes: u64) -> Option<Grant> {
         self.resume_at = None;
         self.decision = None;
@@ -197,7 +206,8 @@ impl Ass {
             grain = grain.min(bucket.min_grant_bytes());
         }
         if let Some(site) = &self.site {
-            // The selected class keeps its turn while the site bucket refills.
+            // If the combined rate cap of all classes has too few tokens, wait for a refill instead
+            // of letting another traffic class overtake the selected one.
             let available = site.available(now);
             if available < grain.min(site.min_grant_bytes()) {
                 self.resume_at = site.ready_at(grain);
@@ -231,8 +241,8 @@ impl Ass {
         self.refresh(class);
     }
 
-    /// Charges headers, ACKs, retransmissions and hedged copies to the site cap, which may go into
-    /// debt.
+    /// Counts protocol overhead (headers, ACKs, retransmissions and duplicates sent to hide loss)
+    /// against the combined rate cap of all classes. The cap's token balance may become negative.
     pub fn handle_overhead(&mut self, now: Duration, bytes: u64) {
         if let Some(site) = &mut self.site {
             site.spend(now, bytes);
@@ -259,7 +269,7 @@ impl Ass {
         self.queues[class as usize].sent()
     }
 
-    /// Returns the reason for the last grant that `class` used.
+    /// Returns why the scheduler selected `class` the last time that the class sent data.
     pub fn last_reason(&self, class: TrafficClass) -> Option<GrantReason> {
         self.queues[class as usize].last_reason
     }
@@ -292,8 +302,8 @@ impl Ass {
         HoldReason::Turn
     }
 
-    /// Returns the waiting classes that are under their caps. If there are none, sets the resume
-    /// timer.
+    /// Returns the traffic classes that have data to send and are within their rate caps. If there
+    /// are none, records when the first capped class may send again.
     fn ready(&mut self, now: Duration) -> ClassSet {
         let mut ready = self.waiting;
         for class in self.waiting {
@@ -312,7 +322,8 @@ impl Ass {
         ready
     }
 
-    /// Returns the next class to send, the reason, and the maximum grant size in bytes.
+    /// Returns the traffic class that sends next, the reason for selecting it, and the maximum
+    /// bytes that it may send.
     fn choose(
         &self,
         now: Duration,
@@ -381,7 +392,8 @@ impl Ass {
         Some((class, GrantReason::Share { weight, of }, quantum))
     }
 
-    /// Charges sent bytes to the priority budgets and the fair queueing tags.
+    /// Counts sent bytes against the traffic class's fair share, and against the limits on how much
+    /// priority traffic may overtake other classes.
     fn charge(&mut self, PendingGrant { grant, ready, due }: PendingGrant, bytes: u64) {
         let class = grant.class;
         let shared = ready.and(ClassSet::SHARED);

@@ -11,9 +11,11 @@ pub struct ValidityPeriod {
     pub not_after: Timestamp,
 }
 
-/// Lower bound of the retry interval, to avoid overloading a failing member.
+/// Lower bound of the retry interval for certificate renewal, to avoid overloading a failing
+/// member.
 const RETRY_MIN: Duration = Duration::from_millis(500);
-/// Upper bound of the retry interval, so that renewal resumes soon after the cause is fixed.
+/// Upper bound of the retry interval for certificate renewal, so that renewal succeeds soon after a
+/// fault is fixed.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
 impl ValidityPeriod {

@@ -51,9 +51,10 @@ pub enum PacketTransport {
 pub enum FallbackAction {
     /// Open a TLS tunnel and report the result with `handle_opened` or `handle_closed`.
     OpenTunnel,
-    /// Open the TCP fast path and report the result as for a tunnel. UDP stays in use meanwhile.
+    /// Open a plain TCP connection for the fast path and report the result with `handle_opened` or
+    /// `handle_closed`. UDP stays in use meanwhile.
     OpenFastPath,
-    /// Send one packet over UDP.
+    /// Send one probe packet over UDP to test whether UDP is still blocked.
     Probe,
     /// Switch to UDP and close the TCP connection.
     GoDirect,
@@ -101,7 +102,8 @@ impl Default for Fallback {
 }
 
 impl Fallback {
-    /// Creates the state for a dedicated bulk session, which may use the TCP fast path.
+    /// Creates the UDP/TCP selector for a session dedicated to bulk transfers. Such a session may
+    /// switch to plain TCP to save CPU time if the RTT is low.
     pub fn for_bulk() -> Self {
         Self { may_open_fast_path: true, ..Self::default() }
     }
@@ -111,7 +113,8 @@ impl Fallback {
         self.may_open_fast_path
     }
 
-    /// Processes an RTT sample and requests the TCP fast path if the peer is local.
+    /// Processes an RTT sample. If the RTT is below 2 ms, a bulk session requests the TCP fast
+    /// path, which uses less CPU time than UDP.
     pub fn handle_rtt(&mut self, rtt: Duration) {
         if self.may_open_fast_path
             && self.has_received
@@ -142,8 +145,8 @@ impl Fallback {
                 false
             }
             FallbackState::Opening | FallbackState::Waiting { .. } => true,
-            // Only a probe response proves that UDP works both ways. Before the first probe, the
-            // peer may still be sending to the old address.
+            // Only a response to a UDP probe proves that UDP works both ways. Ignore UDP packets
+            // before the first probe, because the peer may not have switched to the tunnel yet.
             FallbackState::Tunnelled { interval, .. } => interval != PROBE_FIRST,
         };
         if transport == PacketTransport::Udp && seeks_udp {
@@ -205,12 +208,12 @@ impl Fallback {
         }
     }
 
-    /// Takes the pending action, if any.
+    /// Takes the [`FallbackAction`] that the driver must perform next, if any.
     pub fn poll_action(&mut self) -> Option<FallbackAction> {
         self.action.take()
     }
 
-    /// Returns whether an action is pending.
+    /// Returns whether a [`FallbackAction`] is waiting for the driver.
     pub fn has_action(&self) -> bool {
         self.action.is_some()
     }

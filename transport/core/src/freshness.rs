@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Returns how soon a sample must be sent to arrive before the next one is taken: `interval` minus
-/// half the RTT, but at least half of `interval`.
+/// Returns the time within which a telemetry sample must be sent to arrive before the next sample
+/// is taken: the sampling `interval` minus half the RTT, but at least half of `interval`.
 pub fn sample_due(interval: Duration, srtt: Duration) -> Duration {
     interval.saturating_sub(srtt / 2).max(interval / 2)
 }

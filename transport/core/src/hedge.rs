@@ -26,19 +26,21 @@ pub use sequencer::{ReadyMessages, SequenceError, Sequencer};
 
 /// Largest hedged message. It fits in one packet, with headers, on any path.
 pub const COPY_BYTES_MAX: usize = 1 << 10;
-/// Maximum number of queued copies. Further messages are not hedged.
+/// Maximum number of hedged copies waiting to be sent. While the queue is full, messages are sent
+/// only once.
 pub const COPIES_WAITING_MAX: usize = 64;
-/// Minimum delay before a copy, about the length of a loss burst in a switch.
+/// Minimum delay between a message and its hedged copy. It is about the length of a loss burst in a
+/// switch, so that one burst rarely drops both.
 const DELAY_MIN: Duration = Duration::from_millis(2);
 /// How long hedging stays active after a loss or path change. At 0.1 % loss and 100 packets per
 /// second, a loss occurs every 10 s.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
 /// Bytes of regular traffic needed to earn one byte of hedged traffic (5 %).
 const TRAFFIC_PER_COPY: u64 = 20;
-/// Initial and maximum hedging credit: sixteen maximum-size messages.
+/// Initial and maximum byte budget for hedged copies: the size of sixteen 1 KiB messages.
 const CREDIT_MAX_BYTES: u64 = 16 << 10;
-/// Hedging credit earned per second regardless of traffic, so that an idle session's heartbeats can
-/// be hedged.
+/// Bytes added to the budget for hedged copies per second regardless of traffic, so that an idle
+/// session's heartbeats can also be sent twice.
 const CREDIT_PER_SECOND_BYTES: u64 = 1 << 10;
 /// Per-datagram overhead: IP, UDP and QUIC headers and the AEAD tag.
 const OVERHEAD_BYTES: u64 = 64;
@@ -51,7 +53,7 @@ pub struct Hedge<M> {
     /// Time at which hedging stops unless another packet is lost.
     active_until: Duration,
     lost_packets: u64,
-    /// Hedging credit in bytes, multiplied by [`TRAFFIC_PER_COPY`].
+    /// Bytes that may still be sent as hedged copies, multiplied by [`TRAFFIC_PER_COPY`].
     credit: u64,
     credited_at: Duration,
 }
@@ -71,7 +73,8 @@ struct PendingCopy<M> {
 }
 
 impl<M: AsRef<[u8]>> Hedge<M> {
-    /// Creates the state for a new connection, with hedging initially active.
+    /// Creates the hedging state for a new connection. Hedging starts active because the loss rate
+    /// is unknown.
     pub fn new(now: Duration) -> Self {
         Self {
             waiting: VecDeque::with_capacity(COPIES_WAITING_MAX),
@@ -83,22 +86,24 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         }
     }
 
-    /// Records that message `seq` of `class` was sent on its stream, and queues a copy if it
-    /// qualifies.
+    /// Records that message `seq` of `class` was sent on its stream. While hedging is active, a
+    /// small urgent message is queued to be sent again as a datagram.
     pub fn handle_sent(&mut self, now: Duration, class: TrafficClass, seq: u64, message: M) {
         let is_small = message.as_ref().len() <= COPY_BYTES_MAX;
         let has_capacity = self.waiting.len() < COPIES_WAITING_MAX;
         if !(class.is_urgent() && is_small && has_capacity && now < self.active_until) {
             return;
         }
-        // Keep copies in send order even if the delay has just decreased.
+        // Keep hedged copies in the order of their originals, even if a lower RTT has just
+        // shortened the hedging delay.
         let after = self.waiting.back().map_or(Duration::ZERO, |last| last.due_at);
         let due_at = after.max(now + self.delay);
         let copy = UrgentCopy { class, seq, message };
         self.waiting.push_back(PendingCopy { due_at, copy });
     }
 
-    /// Earns hedging credit for `bytes` of regular traffic.
+    /// Records `bytes` of regular traffic, which adds 5 % of that amount to the budget for hedged
+    /// copies.
     pub fn handle_traffic(&mut self, bytes: u64) {
         self.earn(bytes);
     }
@@ -121,7 +126,8 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         self.active_until = now + ACTIVE_PERIOD;
     }
 
-    /// Returns the next copy to send. Copies that are due but exceed the credit are dropped.
+    /// Returns the next hedged copy that is due to be sent. Copies that exceed the byte budget for
+    /// hedging are dropped.
     pub fn poll_copy(&mut self, now: Duration) -> Option<UrgentCopy<M>> {
         self.earn_for(now);
         while self.waiting.front().is_some_and(|waiting| waiting.due_at <= now) {

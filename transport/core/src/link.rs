@@ -96,7 +96,8 @@ impl ReconnectingLink {
         }
     }
 
-    /// Retries if the backoff has expired. Early calls have no effect.
+    /// Starts a new connection attempt if the reconnect backoff has expired. Earlier calls have no
+    /// effect.
     pub fn handle_timeout(&mut self, now: Duration) {
         if let LinkPhase::Waiting { until } = self.state
             && now >= until
@@ -113,7 +114,7 @@ impl ReconnectingLink {
         }
     }
 
-    /// Takes the pending action, if any.
+    /// Takes the pending request for the driver to connect or disconnect, if any.
     pub fn poll_action(&mut self) -> Option<LinkAction> {
         self.action.take()
     }
@@ -135,8 +136,9 @@ impl ReconnectingLink {
         self.action = Some(LinkAction::Dial);
     }
 
-    /// Starts the backoff. Time spent in the failed attempt counts towards it, so that recovery is
-    /// noticed quickly, but a quarter always remains to desynchronize agents.
+    /// Schedules the next connection attempt. The duration of the failed attempt, `elapsed`, is
+    /// subtracted from the backoff delay, so that recovery is noticed quickly. At least a quarter
+    /// of the random delay remains, so that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
         let until = now + delay.saturating_sub(elapsed).max(delay / 4);

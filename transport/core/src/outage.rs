@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// Interval between pings, in addition to two RTTs. A ping is about 60 bytes.
+/// Fixed part of the interval between pings to an unresponsive peer; two RTTs are added to it. A
+/// ping is about 60 bytes.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timer for pinging a peer that has stopped responding.
@@ -16,12 +17,13 @@ pub struct OutageProbe {
 }
 
 impl OutageProbe {
-    /// Starts the timer, unless it is running, after an ack-eliciting packet was sent.
+    /// Records that an ack-eliciting packet was sent and starts the ping timer, unless the timer is
+    /// already running.
     pub fn handle_ack_eliciting_sent(&mut self, now: Duration, srtt: Duration) {
         self.ping_at.get_or_insert(now + INTERVAL + srtt * 2);
     }
 
-    /// Stops the timer because a packet arrived from the peer.
+    /// Stops the ping timer because a packet arrived from the peer.
     pub fn handle_received(&mut self) {
         self.ping_at = None;
     }
@@ -48,7 +50,7 @@ mod tests {
     fn unresponsive_peer_is_pinged_at_fixed_interval() {
         let mut probe = OutageProbe::default();
         probe.handle_ack_eliciting_sent(100 * MS, 50 * MS);
-        // Further packets do not postpone the ping.
+        // Sending another packet does not restart the ping timer.
         probe.handle_ack_eliciting_sent(300 * MS, 50 * MS);
         let mut pings = Vec::new();
         for now in (0..2_500).map(|ms| ms * MS) {

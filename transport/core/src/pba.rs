@@ -62,12 +62,12 @@ pub const PATH_BYTES_MAX: usize = 2 << 10;
 
 /// Forecast horizons in seconds. Other horizons are interpolated.
 pub const HORIZONS: [u32; 2] = [1, 5];
-/// Number of past seconds whose forecasts are kept for scoring.
+/// Number of seconds for which a bandwidth forecast is kept for comparison with later measurements.
 const PENDING: usize = 5;
 /// Time constant with which an old measurement decays towards the typical bandwidth.
 const MEASUREMENT_DECAY: Duration = Duration::from_secs(60);
-/// How long an application-limited rate counts as a lower bound: the 5 s horizon plus one sampling
-/// interval.
+/// How long an application-limited delivery rate serves as a lower bound on the predicted
+/// bandwidth: the 5 s forecast horizon plus one sampling interval.
 const LOWER_BOUND_TTL: Duration = Duration::from_secs(6);
 /// Bandwidth assumed without any data. Matches the stream scheduler's default.
 const ASSUMED: Bitrate = Bitrate::mbit(1);
@@ -80,19 +80,19 @@ pub struct Pba {
     horizons: [HorizonPredictor; HORIZONS.len()],
     /// Recent forecasts, indexed by second modulo [`PENDING`].
     records: [Option<ForecastRecord>; PENDING],
-    /// Index of the last second with a measurement.
+    /// Time of the latest bandwidth measurement, on the predictor's wrapping counter of seconds.
     second: u32,
-    /// Seconds since the last measurement.
+    /// Seconds since the path's bandwidth was last measured.
     idle: u32,
     measured_at: Option<Duration>,
     lower_bound: Option<(Duration, Bitrate)>,
-    /// Distribution of this path's past measurements.
+    /// Distribution of this path's past bandwidth measurements.
     history: RateQuantiles,
     /// Typical bandwidth of the site at this hour.
     typical: Option<TypicalBandwidth>,
 }
 
-/// Forecasts made in one second, kept until they can be scored.
+/// Bandwidth forecasts made in one second, kept for comparison with later measurements.
 #[derive(Debug, Clone, Copy)]
 struct ForecastRecord {
     second: u32,
@@ -158,8 +158,9 @@ impl Pba {
         self.apply_lower_bound(now, ahead, prediction)
     }
 
-    /// Returns each expert's recent loss per horizon, from 0 (exact) to 1 (far off). The losses
-    /// determine the experts' weights.
+    /// Returns the recent error of each forecasting method (expert) at each forecast horizon, from
+    /// 0 (exact) to 1 (far off). The errors determine each method's weight in the combined
+    /// forecast.
     pub fn losses(&self) -> [[f32; EXPERTS]; HORIZONS.len()] {
         self.horizons.each_ref().map(HorizonPredictor::losses)
     }
@@ -217,7 +218,8 @@ impl Pba {
         let far = from_forecast(far, PredictionBasis::Measured(far.pattern));
         let Some(typical) = self.typical() else { return far };
         let faded = 1.0 - (-(seconds - far_at) / MEASUREMENT_DECAY.as_secs_f64()).exp();
-        // Report the typical bandwidth as the basis once the measurement's weight falls to 5 %.
+        // The prediction blends the last measurement with the typical bandwidth. Label it `Typical`
+        // once the measurement's weight has decayed to 5 %.
         let reason = if faded < 0.95 {
             PredictionBasis::Aging { age: lead_time }
         } else {
@@ -271,8 +273,8 @@ fn from_typical(typical: TypicalBandwidth, reason: PredictionBasis) -> Predictio
     Prediction { bandwidth: typical.median, low: typical.low, high: typical.high, reason }
 }
 
-/// Interpolates linearly by the fraction `part`. Each bound is interpolated separately, which
-/// preserves their order.
+/// Interpolates linearly between two bandwidth predictions, from `from` at `part` = 0 to `to` at
+/// `part` = 1. The result preserves `low <= bandwidth <= high`.
 fn interpolate(
     from: &Prediction,
     to: &Prediction,

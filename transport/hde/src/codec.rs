@@ -38,11 +38,11 @@ impl CodecPrior {
     }
 }
 
-/// Lower bound on decompression time: the cost of a memory copy.
+/// Lower bound on decompression time in seconds per byte: the cost of a memory copy.
 const COPYING_SECONDS_PER_BYTE: f64 = 0.08e-9;
 
-/// Codec performance measured on guest memory, disk images and XML. Omitted levels are close to
-/// their neighbours.
+/// Codec performance measured on guest memory, disk images and XML. zstd levels that perform almost
+/// like an adjacent level are omitted.
 pub(crate) const PRIORS: [CodecPrior; CODEC_COUNT] = [
     prior(Codec::Raw, 20_000.0, 20_000.0, 1.0),
     prior(Codec::Lz4, 600.0, 2_400.0, 0.5155),

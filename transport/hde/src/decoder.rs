@@ -20,7 +20,8 @@ pub enum DecodedPiece {
         len: usize,
         byte: u8,
     },
-    /// `len` bytes at `offset` in the receiver's base. The range has been bounds-checked.
+    /// `len` bytes to copy from `offset` in the receiver's existing data (the delta base). The
+    /// range has been bounds-checked.
     Copy {
         len: usize,
         offset: u64,
@@ -44,7 +45,8 @@ pub struct StreamDecoder {
     checks: IntegrityMode,
     content_len: u64,
     content_max: u64,
-    /// Length of the delta base, which bounds copy blocks.
+    /// Size in bytes of the receiver's existing data (the delta base). References beyond it are
+    /// rejected.
     base_len: u64,
     zstd: Option<DCtx<'static>>,
 }
@@ -75,7 +77,8 @@ impl StreamDecoder {
         Self::with_base(content_max, 0)
     }
 
-    /// Creates a decoder for a stream that may reference a base of `base_len` bytes.
+    /// Creates a decoder for a delta stream that may reference `base_len` bytes of data that the
+    /// receiver already has.
     pub fn with_base(content_max: u64, base_len: u64) -> Self {
         Self {
             input: Rope::default(),
@@ -171,7 +174,8 @@ impl StreamDecoder {
         BlockHeader::decode(&bytes, self.checks).map(Some)
     }
 
-    /// Starts a block. Fill and copy blocks have no payload and are returned immediately.
+    /// Starts decoding the block that `header` describes. Blocks that repeat one byte or reference
+    /// the receiver's existing data have no payload, so their result is returned immediately.
     fn begin(&mut self, header: BlockHeader) -> Result<Option<DecodedPiece>, StreamError> {
         self.content_len += header.content_len();
         if self.content_len > self.content_max {
@@ -226,7 +230,8 @@ impl StreamDecoder {
         }
     }
 
-    /// Returns the zstd context for a block, or `None` for a continuation without a first block.
+    /// Returns the zstd decompression context for a block, or `None` if the block continues a zstd
+    /// stream that was never started or if zstd fails.
     fn zstd_at(&mut self, position: ZstdPosition) -> Option<&mut DCtx<'static>> {
         if self.zstd.is_none() && position == ZstdPosition::First {
             let mut zstd = DCtx::try_create()?;
@@ -243,7 +248,8 @@ impl StreamDecoder {
 
 /// Decompresses the next zstd `payload`. Returns `None` unless it yields exactly `len` bytes.
 fn decompress_zstd(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> {
-    // The spare byte detects output that is longer than declared.
+    // Allocate one extra byte to detect a payload that decompresses to more than the declared
+    // `len`.
     let mut content = Vec::with_capacity(len + 1);
     let mut output = OutBuffer::around(&mut content);
     let mut input = InBuffer::around(payload);

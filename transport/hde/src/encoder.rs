@@ -33,7 +33,7 @@ pub struct StreamEncoder {
     checks: IntegrityMode,
     content_len: u64,
     phase: EncodePhase,
-    /// `None` while a job holds the compressor.
+    /// The stream's compressor, or `None` while an [`EncodeJob`] is using it.
     compressor: Option<Compressor>,
     fixed: bool,
     stats: EncoderStats,
@@ -72,14 +72,16 @@ pub enum PushError {
     Finished,
 }
 
-/// Granularity of run detection. Shorter runs do not justify a separate block.
+/// Granularity in bytes at which runs of one repeated byte are detected. Shorter runs do not
+/// justify a separate block.
 const RUN_UNIT: usize = 32 << 10;
 /// Target transmission time of a raw block, which amortizes per-block overhead on fast links.
 const PASS_SECONDS: f64 = 2e-3;
 /// Below this bandwidth, high-entropy blocks are still compressed in case they duplicate earlier
 /// data.
 const SLOW_LINK_BYTES_PER_S: f64 = 12.5e6;
-/// A high-entropy block counts as a duplicate if it compresses below this ratio.
+/// Compressed-to-original size ratio below which a random-looking block is assumed to repeat
+/// earlier data.
 const COMPRESSIBLE_RATIO: f64 = 0.9;
 /// While the link is busy, the encoder waits for at least this much input.
 const LEN_MIN: usize = BLOCK_SIZES[1];
@@ -227,8 +229,8 @@ impl StreamEncoder {
         self.job(task, content)
     }
 
-    /// Returns a job that references `len` bytes of the peer's base. The input buffer must be
-    /// empty.
+    /// Returns an encoding job that tells the receiver to copy `len` bytes from `offset` in its
+    /// existing data. The input buffer must be empty.
     pub(crate) fn reference(&mut self, len: usize, offset: u64) -> EncodeJob {
         assert!(self.pending.is_empty(), "buffered input must be encoded before a reference");
         self.content_len += len as u64;
@@ -251,7 +253,8 @@ impl StreamEncoder {
         EncodeJob { content, task, checks: self.checks, remaining, compressor }
     }
 
-    /// Updates the codec estimates from a finished job and returns the header and payload to send.
+    /// Updates the codec speed and ratio estimates from an encoded block, and returns the block's
+    /// header and payload to send.
     pub fn handle_encoded(&mut self, encoded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
         if let BlockTask::Compress(codec) = encoded.task
             && codec != Codec::Raw

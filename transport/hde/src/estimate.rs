@@ -26,7 +26,8 @@ pub(crate) struct CodecEstimate {
     pub(crate) ratio: f64,
 }
 
-/// Joint estimate of the logarithm of one quantity for all codecs.
+/// Kalman filter that estimates the logarithm of one metric (CPU time or compression ratio) for all
+/// codecs together.
 #[derive(Debug, Clone)]
 struct KalmanFilter {
     mean: [f64; CODEC_COUNT],
@@ -40,21 +41,24 @@ struct KalmanFilter {
 
 type Covariance = [[f64; CODEC_COUNT]; CODEC_COUNT];
 
-/// Standard deviation of the log estimates between different kinds of content.
+/// Standard deviation of a codec's CPU time and compression ratio across different kinds of
+/// content, on a logarithmic scale.
 const CONTENT_STD_DEV: f64 = 1.5;
-/// Fraction by which the covariance reverts to its prior with each block.
+/// Fraction by which the Kalman filter's covariance moves back to its initial value with each
+/// compressed block, so that old measurements lose influence.
 const FORGETTING_RATE: f64 = 0.01;
 /// Initial value of [`KalmanFilter::noise`].
 const NOISE: f64 = 0.1;
 const NOISE_MIN: f64 = 0.01;
 const NOISE_MAX: f64 = 0.5;
 const NOISE_GAIN: f64 = 0.1;
-/// Innovations are clamped to this many standard deviations, to ignore outliers such as a block of
-/// zeros.
+/// Maximum difference between a measurement and the current estimate, in standard deviations.
+/// Larger differences are clamped to limit the effect of outliers such as a block of zeros.
 const INNOVATION_MAX: f64 = 2.0;
 
-/// Returns the exponent by which CPU time scales with the compression odds. Compressible data is
-/// faster to compress, though less so at the levels with exhaustive search.
+/// Returns the exponent `e` for which `codec`'s CPU time is proportional to `(ratio / (1 -
+/// ratio))^e`. Compressible data is faster to compress, though less so at zstd 16 and above, which
+/// search exhaustively.
 fn seconds_by_odds(codec: Codec) -> f64 {
     if matches!(codec, Codec::Zstd(16..)) { 0.1 } else { 0.3 }
 }
@@ -62,15 +66,17 @@ fn seconds_by_odds(codec: Codec) -> f64 {
 static SECONDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
 static ODDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| {
     covariance(|codec| match codec {
-        // These levels change the algorithm or window size, so they differ more from the previous
-        // codec.
+        // zstd -7 uses another algorithm than LZ4, and zstd 2 a larger window than zstd 1, so the
+        // compression ratios within these pairs are less correlated.
         Codec::Zstd(-7 | 2) => 0.3,
         Codec::Zstd(-3..=1) => 0.1,
         _ => 0.03,
     })
 });
 
-/// Builds the covariance of a random walk over the codecs, with the given deviation per step.
+/// Builds the initial covariance matrix of the codec estimates. Each codec is modelled as the next
+/// faster codec plus random noise of standard deviation `step_std_dev`, so adjacent levels are the
+/// most correlated.
 fn covariance(step_std_dev: impl Fn(Codec) -> f64) -> Covariance {
     let mut shared = CONTENT_STD_DEV * CONTENT_STD_DEV;
     let variances = PRIORS.map(|prior| {
@@ -112,7 +118,8 @@ impl CodecEstimator {
     }
 }
 
-/// Converts a compression ratio to odds, clamped to stay finite for incompressible data.
+/// Converts a compression ratio to `ratio / (1 - ratio)`, clamped to stay finite for incompressible
+/// data.
 fn odds(ratio: f64) -> f64 {
     let ratio = ratio.clamp(1e-4, 0.99);
     ratio / (1.0 - ratio)
@@ -128,7 +135,8 @@ impl KalmanFilter {
         self.mean[at].exp()
     }
 
-    /// Applies a measurement of codec `at` and returns the change in its log estimate.
+    /// Updates the estimates with a measured `value` for the codec at index `at`. Returns the
+    /// change in the logarithm of that codec's estimate.
     fn handle(&mut self, at: usize, value: f64) -> f64 {
         let cross = self.covariance[at];
         let variance = cross[at] + self.noise;
@@ -188,7 +196,8 @@ mod tests {
         for (codec, ratio) in ratios.into_iter().cycle().take(8) {
             estimates.handle_ratio(at(codec), ratio);
         }
-        // The ratio doubles, and measuring only LZ4 must update the zstd estimate too.
+        // The content now compresses to twice the size. Although only LZ4 is measured, the zstd
+        // estimate must double too.
         for _ in 0..8 {
             estimates.handle_ratio(at(Codec::Lz4), 0.08);
         }

@@ -10,25 +10,30 @@ use crate::codec::Codec;
 /// Tracks whether zstd 1 currently compresses better than higher levels.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InversionDetector {
-    /// Consecutive comparisons won by [`BASELINE`].
+    /// Number of consecutive trial compressions in which [`BASELINE`] produced smaller output than
+    /// a higher zstd level.
     wins: u32,
-    /// Stream offset of the last comparison.
+    /// Input offset in bytes at which two zstd levels were last compared.
     compared_at_bytes: u64,
 }
 
 const BASELINE: Codec = Codec::Zstd(1);
-/// Represents the higher levels in comparisons while they are disabled.
+/// zstd level that is periodically compared with level 1 while higher levels are disabled, to
+/// decide whether to enable them again.
 const STRONG: Codec = Codec::Zstd(6);
-/// Wins needed to disable higher levels. A single win may be one unusual file, which does not
-/// justify losing the zstd history.
+/// Number of consecutive comparisons in which zstd 1 must compress better before higher levels are
+/// disabled. A single result may come from one unusual file, and changing the level discards zstd's
+/// window.
 const WINS_MIN: u32 = 2;
-/// Initial distance between comparisons. It doubles after each one and resets after a first win.
+/// Minimum input bytes between trial compressions that compare zstd 1 with a higher level. The
+/// interval doubles after each comparison, and returns to this value when zstd 1 first gives the
+/// smaller output.
 const INTERVAL_BYTES_MIN: u64 = 512 << 10;
 const INTERVAL_BYTES_MAX: u64 = 8 << 20;
 
 impl InversionDetector {
-    /// Returns whether `codec` may be used at stream offset `content_bytes`. Stale comparison
-    /// results are ignored.
+    /// Returns whether `codec` may be used at stream offset `content_bytes`. Levels above zstd 1
+    /// are excluded while recent comparisons show that they compress worse.
     pub(crate) fn allows(&self, codec: Codec, content_bytes: u64) -> bool {
         let is_stale = content_bytes > self.compared_at_bytes + 2 * INTERVAL_BYTES_MAX;
         codec <= BASELINE || self.wins < WINS_MIN || is_stale
@@ -48,7 +53,8 @@ impl InversionDetector {
             .filter(|_| content_bytes >= self.compared_at_bytes + interval.min(INTERVAL_BYTES_MAX))
     }
 
-    /// Records the compressed sizes of the block at offset `content_bytes` under both codecs.
+    /// Records the sizes that zstd 1 and a higher level produced for the same block, at stream
+    /// offset `content_bytes`.
     pub(crate) fn handle_compared(&mut self, content_bytes: u64, sizes: [(Codec, usize); 2]) {
         let smaller = sizes.into_iter().min_by_key(|(_, len)| *len);
         let has_won = smaller.is_some_and(|(codec, _)| codec == BASELINE);

@@ -19,7 +19,7 @@ pub struct EncodeJob {
     pub(crate) compressor: Compressor,
 }
 
-/// How a job encodes its block.
+/// How an [`EncodeJob`] encodes its block of input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockTask {
     Compress(Codec),
@@ -41,14 +41,15 @@ pub(crate) enum BlockTask {
     },
 }
 
-/// Result of a job, to be passed to [`crate::StreamEncoder::handle_encoded`].
+/// A block encoded by [`EncodeJob::run`], to be passed to [`crate::StreamEncoder::handle_encoded`].
 #[derive(Debug)]
 pub struct EncodedBlock {
     pub(crate) header: BlockHeader,
     /// The payload. A raw block shares the input buffer.
     pub(crate) body: Bytes,
     pub(crate) task: BlockTask,
-    /// Compressed size under the second codec of a comparison.
+    /// For [`BlockTask::Compare`], the size in bytes of the same block compressed with the second
+    /// codec.
     pub(crate) alternative_len: Option<usize>,
     pub(crate) compressor: Compressor,
 }
@@ -57,7 +58,8 @@ pub struct EncodedBlock {
 #[derive(Default)]
 pub(crate) struct Compressor {
     zstd: Option<CCtx<'static>>,
-    /// Level of the open zstd stream, if the decoder has received all of it.
+    /// Compression level of the current zstd stream, or `None` if the next zstd block must start a
+    /// new stream.
     level: Option<i8>,
     out: Vec<u8>,
 }
@@ -113,8 +115,9 @@ impl Compressor {
                 } else {
                     ZstdPosition::First
                 };
-                // If this block ends up being sent raw, the decoder's zstd history diverges, so the
-                // stream must restart.
+                // Mark the zstd stream as ended until this block is compressed successfully. If the
+                // block is sent uncompressed, the receiver's zstd decoder never sees it, so the
+                // next block must start a new stream.
                 self.level = None;
                 if position == ZstdPosition::First {
                     self.start_zstd(level, remaining)?;
@@ -122,7 +125,8 @@ impl Compressor {
                 let payload_len = self.compress_zstd(content)?;
                 let payload = match position {
                     ZstdPosition::First => self.payload(payload_len, len)?,
-                    // Send the block even if it did not shrink, to preserve the zstd history.
+                    // Send the zstd output even if it is no smaller than the input, so that later
+                    // blocks can still reference the earlier data of this zstd stream.
                     ZstdPosition::Continuation => Bytes::copy_from_slice(&self.out[..payload_len]),
                 };
                 self.level = Some(level);
@@ -157,7 +161,8 @@ impl Compressor {
         (remaining == Ok(0) && input.pos() == content.len()).then(|| output.pos())
     }
 
-    /// Returns the output if it is small enough to be worth decompressing.
+    /// Returns a copy of the compressed block, or `None` if it saves too few bytes to justify the
+    /// receiver's decompression time.
     fn payload(&self, payload_len: usize, content_len: usize) -> Option<Bytes> {
         let worth = (payload_len as f64) < content_len as f64 * RATIO_MAX;
         worth.then(|| Bytes::copy_from_slice(&self.out[..payload_len]))
@@ -174,9 +179,9 @@ fn window_log(level: i8) -> u32 {
     }
 }
 
-/// Returns the zstd hash log, or 0 for the default. For short input the default is two entries per
-/// byte, and clearing them takes as long as compressing. One entry per four bytes compresses
-/// equally well.
+/// Returns the base-2 logarithm of zstd's hash table size, or 0 for zstd's default. For short
+/// input, the default is two table entries per input byte, and clearing them takes as long as
+/// compressing. One entry per four bytes compresses equally well.
 fn hash_log(level: i8, remaining: Option<u64>) -> u32 {
     let default_log = match level {
         ..=2 => return 0,
@@ -190,7 +195,8 @@ fn hash_log(level: i8, remaining: Option<u64>) -> u32 {
     enough.filter(|enough| *enough < default_log).unwrap_or(0)
 }
 
-/// Returns the compressed size of `content` without history, or `None` if it does not shrink.
+/// Returns the size of `content` when compressed with a new compressor, or `None` if it does not
+/// shrink.
 fn encoded_len(codec: Codec, content: &[u8]) -> Option<usize> {
     let remaining = Some(content.len() as u64);
     let (_, payload) =

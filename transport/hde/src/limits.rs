@@ -9,8 +9,8 @@ pub const PAYLOAD_OVERHEAD_BYTES: usize = 1 << 10;
 /// Capacity of the encoder's input buffer: two blocks. [`crate::StreamEncoder::push`] fails beyond
 /// it.
 pub const PENDING_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX;
-/// Compressed bytes queued for the link before compression pauses. One second at 64 Mbit/s, which
-/// gives slow levels time to work.
+/// Maximum compressed bytes queued for the link before compression pauses. They last one second at
+/// 64 Mbit/s, which keeps the link busy while a slow zstd level compresses the next block.
 pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Memory limit of one compressor. Levels that need more are not used.
 pub const COMPRESSOR_BYTES_MAX: usize = 72 << 20;
@@ -19,11 +19,11 @@ pub const WINDOW_LOG_MAX: u32 = 23;
 /// Memory limit of one decoder: a payload, a decompressed block, and zstd's window and tables.
 pub const RECEIVER_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX + (1 << WINDOW_LOG_MAX) + (1 << 20);
 
-/// Maximum hashes per signature: 32 MiB, enough for the pages of a 16 GiB guest. A larger base uses
-/// larger chunks or is only partly deduplicated.
+/// Maximum number of chunk hashes that a delta receiver sends. They take 32 MiB and cover the pages
+/// of a 16 GiB guest. Larger data uses larger chunks or is only partly deduplicated.
 pub const SIGNATURE_HASHES_MAX: usize = 4 << 20;
-/// Maximum pages appended to a base after its signature was computed: 1 GiB, which costs the sender
-/// 9 MB of memory.
+/// Maximum pages that a receiver may announce after sending its initial page hashes: 1 GiB of
+/// pages, whose index costs the sender 9 MB of memory.
 pub const EXTENSION_PAGES_MAX: usize = 256 << 10;
 /// Maximum size of an encoded signature, reached with content-defined chunks.
 pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;

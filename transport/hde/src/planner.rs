@@ -25,8 +25,8 @@ pub struct LinkEstimate {
 /// Resource limits for a stream encoder.
 #[derive(Debug, Clone, Copy)]
 pub struct EncoderOptions {
-    /// Compressor memory limit, at most [`COMPRESSOR_BYTES_MAX`]. Level comparisons briefly use a
-    /// second compressor of up to zstd 6.
+    /// Compressor memory limit in bytes, at most [`COMPRESSOR_BYTES_MAX`]. It excludes a second
+    /// compressor (up to zstd 6) that is used briefly to compare compression levels.
     pub compressor_bytes_max: usize,
     /// Forces one codec, for benchmarks and tests.
     pub fixed: Option<Codec>,
@@ -45,7 +45,8 @@ pub(crate) struct BlockPlan {
     pub(crate) len: usize,
 }
 
-/// Plans blocks and updates its codec estimates from the results.
+/// Selects the codec and size of each block to compress, and learns each codec's speed and ratio
+/// from the results.
 #[derive(Debug, Clone)]
 pub(crate) struct BlockPlanner {
     estimates: CodecEstimator,
@@ -61,7 +62,8 @@ pub(crate) struct StreamProgress {
     pub(crate) content_bytes: u64,
     /// Bytes left to compress, once the end of the input is known. It lets zstd use smaller tables.
     pub(crate) remaining_bytes: Option<u64>,
-    /// Codec of the open zstd stream. Any other codec starts without history.
+    /// Codec of the current zstd stream. Switching to another codec loses the ability to reference
+    /// earlier blocks.
     pub(crate) active_codec: Option<Codec>,
 }
 
@@ -70,31 +72,34 @@ pub(crate) const BLOCK_SIZES: [usize; 5] =
     [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// Blocks smaller than this are too unrepresentative to update the estimates.
 const SAMPLE_BYTES_MIN: f64 = (16 << 10) as f64;
-/// Send queue limit as a fraction of the stream's transmission time so far, which keeps the queues
-/// of short streams small.
+/// Limit on compressed bytes waiting for the link, as a fraction of the bytes that the stream has
+/// produced so far. Short streams therefore keep a small queue.
 const QUEUE_SHARE: f64 = 0.5;
-/// Lower bound of the send queue limit. Long streams get a deeper queue, so that slow levels can
-/// keep the link busy.
+/// Minimum send queue limit, in seconds of transmission time. The limit grows as the stream gets
+/// longer, so that the link stays busy while slow zstd levels compress a block.
 const QUEUE_SECONDS_MIN: f64 = 0.02;
 const QUEUE_SECONDS_MAX: f64 = 4.0;
-/// Fixed overhead per block, significant at gigabytes per second.
+/// Fixed processing time per block in seconds, which is significant at gigabytes per second.
 const BLOCK_SECONDS: f64 = 20e-6;
-/// Safety factor on compression time, because an idle link costs more than a stronger level saves.
+/// Safety factor on the estimated compression time. It favours faster codecs, because leaving the
+/// link idle costs more time than slightly better compression saves.
 const CPU_MARGIN: f64 = 1.2;
 /// Safety factor on compression time when changing the zstd level. It prevents flapping between
 /// fast levels, whose differences are within the noise.
 const CPU_MARGIN_RESTART: f64 = 1.4;
 /// Compressor memory that is not used for match tables.
 const BUFFER_BYTES: usize = 3 << 20;
-/// Maximum match table bytes per byte of remaining input.
+/// Upper bound on the size of zstd's match tables, in bytes per byte of remaining input.
 const TABLE_SHARE: f64 = 2.0;
 /// Rate at which zstd initializes its match tables.
 const TABLE_BYTES_PER_S: f64 = 3.3e9;
 /// Average fraction of the data in the zstd window that recurs later in the stream.
 const DUPLICATE_SHARE: f64 = 0.05;
-/// Fraction of a short stream's history that later blocks reference.
+/// Assumed fraction of a short stream's earlier data that later blocks reference. It caps the
+/// estimated cost of restarting the compressor.
 const HISTORY_SHARE: f64 = 1.0 / 3.0;
-/// Maximum amount of upcoming content that a plan considers.
+/// Maximum number of future input bytes that codec selection assumes when it estimates transfer
+/// time.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 
 impl BlockPlanner {
@@ -127,8 +132,9 @@ impl BlockPlanner {
             return BlockPlan { codec, len: pending.min(block_size_max(codec)) };
         }
         let ahead = match complete {
-            // Start with two small blocks to measure the content quickly. The first has no history,
-            // so it is not representative.
+            // Start with two small blocks to measure compressibility quickly. One is not enough,
+            // because the first block has no earlier data to reference and compresses unusually
+            // badly.
             _ if progress.content_bytes <= BLOCK_SIZES[0] as u64 => pending.min(BLOCK_SIZES[0]),
             InputComplete::Yes => pending,
             // Assume that the stream continues for about as long as it has already run.
@@ -163,14 +169,17 @@ impl BlockPlanner {
         let decompressing = PRIORS[at].decompress_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
-        // Number of starts without history, table setup time, and safety factor.
+        // `restarts` counts how often the codec starts without earlier data to reference, `tables`
+        // is the time in seconds to initialize zstd's match tables, and `margin` is the safety
+        // factor on compression time.
         let (restarts, tables, margin) = match codec {
             Codec::Raw => (0.0, 0.0, CPU_MARGIN),
             Codec::Lz4 => (ahead / len, 0.0, CPU_MARGIN),
-            // The active level needs no margin, since the planner can still switch if the link goes
-            // idle.
+            // The current zstd level needs no safety factor on its compression time, because a
+            // faster level can still be selected if the link goes idle.
             Codec::Zstd(_) if progress.active_codec == Some(codec) => (0.0, 0.0, 1.0),
-            // Table setup at the start is amortized over the whole stream.
+            // Ignore the time to initialize zstd's match tables for the first block, because that
+            // cost is spread over the whole stream.
             Codec::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CPU_MARGIN),
             Codec::Zstd(_) => {
                 let tables = codec.compressor_bytes().saturating_sub(BUFFER_BYTES) as f64;
@@ -180,7 +189,8 @@ impl BlockPlanner {
             }
         };
         let history = history_value_bytes(codec, progress.content_bytes as f64);
-        // After a restart, highly repetitive content must send its repeated pattern again.
+        // A restarted compressor cannot reference earlier data, so it must send recurring patterns
+        // again. Estimate their size from how much worse the stream's first block compressed.
         let repeated = self.first_bytes - ratio * BLOCK_SIZES[0] as f64;
         let lost = restarts * (history * ratio).max(repeated) / bytes_per_s;
         let blocks = BLOCK_SECONDS * ahead / len;
@@ -194,8 +204,9 @@ impl BlockPlanner {
         compressed.max(sent).max(decompressed)
     }
 
-    /// Returns a second codec to compare on this block, if the link's backlog lasts twice as long
-    /// as running both.
+    /// Returns a second codec to try on this block for comparison, if a comparison is due. To keep
+    /// the link busy, the queued data must take over twice as long to send as both codecs take to
+    /// run.
     pub(crate) fn alternative(
         &self,
         plan: BlockPlan,
@@ -221,7 +232,8 @@ impl BlockPlanner {
     pub(crate) fn handle(&mut self, codec: Codec, header: BlockHeader, cpu_time: Duration) {
         let len = header.content_len() as f64;
         let Some(at) = codec.index().filter(|_| len >= SAMPLE_BYTES_MIN) else { return };
-        // The first block of a zstd stream is skewed by table setup and missing history.
+        // The first block of a zstd stream is unrepresentative: its CPU time includes initializing
+        // the match tables, and it has no earlier data to reference.
         let is_first = matches!(header, BlockHeader::Zstd { position: ZstdPosition::First, .. });
         if is_first && len <= BLOCK_SIZES[0] as f64 {
             self.first_bytes = header.body_len() as f64;
@@ -260,8 +272,9 @@ pub(crate) fn block_size_max(codec: Codec) -> usize {
     }
 }
 
-/// Estimates the cost of discarding `so_far` bytes of history, as an equivalent amount of extra
-/// input. Calibrated on disk images.
+/// Estimates the compression lost by restarting `codec` after `so_far` bytes, which discards the
+/// earlier data that it could reference. The result is an equivalent number of extra input bytes,
+/// calibrated on disk images.
 fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
     let kib = match codec {
         Codec::Raw => 0,
@@ -271,7 +284,8 @@ fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
         Codec::Zstd(..=16) => 200,
         Codec::Zstd(_) => 400,
     };
-    // Most matches are nearby, but levels with a large window also find distant duplicates.
+    // Add the loss of long-distance matches, which only zstd 2 and above find because of their
+    // larger window.
     let copies = match codec {
         Codec::Zstd(2..) => DUPLICATE_SHARE * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
         _ => 0.0,

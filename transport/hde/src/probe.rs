@@ -8,18 +8,19 @@ const SAMPLE_BYTES: usize = 256;
 /// Maximum consecutive blocks that skip the full entropy test. The test takes 5 us, which is
 /// significant for a block that is sent raw.
 const SKIP_MAX: u32 = 64;
-/// Bytes examined by the quick check: one cache line.
+/// Bytes sampled by the quick test for incompressible data: one cache line.
 const QUICK_CHECK_BYTES: usize = 64;
-/// Distinct byte values needed to pass the quick check. 64 random bytes average 57; code, text and
-/// memory rarely reach 48.
+/// Distinct byte values that a 64-byte sample needs to count as possibly incompressible. Random
+/// bytes average 57; code, text and memory rarely reach 48.
 const DISTINCT_VALUES_MIN: u32 = 48;
 
 /// Detects incompressible blocks, and tests less often while the data stays incompressible.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EntropyProbe {
-    /// Remaining blocks that get only the quick check.
+    /// Number of upcoming blocks that may skip the full entropy test and get only the cheap count
+    /// of distinct bytes.
     skips_left: u32,
-    /// Blocks to skip after the next positive entropy test.
+    /// Number of blocks that skip the full entropy test after it next finds incompressible data.
     next_skips: u32,
 }
 
@@ -29,7 +30,8 @@ pub(crate) enum BlockEntropy {
     Low,
     /// Incompressible unless the block duplicates earlier data.
     High,
-    /// Presumed incompressible, based on the quick check and the preceding blocks.
+    /// Presumed incompressible without a full entropy test, because the preceding blocks were
+    /// incompressible and a 64-byte sample looks random.
     StillHigh,
 }
 

@@ -47,14 +47,15 @@ pub enum BatchError {
     OutOfSync,
 }
 
-/// Previous batch and adaptive models, identical in the encoder and the decoder.
+/// The previous telemetry batch and the range coder's probability models. The encoder and the
+/// decoder keep identical copies.
 #[derive(Debug, Clone, Default)]
 struct BatchState {
     at: TrackedValue,
-    /// Milliseconds between the last two batches.
+    /// Milliseconds between the last two telemetry batches.
     interval: u64,
     host: [TrackedValue; HOST_COLUMNS],
-    /// Sorted by VM id.
+    /// Latest metric values of each VM, sorted by VM id.
     vms: Vec<VmRow>,
     columns: ColumnModels,
 }
@@ -65,7 +66,7 @@ struct VmRow {
     row: [TrackedValue; VM_COLUMNS],
 }
 
-/// Probability models for all fields of a batch.
+/// Range coder probability models for all fields of a telemetry batch.
 #[derive(Debug, Clone, Default)]
 struct ColumnModels {
     at: ColumnModel,
@@ -79,7 +80,8 @@ struct ColumnModels {
 const HOST_COLUMNS: usize = 8;
 const VM_COLUMNS: usize = 6;
 const HEAD_BYTES: usize = 3;
-/// Messages between keyframes. For 10 VMs a keyframe adds about 250 bytes, or 4 bytes per message.
+/// Number of telemetry messages between keyframes, which decode without earlier messages. For 10
+/// VMs a keyframe adds about 250 bytes, or 4 bytes per message on average.
 pub const KEYFRAME_INTERVAL: u8 = 64;
 
 impl BatchEncoder {
@@ -138,7 +140,8 @@ impl BatchDecoder {
 }
 
 impl BatchState {
-    /// Encodes `next`, or decodes a batch if it is `None`, and updates the state to that batch.
+    /// Encodes the telemetry batch `next`, or decodes a batch if `next` is `None`. Stores the
+    /// batch's values as the reference for the following deltas.
     fn code(
         &mut self,
         coder: &mut impl BitCoder,

@@ -1,9 +1,10 @@
 //! QUIC configuration: flow control windows, stream limits, timeouts and stateless reset keys.
 //!
-//! The streams that can stall for long are the seven class streams and [`BODIES_MAX`] bodies. Each
-//! holds at most [`STREAM_WINDOW`] unread bytes in quinn-proto and as many in the driver. The
-//! connection window exceeds their sum, so a stalled bulk reader never blocks a command. Channels
-//! are not counted: a user of many channels must keep reading them. Windows are not preallocated;
+//! A slow reader can stall the message streams of the seven traffic classes and up to
+//! [`BODIES_MAX`] streamed RPC bodies. Each stream holds at most [`STREAM_WINDOW`] unread bytes in
+//! quinn-proto and as many in the driver. The connection window exceeds the sum of these stream
+//! windows, so a stalled bulk reader never blocks a command. The sum excludes bidirectional byte
+//! channels, so code that opens many channels must keep reading them. Windows are not preallocated;
 //! they bound the memory that an authenticated peer can consume.
 
 use std::io;
@@ -23,10 +24,11 @@ use super::tunnel_connector::DialPurpose;
 use crate::pki::identity::{Identity, IdentityStore};
 use crate::pki::tls;
 
-/// Maximum bodies that one side sends concurrently on a session. Further ones wait.
+/// Maximum number of streamed RPC bodies that one side of a session sends concurrently. Further
+/// bodies wait.
 pub(crate) const BODIES_MAX: usize = 8;
-/// Maximum open calls per side of a session. It must fit a burst of forwarded proposals, each of
-/// which waits for a commit.
+/// Maximum concurrent RPCs per side of a session. The limit must fit a burst of Raft proposals
+/// forwarded to the leader, each of which stays open until it commits.
 pub(crate) const CALLS_MAX: u32 = 256;
 /// Per-stream receive window: 600 Mbit/s at 300 ms RTT. Out-of-order data moves to the driver and
 /// does not count.
@@ -39,8 +41,8 @@ const SEND_WINDOW: u64 = 128 << 20;
 /// Maximum ACK delay requested from the peer. It is below QUIC's default of 25 ms, to recover tail
 /// losses sooner.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
-/// Maximum keep-alive interval, which allows for a shorter idle timeout at the peer and for NAT
-/// expiry.
+/// Maximum keep-alive interval. It is short enough to keep NAT mappings alive and to suit a peer
+/// with a shorter idle timeout.
 const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
 /// Size of the datagram buffers for hedged copies. The oldest are dropped first.
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
@@ -82,8 +84,9 @@ pub(crate) fn socket(listen: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Derives the connection ID and stateless reset keys from the identity. After a restart, the
-/// endpoint then resets a peer's old session on its next packet.
+/// Derives the connection ID and stateless reset keys from the endpoint's identity, so that they
+/// survive a restart. A restarted endpoint can then answer a packet of an old session with a valid
+/// stateless reset.
 pub(crate) fn endpoint_config(identity: &Identity) -> quinn::EndpointConfig {
     let secret = identity.endpoint_secret();
     let mut config =
@@ -91,10 +94,11 @@ pub(crate) fn endpoint_config(identity: &Identity) -> quinn::EndpointConfig {
     let digest = digest::digest(&digest::SHA256, secret);
     let id_key = digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-    // Accept large packets from any peer. Only bulk sessions probe for them.
+    // Accept packets above the Ethernet MTU from any peer. Only sessions for bulk transfers run MTU
+    // discovery up to this size.
     config.max_udp_payload_size(PACKET_BYTES_MAX).expect("the size is within QUIC's limits");
-    // Hundreds of agents may need a reset at once. Connection IDs are validated, so attackers
-    // cannot provoke resets.
+    // Allow frequent stateless resets, because hundreds of agents may need one at once after a
+    // restart. Connection IDs are validated, so forged IDs do not trigger resets.
     config.min_reset_interval(Duration::from_millis(1));
     config
 }
@@ -140,7 +144,8 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
 /// Raises a connection's window and stream limits once the peer is authenticated.
 pub(crate) fn raise_limits(connection: &QuicConnection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
-    // Allow one extra, because the hello stream counts until both sides have closed it.
+    // Allow one stream more than the RPC limit, because the stream of the initial hello exchange
+    // counts until both sides have closed it.
     connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(CALLS_MAX + 1));
     connection.set_max_concurrent_streams(Dir::Uni, VarInt::from_u32(UNI_STREAMS_MAX));
 }

@@ -1,10 +1,12 @@
-//! Adapts ACP to quinn-proto's congestion controller interface.
+//! Adapts the ACP congestion controller to quinn-proto's controller interface.
 //!
-//! quinn-proto takes only a window from its controller and does its own pacing. Here the driver
-//! gets a byte budget from ACP and limits each poll to it. The window reported to quinn-proto is
-//! only a gate: closed, or so large that quinn-proto's pacing is disabled. Loss probes bypass a
-//! closed gate. ACKs do so only if quinn-proto has no other data queued, so the driver never leaves
-//! any there.
+//! quinn-proto takes only a congestion window from its controller and does its own pacing. To use
+//! ACP's pacing, the driver asks ACP how many bytes it may send and takes only that many from
+//! quinn-proto. The window reported to quinn-proto acts as an on/off switch: one byte to block
+//! sending, or so large that quinn-proto's pacing is disabled.
+//!
+//! While sending is blocked, quinn-proto still sends loss probes. It sends ACKs only if it has no
+//! other data queued, so the driver never leaves data queued in quinn-proto.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,13 +20,17 @@ use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics};
 
 use super::throughput::ThroughputMeter;
 
-/// Window of the open gate. quinn-proto disables pacing above 4 GiB.
+/// Congestion window reported to quinn-proto while sending is allowed. A window above 4 GiB
+/// disables quinn-proto's own pacing.
 const WINDOW_OPEN: u64 = 1 << 40;
-/// Bytes that urgent classes may send while the gate is closed: enough for a few commands.
+/// Bytes that urgent traffic may send while congestion control blocks other data: enough for a few
+/// commands.
 const OVERDRAFT_BYTES: u64 = 4 << 10;
-/// Upper limit of the budget that is accumulated before a burst is sent.
+/// Upper limit on the bytes of congestion window that the sender waits for before it sends a burst
+/// of packets.
 const BURST_TARGET_BYTES: u64 = 48 << 10;
-/// Window of the closed gate. quinn-proto does not allow zero.
+/// Congestion window reported to quinn-proto to stop it from sending. quinn-proto does not allow
+/// zero.
 const WINDOW_CLOSED: u64 = 1;
 
 /// Creates an ACP congestion controller for each network path.
@@ -54,11 +60,12 @@ impl ControllerFactory for AcpFactory {
 #[derive(Debug)]
 pub(super) struct PathCongestion {
     epoch: Instant,
-    /// Whether the window is open. quinn-proto reads it for every packet, under the connection
-    /// lock.
+    /// Whether quinn-proto may send. quinn-proto reads this flag through its congestion window for
+    /// every packet, under the connection lock.
     open: AtomicBool,
-    /// Set on the TCP fast path, where ACP only observes. Between nearby hosts, delay is mostly CPU
-    /// scheduling, which ACP would mistake for a slow link.
+    /// Whether the connection uses the TCP fast path, where TCP alone limits the send rate. ACP's
+    /// limit is ignored there, because delay between nearby hosts comes mostly from CPU scheduling,
+    /// which ACP would mistake for congestion.
     tcp_paced: AtomicBool,
     state: Mutex<CongestionState>,
 }
@@ -68,9 +75,10 @@ struct CongestionState {
     acp: Acp,
     throughput: ThroughputMeter,
     delivered_bytes: u64,
-    /// Bytes that may still be sent while the window is closed.
+    /// Bytes of urgent data that may still be sent while congestion control blocks other data.
     overdraft: u64,
-    /// Whether the current packets are charged to `overdraft`.
+    /// Whether the packets being sent exceed the congestion limit and are therefore subtracted from
+    /// `overdraft`.
     in_overdraft: bool,
     /// The latest ACK, not yet reported to ACP. The peer's timestamp follows it in the same packet,
     /// and ACP needs both together.
@@ -106,7 +114,8 @@ impl PathCongestion {
         Arc::clone(&congestion.expect("every connection's controllers come from AcpFactory").path)
     }
 
-    /// Returns the bytes that may be sent now, and opens or closes the window accordingly.
+    /// Returns the bytes that congestion control allows to be sent now, and blocks quinn-proto from
+    /// sending if that is zero.
     pub(super) fn budget(&self, now: Instant) -> u64 {
         let mut state = self.lock();
         if self.is_tcp_paced() {
@@ -115,8 +124,8 @@ impl PathCongestion {
             return u64::MAX;
         }
         let budget = state.acp.send_budget(self.since(now));
-        // Each ACK frees only a few packets of window. Wait for a full burst, unless no data is in
-        // flight to free more.
+        // Each ACK frees only a few packets of the congestion window. To save system calls, wait
+        // until a full burst fits, unless no data is in flight and so no further ACK will arrive.
         let waits = budget < burst_min(&state.acp)
             && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
         let budget = if waits { 0 } else { budget };
@@ -137,13 +146,13 @@ impl PathCongestion {
         self.tcp_paced.load(Ordering::Relaxed)
     }
 
-    /// Opens the window regardless of the budget.
+    /// Allows quinn-proto to send regardless of the congestion limit.
     pub(super) fn open(&self) {
         self.open.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that urgent classes may send beyond the budget, and opens the window for
-    /// them.
+    /// Returns the bytes that urgent traffic may send beyond the congestion limit, and allows
+    /// quinn-proto to send if any remain.
     pub(super) fn overdraft(&self) -> u64 {
         let mut state = self.lock();
         state.in_overdraft = true;
@@ -176,7 +185,8 @@ impl PathCongestion {
         at.map(|at| self.epoch + at)
     }
 
-    /// Takes over from `old` after a path change. `old` is `self` if only the peer's port changed.
+    /// Carries the delivered byte count over from the previous path `old`, and reports the path
+    /// change to the congestion controller. `old` is `self` if only the peer's port changed.
     pub(super) fn take_over_from(&self, now: Instant, old: &Self) {
         let delivered_bytes = old.delivered_bytes();
         let mut state = self.lock();

@@ -80,9 +80,10 @@ pub(super) struct ConnectionShared {
 pub(super) struct ConnectionNotifiers {
     connected: Notify,
     closed: Notify,
-    /// The peer allows another stream. Indexed by direction.
+    /// Notified when the peer's stream limit allows opening another stream. Indexed by stream
+    /// direction.
     stream_credit: [Notify; 2],
-    /// The peer opened a stream. Indexed by direction.
+    /// Notified when the peer opens a stream. Indexed by stream direction.
     opened: [Notify; 2],
     datagram: Notify,
 }
@@ -110,7 +111,8 @@ pub(super) struct ConnectionState {
     pub(super) goodput: Goodput,
     pub(super) forecast: PathForecast,
     pub(super) hedge: Hedge<Bytes>,
-    /// Whether quinn-proto holds hedged copies, which are as urgent as the originals.
+    /// Whether duplicates of urgent messages (hedged copies) are queued in quinn-proto. They are
+    /// sent as urgently as the originals.
     pub(super) copies_queued: bool,
     /// Received datagrams, except timestamps.
     datagrams: VecDeque<Bytes>,
@@ -130,7 +132,8 @@ pub(super) struct ConnectionState {
     armed: Option<Instant>,
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
-    /// Set when the handshake was abandoned; see [`ConnectionShared::handle_tunnelled_from`].
+    /// Whether this connection's UDP handshake was abandoned because the peer switched to TCP; see
+    /// [`ConnectionShared::handle_tunnelled_from`].
     is_superseded: bool,
     error: Option<ConnectionError>,
 }
@@ -149,7 +152,7 @@ impl ConnectionShared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Modifies the state and wakes the driver.
+    /// Applies `change` to the locked connection state and wakes the connection's driver task.
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut ConnectionState) -> T) -> T {
         let mut state = self.lock();
         let changed = change(&mut state);
@@ -201,13 +204,15 @@ impl ConnectionShared {
                 state.dispatch(Instant::now(), &self.notifiers);
             }
         }
-        // Validate a new peer address immediately. It may come from a UDP probe, and further tunnel
-        // packets would switch the address back.
+        // If the peer's address changed, start path validation immediately. The change may come
+        // from the peer's UDP probe, and its next packet through the TCP tunnel would switch the
+        // address back.
         let is_new = state.remote != state.quic.remote_address();
         let is_short = state.quic.stats().udp_rx.bytes - before < COALESCE_BYTES_MAX;
         let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
         if may_wait && is_short {
-            // The reader may respond immediately, and the ACK can then share that packet.
+            // Delay the ACK briefly, so that it can share a packet with an immediate response from
+            // the application.
             state.dispatch(now, &self.notifiers);
             self.transmit_soon(state);
         } else if may_wait && state.path.is_tcp_paced() && state.delayed_ack.handle_packets(now) {
@@ -219,8 +224,9 @@ impl ConnectionShared {
         }
     }
 
-    /// Sends newly written data: immediately if it fills a burst or has the latency-critical lease
-    /// class, otherwise coalesced.
+    /// Sends newly written data immediately if at least [`COALESCE_BYTES_MAX`] bytes are waiting or
+    /// the data is a latency-critical lease message. Otherwise the send is deferred so that small
+    /// writes share packets.
     pub(super) fn transmit_written(
         &self,
         state: MutexGuard<'_, ConnectionState>,
@@ -254,7 +260,8 @@ impl ConnectionShared {
         }
     }
 
-    /// Drives the connection until it has drained, or returns the runtime to move to.
+    /// Drives the connection until it has closed and drained. Returns early with a tokio runtime if
+    /// the driver task must move to that runtime.
     async fn drive(self: &Arc<Self>) -> Option<runtime::Handle> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -275,7 +282,8 @@ impl ConnectionShared {
     /// due.
     async fn wait_writable(&self, destination: SocketAddr) {
         let writable = self.endpoint.router().writable(destination);
-        // The peer may become reachable at a new address.
+        // Also stop waiting if the peer's address changes, because sending to the new address may
+        // not be blocked.
         let moved = poll_fn(|context| {
             let mut state = self.lock();
             register_waker(&mut state.driver, context);
@@ -319,7 +327,8 @@ impl ConnectionShared {
             let now = Instant::now();
             if let Some(change) = state.choose_transport(now) {
                 drop(state);
-                // Switch first, so that the next packets use the new transport.
+                // Switch between UDP and TCP before transmitting, so that the next packets use the
+                // new transport.
                 self.switch_transport(change);
                 continue;
             }
@@ -379,7 +388,8 @@ const DATAGRAMS_MAX: usize = 64;
 const BURSTS_PER_TURN: usize = 16;
 /// Maximum bursts sent from the endpoint's receive loop, which all connections share.
 const BURSTS_ON_ARRIVAL: usize = 2;
-/// Maximum bursts sent from a writer's task.
+/// Maximum packet bursts that a stream write sends directly. The connection's driver task sends the
+/// rest.
 const BURSTS_ON_WRITE: usize = 1;
 /// Writes smaller than this, such as a few requests, are coalesced before sending.
 const COALESCE_BYTES_MAX: u64 = 16 << 10;
@@ -489,8 +499,9 @@ impl ConnectionState {
         {
             let due = due.map(|due| self.since(due));
             self.ass.handle_queued(self.since(now), class, chunk.len() as u64, due);
-            // Other streams of the class may be blocked by flow control. Assume that this one is
-            // not; sending corrects that.
+            // The scheduler may have marked this traffic class as blocked by flow control because
+            // of another stream. Clear the mark; the next send attempt sets it again if this stream
+            // is blocked too.
             self.ass.handle_unblocked(class);
         }
         offer
@@ -656,7 +667,7 @@ impl ConnectionState {
         self.error.as_ref()
     }
 
-    /// See [`RecvBuffers::read`].
+    /// Moves the next received chunks of stream `id` to `taken`. See [`RecvBuffers::read`].
     pub(super) fn read(
         &mut self,
         id: StreamId,

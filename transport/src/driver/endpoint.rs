@@ -24,8 +24,8 @@ use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel_connector::{DialPurpose, TunnelConnector};
 use crate::notify::wait_for;
 
-/// Handle to a bound socket and its connections. After the last clone is dropped, no connections
-/// are accepted, and the socket closes with the last one.
+/// Handle to a bound socket and its connections. After the last clone is dropped, no new
+/// connections are accepted, and the socket closes once all existing connections have ended.
 #[derive(Debug, Clone)]
 pub(crate) struct QuicEndpoint(Arc<EndpointGuard>);
 
@@ -194,7 +194,7 @@ impl Incoming {
         self.quic().may_retry()
     }
 
-    /// Accepts the attempt and starts the handshake.
+    /// Accepts the incoming connection and starts the handshake.
     pub(crate) fn accept(mut self) -> Result<Connecting, ConnectionError> {
         let mut response = Vec::new();
         let mut state = self.endpoint.lock();
@@ -230,7 +230,7 @@ impl Incoming {
     }
 }
 
-/// Refuses an attempt that was neither accepted nor retried.
+/// Refuses a connection attempt that was neither accepted nor answered with a Retry packet.
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Some(quic) = self.quic.take() {
@@ -283,7 +283,7 @@ impl EndpointShared {
         }
     }
 
-    /// Receives packets until the endpoint is unused.
+    /// Receives packets until all of the endpoint's handles and connections have been dropped.
     async fn receive(self: Arc<Self>) {
         tokio::select! {
             () = self.unused() => {}
@@ -303,7 +303,8 @@ impl EndpointShared {
                 };
                 match taken {
                     Ok(()) => self.route(&received, &mut events),
-                    // No explicit yield is needed, because the next receive waits.
+                    // The socket is empty. No explicit yield is needed, because the next iteration
+                    // awaits new packets.
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue 'turns,
                     // An ICMP error concerns one peer and must not stop the loop.
                     Err(error) => {
@@ -395,7 +396,8 @@ impl ConnectionOwner for EndpointShared {
 
     fn route_tunnelled(&self, addr: SocketAddr, packets: Vec<BytesMut>) {
         let now = Instant::now();
-        // A peer opens the fast path only after it has received our UDP packets.
+        // A handshake packet in a TCP tunnel suggests that UDP is blocked. The TCP fast path is an
+        // exception, because a peer opens it only after receiving our UDP packets.
         let udp_may_be_blocked =
             packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
         let mut state = self.lock();
@@ -438,7 +440,7 @@ fn deliver(
         let run = events.by_ref().take(count);
         match connection {
             Some(connection) => connection.handle_events(transport, run),
-            // The connection drained in the meantime.
+            // The connection has already closed and been removed, so discard its packets.
             None => run.for_each(drop),
         }
     }

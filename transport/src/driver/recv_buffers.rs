@@ -1,9 +1,9 @@
 //! Reassembly and buffering of received stream data.
 //!
 //! Data is read from quinn-proto unordered and reordered here, because quinn-proto closes a
-//! connection with more than 1,024 gaps in one stream, which a long fast path with 5 % loss
-//! reaches. Data beyond the buffer limits stays in quinn-proto, whose flow control then blocks the
-//! peer.
+//! connection with more than 1,024 gaps in one stream. A path with high bandwidth, a long RTT and 5
+//! % loss reaches that limit. Data beyond the buffer limits stays in quinn-proto, whose flow
+//! control then blocks the peer.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::task::Waker;
@@ -12,9 +12,9 @@ use bytes::Bytes;
 use quinn::StreamId;
 use quinn_proto::{Chunks, ReadError};
 
-/// Maximum in-order bytes buffered per stream; flow control allows the peer as much again.
-/// Out-of-order data counts only against the connection limit, which keeps the path busy during
-/// loss recovery.
+/// Maximum in-order bytes buffered per stream. The stream's flow control window allows the same
+/// amount again in quinn-proto. Out-of-order data counts only against the connection's buffer
+/// limit, so that the peer can keep sending during loss recovery.
 const READY_BYTES_MAX: usize = 24 << 20;
 /// Bytes handed to a reader per call.
 const READ_BYTES: usize = 64 << 10;
@@ -74,8 +74,8 @@ impl RecvBuffers {
         self.bytes_max = bytes_max;
     }
 
-    /// Moves the next bytes of a stream to `taken`. The flag says whether a flow control update
-    /// must be sent.
+    /// Moves the next received chunks of stream `id` to `taken`. Returns the outcome and whether a
+    /// flow control update must be sent.
     pub(super) fn read(
         &mut self,
         quic: &mut quinn_proto::Connection,
@@ -88,7 +88,8 @@ impl RecvBuffers {
         while moved < READ_BYTES {
             let buffer = self.streams.entry(id).or_default();
             let Some(chunk) = buffer.ready.pop_front() else {
-                // Needed on the first read, and when the limits left data in quinn-proto.
+                // The buffer is empty, so fetch from quinn-proto. Data waits there before the
+                // stream's first read and after a buffer limit was reached.
                 credit |= self.fetch(quic, id);
                 if self.streams[&id].ready.is_empty() {
                     break;
@@ -119,7 +120,8 @@ impl RecvBuffers {
         quic: &mut quinn_proto::Connection,
         id: StreamId,
     ) -> bool {
-        // Leave a stream without a reader in quinn-proto, because it may still be rejected.
+        // Buffer no data for a stream that the application has not started to read, because the
+        // application may still reject the stream.
         if !self.streams.contains_key(&id) {
             return false;
         }
@@ -157,7 +159,9 @@ impl RecvBuffers {
         let Ok(mut chunks) = stream.read(false) else { return false };
         loop {
             let is_full = buffer.ready_bytes >= READY_BYTES_MAX || self.bytes >= self.bytes_max;
-            // Accept the next in-order chunk even when full, or the reader would deadlock.
+            // If the reader has no data, accept the next in-order chunk even when the buffers are
+            // full. Otherwise out-of-order data could fill the buffers and block the reader
+            // forever.
             if is_full && !(buffer.ready.is_empty() && buffer.is_next(&mut chunks)) {
                 break;
             }

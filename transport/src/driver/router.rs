@@ -81,7 +81,8 @@ impl PacketRouter {
     pub(super) async fn writable(&self, destination: SocketAddr) {
         match self.tunnel(destination) {
             Some(tunnel) => tunnel.writable().await,
-            // Fails only when the runtime is shutting down.
+            // Ignore the error: waiting for the socket fails only when the tokio runtime is
+            // shutting down.
             None => drop(self.udp.writable().await),
         }
     }
@@ -93,8 +94,8 @@ impl PacketRouter {
         self.tunnels.read().unwrap_or_else(PoisonError::into_inner).get(&addr).cloned()
     }
 
-    /// Resolves a tunnel's synthetic address to its TCP peer. Other addresses are returned
-    /// unchanged.
+    /// Returns the real TCP peer address if `addr` identifies a tunnel. Other addresses are
+    /// returned unchanged.
     pub(super) fn real_address(&self, addr: SocketAddr) -> SocketAddr {
         self.tunnel(addr).map_or(addr, |tunnel| tunnel.peer())
     }
@@ -118,7 +119,8 @@ impl PacketRouter {
         self.count.store(tunnels.len(), Ordering::Release);
     }
 
-    /// Allocates a synthetic address for an accepted tunnel.
+    /// Allocates a unique placeholder IPv6 address that QUIC uses as the peer address of an
+    /// accepted TCP tunnel.
     pub(super) fn synthetic_address(&self) -> SocketAddr {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed) as u64;
         let ip = Ipv6Addr::from((SYNTHETIC_PREFIX << 64) | u128::from(number));
@@ -130,5 +132,6 @@ fn is_synthetic(addr: SocketAddr) -> bool {
     matches!(addr.ip(), IpAddr::V6(ip) if ip.to_bits() >> 64 == SYNTHETIC_PREFIX)
 }
 
-/// The first 64 bits of `100::/64`.
+/// First 64 bits of the IPv6 discard prefix `100::/64` (RFC 6666), from which accepted TCP tunnels
+/// get placeholder peer addresses.
 const SYNTHETIC_PREFIX: u128 = 0x0100 << 48;

@@ -130,7 +130,8 @@ impl SendQueues {
         queue.end = SendPhase::Finishing;
         if queue.bytes == 0 {
             self.streams.remove(&id);
-            // Fails only when the peer has stopped the stream, which is being reset then.
+            // Ignore the error: `finish` fails only if the peer sent `STOP_SENDING`, in which case
+            // the stream is reset.
             let _ = quic.send_stream(id).finish();
         }
     }
@@ -144,7 +145,7 @@ impl SendQueues {
         code: VarInt,
     ) -> Option<(TrafficClass, u64)> {
         let dropped = self.forget(id);
-        // Fails only on a stream that has ended already.
+        // Ignore the error: `reset` fails only if the stream has already ended.
         let _ = quic.send_stream(id).reset(code);
         dropped
     }

@@ -13,8 +13,8 @@ pub(super) const BURST_BYTES_MAX: usize = 65_507;
 pub(super) const SEGMENTS_MAX: usize = 44;
 /// Size of a receive buffer: the largest batch that the kernel coalesces (GRO).
 const RECEIVE_BYTES: usize = 64 << 10;
-/// Receive buffers filled per system call. More would leave the CPU cache before they are
-/// decrypted.
+/// Number of receive buffers filled per system call. With more, packets would be evicted from the
+/// CPU cache before they are decrypted.
 const RECEIVE_BATCH: usize = 4;
 
 /// A bound UDP socket with GSO and GRO.

@@ -1,8 +1,9 @@
 //! Measures the bandwidth of a saturated TCP fast path.
 //!
-//! ACP's estimate converges slowly there: on a slow local link, ACKs arrive in batches and queue
-//! behind almost a second of TCP buffers, so it mistakes a batch for the link rate. While those
-//! buffers are full, the average ACK rate equals the link rate.
+//! The congestion controller's (ACP's) bandwidth estimate converges slowly over TCP. On a slow
+//! local link, TCP buffers delay ACKs by almost a second and deliver them in batches, and ACP
+//! mistakes the rate within a batch for the link rate. While the TCP buffers are full, the long-run
+//! rate of acknowledged bytes equals the link rate.
 
 use std::time::Duration;
 
@@ -10,15 +11,17 @@ use novacron_protocol::{Bitrate, ByteCount};
 
 use super::tunnel::TunnelMode;
 
-/// Measurement window: several 64 KiB ACK batches at 8 Mbit/s, and longer than scheduling delays.
+/// Duration of one throughput measurement. It exceeds CPU scheduling delays and, even at 8 Mbit/s,
+/// covers several ACKs of 64 KiB each.
 const SPAN: Duration = Duration::from_millis(500);
 /// Minimum bytes in flight for the path to count as saturated.
 const FULL_BYTES: u64 = TunnelMode::Plain.queue_bytes_max() as u64;
 
-/// Measures the ACK rate over windows that start and end at an ACK.
+/// Measures throughput as acknowledged bytes per time, over intervals that start and end with an
+/// ACK.
 #[derive(Debug, Default)]
 pub(super) struct ThroughputMeter {
-    /// Start of the current window and the bytes acknowledged since.
+    /// Start time of the current measurement interval, and the bytes acknowledged since then.
     span: Option<(Duration, ByteCount)>,
     rate: Option<Bitrate>,
 }
@@ -41,8 +44,8 @@ impl ThroughputMeter {
         }
     }
 
-    /// Returns the rate, or `None` unless the path has been saturated for a whole window and still
-    /// is.
+    /// Returns the measured throughput, or `None` unless the path is saturated and has been for a
+    /// whole measurement interval.
     pub(super) fn rate(&self) -> Option<Bitrate> {
         self.rate
     }

@@ -25,7 +25,7 @@ use crate::notify::wait_for;
 /// ALPN name of a tunnel.
 pub(super) const ALPN_TUNNEL: &[u8] = b"novacron-tunnel/1";
 
-/// The first bytes of a fast path connection.
+/// Magic bytes with which a client starts a plain TCP tunnel (the fast path).
 pub(super) const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
 /// Timeout for the TCP and TLS handshakes.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,8 +46,9 @@ pub(super) enum TunnelMode {
 }
 
 impl TunnelMode {
-    /// Limit for the send queue, for unsent kernel data and for one read. The burst that crosses it
-    /// is still accepted. One burst fills a TLS tunnel; the fast path buffers more to save wakeups.
+    /// Returns the byte limit for the tunnel's send queue, for unsent data in the kernel and for
+    /// one read. The send queue may exceed the limit by one burst of packets. A TLS tunnel buffers
+    /// one burst; plain TCP buffers more to reduce task wakeups.
     pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
             Self::Tls => 64 << 10,
@@ -238,7 +239,8 @@ impl TunnelQueue {
         let is_first = self.bytes.is_empty() && !self.is_writing;
         if let Some(direct) = self.direct.as_mut().filter(|_| is_first) {
             let slices: Vec<_> = slices.clone().map(IoSlice::new).collect();
-            // Queue the remainder for the writer task, which also reports any error.
+            // Ignore write errors here. Unwritten bytes are queued for the writer task, which
+            // reports any error.
             written = direct.write_vectored(&slices).unwrap_or(0);
         }
         for slice in slices {

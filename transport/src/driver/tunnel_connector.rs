@@ -40,8 +40,9 @@ impl TunnelConnector {
         purpose: DialPurpose,
     ) -> Self {
         tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
-        // Send no client certificate: the inner session authenticates us, and may outlive its
-        // original certificate.
+        // Send no client certificate in the tunnel's TLS handshake. The QUIC session inside already
+        // authenticates this node, and the certificate in `tls` may have expired by the time a
+        // tunnel is opened.
         tls.client_auth_cert_resolver = Arc::new(NoClientCert);
         Self { addr, tls: Arc::new(tls), purpose }
     }

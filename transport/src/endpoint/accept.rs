@@ -1,7 +1,8 @@
 //! Accepts inbound sessions and join requests.
 //!
-//! An unauthenticated client gets a small receive window, ten seconds and one frame. The limits are
-//! raised only after a valid hello from a peer with a cluster certificate.
+//! An unauthenticated client is limited to a small receive window and must send its single request
+//! within ten seconds. The limits are raised only after a valid hello message from a peer with a
+//! cluster certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a rejection to be delivered before closing.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The accepting half of an endpoint.
+/// Task that accepts an endpoint's inbound connections and runs their handshakes.
 #[derive(Debug)]
 pub(super) struct Acceptor {
     core: Arc<EndpointContext>,
@@ -47,7 +48,7 @@ impl Acceptor {
         Self { core, limiter: SessionLimiter::default(), incoming_tx, handshakes }
     }
 
-    /// Runs until the endpoint is closed.
+    /// Accepts connections and spawns a handshake task for each, until the endpoint is closed.
     pub(super) async fn run(self) {
         let this = Arc::new(self);
         while let Some(incoming) = this.core.quic.accept().await {
@@ -57,7 +58,7 @@ impl Acceptor {
                 continue;
             }
             let Ok(permit) = Arc::clone(&this.handshakes).try_acquire_owned() else {
-                // Dropping the attempt refuses it.
+                // Too many handshakes are in progress. Dropping `incoming` refuses the connection.
                 continue;
             };
             let this = Arc::clone(&this);
@@ -65,12 +66,14 @@ impl Acceptor {
                 let from = incoming.remote_address();
                 let admitted = tokio::time::timeout(HANDSHAKE_TIMEOUT, this.admit(incoming)).await;
                 match admitted {
-                    // Fails only if the endpoint was dropped, which closes the connection too.
+                    // Ignore the error: `send` fails only if the endpoint was dropped, which also
+                    // closes the connection.
                     Ok(Ok(incoming)) => drop(this.incoming_tx.send(incoming).await),
                     Ok(Err(error)) => {
                         tracing::info!(%from, "rejected connection: {error}");
                         if let SessionError::Closed(reason) = error {
-                            // Audit information only, so drop it if the queue is full.
+                            // The rejection is reported only for the audit log, so drop the report
+                            // if the accept queue is full.
                             let refused = IncomingPeer::Rejected(RejectedPeer { from, reason });
                             let _ = this.incoming_tx.try_send(refused);
                         }

@@ -36,7 +36,8 @@ pub(super) async fn is_near(addr: SocketAddr) -> bool {
     matches!(opened, Ok(Ok(_)))
 }
 
-/// A few LAN round trips, plus scheduling delay.
+/// Maximum TCP connect time for a peer to count as being on the same LAN. It allows a few LAN round
+/// trips plus CPU scheduling delay.
 const NEAR_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Connects to `addr` and negotiates a session, within the connect timeout.
@@ -118,7 +119,7 @@ pub(crate) async fn first_request(
     request: Bytes,
 ) -> Result<Bytes, ReadFailure> {
     let (mut send, recv) = quic.open_bi(TrafficClass::Command).await.map_err(ReadFailure::Lost)?;
-    // If the write fails, the read reports the cause.
+    // Ignore a write error, because reading the response below reports why the connection failed.
     let _ = send.write_last(request).await;
     let response = FrameReader::new(recv, HELLO_BYTES_MAX).expect_frame().await;
     response.map_err(|failure| quic.close_reason().map_or(failure, ReadFailure::Lost))
@@ -190,7 +191,8 @@ fn hello_error(
     }
 }
 
-/// TLS alerts about certificates (RFC 8446 section 6: 42 to 49, 116), as QUIC error codes.
+/// Returns whether QUIC error `code` carries a TLS alert that can indicate a rejected certificate
+/// (RFC 8446, section 6: alerts 42 to 49, 51 and 116).
 fn is_certificate_alert(code: u64) -> bool {
     matches!(code.checked_sub(0x100), Some(42..=49 | 51 | 116))
 }

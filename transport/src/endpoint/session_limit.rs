@@ -11,7 +11,8 @@ use crate::session::connection::PeerConnection;
 /// Maximum inbound sessions per peer. A peer needs one, or two after a restart until the old one
 /// times out.
 const PEER_SESSIONS_MAX: usize = 4;
-/// The limit between hosts is higher, because each migration has its own session.
+/// Maximum inbound sessions that a host accepts from one other host. It exceeds
+/// [`PEER_SESSIONS_MAX`] because each migration has its own session.
 const HOST_TO_HOST_SESSIONS_MAX: usize = 64;
 
 /// Accepted connections by peer, oldest first.
@@ -43,7 +44,8 @@ impl SessionLimiter {
     }
 }
 
-/// Returns how many sessions `own` accepts from `theirs`.
+/// Returns how many concurrent inbound sessions the local node `own` accepts from the peer
+/// `theirs`.
 pub(super) fn sessions_max(own: Peer, theirs: Peer) -> usize {
     match (own, theirs) {
         (Peer::Host(_), Peer::Host(_)) => HOST_TO_HOST_SESSIONS_MAX,

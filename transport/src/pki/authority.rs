@@ -36,7 +36,7 @@ pub enum AuthorityError {
     /// The CSR is not a self-signed PKCS #10 request for a P-256 key.
     #[error("certificate request is not valid: {0}")]
     BadRequest(String),
-    /// The stored authority is damaged; restore it from another member.
+    /// The stored CA key or certificate is damaged; restore it from another member.
     #[error("the stored CA is not usable: {0}")]
     Unusable(String),
     #[error("cannot sign the certificate")]
@@ -220,7 +220,8 @@ impl std::fmt::Debug for ClusterAuthority {
     }
 }
 
-/// Returns the SHA-256 of a certificate. Join tokens pin the CA by it.
+/// Returns the SHA-256 fingerprint of a certificate. A join token identifies the cluster CA by this
+/// fingerprint.
 pub(crate) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
@@ -239,7 +240,8 @@ pub(crate) fn matches_key(certificate: &[u8], key: &KeyPair) -> bool {
         .is_ok_and(|(_, parsed)| parsed.public_key().raw == key.subject_public_key_info())
 }
 
-/// Returns the BLAKE3 digest of a CSR's public key, which identifies a retried join.
+/// Returns the BLAKE3 digest of a CSR's public key. A node reuses its key when it retries a join,
+/// so the digest identifies the retry.
 ///
 /// # Errors
 /// [`AuthorityError::BadRequest`] if the CSR is invalid.
@@ -263,7 +265,8 @@ fn public_key(csr: &[u8]) -> Result<rcgen::PublicKey, AuthorityError> {
 
 fn new_serial() -> SerialNumber {
     let mut bytes: [u8; 16] = rand::random();
-    // Clear the sign bit and set the next: always one positive number of exactly 16 bytes.
+    // Clear the top bit and set the second, so that the serial number is positive and its DER
+    // encoding is exactly 16 bytes long.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes)
 }

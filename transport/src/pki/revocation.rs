@@ -19,8 +19,8 @@ pub struct RevokedSet {
     pub first_member: MemberId,
 }
 
-/// Tolerance for backdating and clock skew. A certificate valid from this shortly before a
-/// replacement counts as the new one.
+/// Tolerance for certificate backdating and clock skew. When a peer rejoins with a new key, only
+/// its certificates that became valid more than this long before the rejoin are revoked.
 const CLOCK_TOLERANCE: Millis = Millis(10 * 60 * 1000);
 
 impl RevokedSet {

@@ -29,9 +29,9 @@ use crate::pki::identity::{Identity, IdentityStore};
 /// The server identity that a client accepts.
 #[derive(Debug, Clone)]
 pub(crate) enum ExpectedServer {
-    /// A specific peer in the identity's cluster.
+    /// The server must be this specific host or member of the client's cluster.
     Peer(Arc<Identity>, Peer),
-    /// Any member of this identity's cluster.
+    /// The server may be any control-plane member of the client's cluster.
     AnyMember(Arc<Identity>),
     /// Any member of the cluster whose CA has this fingerprint, as given by a join token.
     Pinned { cluster: ClusterId, fingerprint: [u8; 32] },

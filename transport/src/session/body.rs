@@ -16,7 +16,8 @@ use crate::session::reader::{CHUNK_BYTES, FrameReader, STALL_TIMEOUT};
 /// The streamed body of a request or response. Dropping it tells the sender to stop.
 #[derive(Debug)]
 pub struct Body {
-    /// Body bytes that were read together with the frame.
+    /// First bytes of the body, which were buffered while reading the request or response that
+    /// precedes it.
     head: Bytes,
     rest: RecvStream,
     connection: Arc<PeerConnection>,
@@ -33,7 +34,8 @@ impl Body {
     /// # Errors
     /// [`SessionError`] if the body is aborted or stalls, or the session ends.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
-        // Fast path for buffered data, because a timer per packet would cost more than the read.
+        // Return already buffered data without starting the stall timer, because a timer per packet
+        // would cost more CPU time than the read.
         if self.head.is_empty()
             && let Some(chunk) = self.rest.buffered(CHUNK_BYTES)
         {

@@ -13,7 +13,7 @@ use crate::session::SessionError;
 use crate::session::body::Body;
 use crate::session::connection::PeerConnection;
 
-/// One end of a channel.
+/// One end of a bidirectional byte stream within a session.
 #[derive(Debug)]
 pub struct Channel {
     reader: ChannelReader,

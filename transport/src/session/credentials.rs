@@ -56,7 +56,8 @@ impl PeerCredentials {
         revoked.covers(&current) || revoked.serials.contains(&self.first)
     }
 
-    /// Verifies a renewed certificate and adopts it if it expires later.
+    /// Verifies the peer's renewed certificate, and stores it if it expires later than the current
+    /// one.
     pub(crate) fn apply_update(
         &self,
         connection: &PeerConnection,
@@ -102,7 +103,8 @@ pub(crate) fn sign_update(
     Ok(CertificateUpdate { certificate, signature })
 }
 
-/// Returns the bytes to sign, bound to this session, the signer's side and the certificate.
+/// Returns the bytes that a certificate update signs. They are bound to this TLS session, the
+/// signer's role (client or server) and the new certificate.
 fn statement(connection: &PeerConnection, side: Side, certificate: &[u8]) -> Vec<u8> {
     let mut context = vec![u8::from(side.is_server())];
     context.extend(fingerprint(certificate));

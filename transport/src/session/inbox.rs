@@ -1,7 +1,7 @@
-//! Bounded per-class queues of received messages.
+//! Bounded queues of received messages, one per traffic class.
 //!
-//! A full class's stream is not read, so QUIC flow control blocks its sender without affecting
-//! other classes. The most urgent class is delivered first.
+//! While a class's queue is full, its QUIC stream is not read, so flow control blocks the peer for
+//! that class only. The most urgent class is delivered first.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

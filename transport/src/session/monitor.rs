@@ -1,5 +1,5 @@
-//! Monitors a session's certificates: closes it when the peer's expires or is revoked, and presents
-//! ours after a renewal.
+//! Monitors a session's certificates. Closes the session when the peer's certificate expires or is
+//! revoked, and sends the local certificate to the peer after each renewal.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ pub(crate) struct CertificateMonitor {
 }
 
 impl CertificateMonitor {
-    /// Runs until the session ends. The senders of all three channels are held, so `changed`
-    /// never fails.
+    /// Checks for certificate expiry, revocation and renewal until the session ends. `self` keeps
+    /// the senders of all three watch channels alive, so `changed` never fails.
     pub(crate) async fn run(mut self) {
         let mut revoked_rx = self.revoked.subscribe();
         let mut identity_rx = self.identity.subscribe();
@@ -57,7 +57,8 @@ impl CertificateMonitor {
     }
 }
 
-/// Sends one certificate update.
+/// Sends this node's renewed certificate to the peer, with a signature that proves possession of
+/// its key.
 async fn send_update(connection: Arc<PeerConnection>, identity: Arc<Identity>) {
     let update = match sign_update(&connection, &identity) {
         Ok(update) => update,
@@ -66,7 +67,7 @@ async fn send_update(connection: Arc<PeerConnection>, identity: Arc<Identity>) {
     let frame = framed(Some(StreamHeader::CertificateUpdate.to_byte()), &update)
         .expect("a certificate and a signature fit a frame");
     let Ok(mut writer) = connection.quic.open_uni(TrafficClass::Lease).await else { return };
-    // Fails only when the session ended meanwhile.
+    // Writing the certificate update fails only if the session has ended, so the error is ignored.
     if writer.write(frame).await.is_ok() {
         writer.finish();
     }

@@ -1,8 +1,8 @@
-//! Outgoing messages: one QUIC stream and one bounded queue per class.
+//! Outgoing messages: one QUIC stream and one bounded queue per traffic class.
 //!
 //! A class's stream opens with its first message and lasts for the session. If the queue is empty,
-//! the sender writes directly; otherwise the class's task writes in order. A blocked class affects
-//! only its own senders.
+//! the caller writes directly to the stream; otherwise a background task writes the queued messages
+//! in order. A blocked class does not delay other classes.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
@@ -52,9 +52,11 @@ struct ClassSender {
 
 #[derive(Debug, Default)]
 struct ClassSenderState {
-    /// `None` until the stream is open, and while the class's task is writing.
+    /// The traffic class's QUIC stream. `None` until the stream is open, and while the background
+    /// writer task has taken it.
     stream: Option<ClassStream>,
-    /// Frames queued or being written by the task. Direct writes must not overtake them.
+    /// Number of messages that the background writer task has yet to write. To preserve order,
+    /// callers write directly to the stream only while this is zero.
     waiting: usize,
 }
 
@@ -164,7 +166,8 @@ impl ClassSender {
             let stream = self.open().await?;
             self.lock().stream = Some(stream);
             while let Some(QueuedFrame { frame, capacity, due }) = frames_rx.recv().await {
-                // Only this task removes the stream, so it is always present here.
+                // Only this task takes the stream out of the shared state, so `take` always returns
+                // `Some` here.
                 let Some(mut stream) = self.lock().stream.take() else { break };
                 stream.writer.write_by(frame.clone(), due).await?;
                 self.handle_written(&mut stream, &frame);
@@ -200,7 +203,8 @@ impl ClassSender {
         stream.count += 1;
     }
 
-    /// Converts a write error. Stopping a class's stream is a protocol violation.
+    /// Converts a stream write error to a session error. If the peer sent `STOP_SENDING` on a
+    /// message stream, closes the session for violating the protocol.
     fn session_error(&self, error: WriteError) -> SessionError {
         match error {
             WriteError::ConnectionLost(error) => self.connection.session_error(error),

@@ -25,7 +25,7 @@ pub(crate) enum ReadFailure {
     /// The stream ended mid-frame, which is a protocol violation.
     #[error("a stream ended inside a frame")]
     Truncated,
-    /// The peer reset the stream, which is allowed.
+    /// The peer reset the stream, which is not a protocol violation.
     #[error("the peer reset the stream")]
     Reset,
     #[error(transparent)]

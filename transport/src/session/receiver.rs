@@ -20,7 +20,8 @@ use super::reader::{FrameReader, ReadFailure, first_byte};
 use crate::driver::{RecvStream, SendStream};
 use crate::session::call::IncomingCall;
 
-/// Maximum request size, determined by a forwarded Raft proposal.
+/// Maximum size of an RPC request in bytes. It fits the largest request, a Raft proposal forwarded
+/// to the leader.
 const REQUEST_BYTES_MAX: usize = COMMAND_BYTES_MAX + HELLO_BYTES_MAX;
 /// Timeout for receiving a complete request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,13 +34,15 @@ pub(crate) struct SessionReceiver {
     pub(crate) credentials: Arc<PeerCredentials>,
     pub(crate) calls_tx: mpsc::Sender<IncomingCall>,
     pub(crate) bodies: Arc<Semaphore>,
-    /// Classes whose stream the peer has opened.
+    /// Traffic classes for which the peer has opened a message stream. A second stream for a class
+    /// is a protocol violation.
     pub(crate) opened: Mutex<BTreeSet<TrafficClass>>,
     pub(crate) merger: HedgeMerger,
 }
 
 impl SessionReceiver {
-    /// Runs until the session ends. QUIC's stream limits bound the number of spawned tasks.
+    /// Accepts the peer's streams and spawns a task for each, until the session ends. QUIC's stream
+    /// limits bound the number of tasks.
     pub(crate) async fn run(self) {
         let this = Arc::new(self);
         tokio::spawn(Arc::clone(&this).copies());
@@ -146,7 +149,7 @@ impl SessionReceiver {
                 }
             }
         };
-        // On a timeout the stream is dropped, which resets it.
+        // If the request does not arrive in time, return and drop the stream, which resets it.
         let Ok(Some((class, request, reader))) = tokio::time::timeout(REQUEST_TIMEOUT, read).await
         else {
             return;
@@ -154,7 +157,8 @@ impl SessionReceiver {
         let connection = Arc::clone(&self.connection);
         let bodies = Arc::clone(&self.bodies);
         let call = IncomingCall::new(class, request, reader, send, connection, bodies);
-        // Fails only if the session was dropped. Dropping the call then resets its stream.
+        // Ignore the error: `send` fails only if the session was dropped, and the undelivered RPC
+        // then resets its stream.
         let _ = self.calls_tx.send(call).await;
     }
 

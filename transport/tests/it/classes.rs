@@ -1,4 +1,4 @@
-//! Messages of one class never wait for another class.
+//! Tests that a stalled traffic class never blocks the messages of another class.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -49,7 +49,8 @@ async fn every_class_delivers_in_order_both_ways() {
 async fn a_stalled_bulk_reader_never_blocks_a_command() {
     let pair = SessionPair::new().await;
     let (sent, asked) = (flood(&pair.member), any_request());
-    // The receiver reads no bulk, so the flood must stall, at 4 MiB or later.
+    // The host reads no bulk messages, so the sender will eventually block. Wait until it has sent
+    // over 4 MiB.
     until(|| sent.load(Ordering::Relaxed) * BULK_BYTES > FRAME_BYTES_MAX).await;
     for number in 0..200_u8 {
         pair.member.send(TrafficClass::Command, &vec![number]).await.unwrap();
@@ -75,7 +76,8 @@ async fn a_stalled_bulk_reader_never_blocks_a_command() {
 #[tokio::test]
 async fn stalled_bodies_never_block_a_command() {
     let pair = SessionPair::new().await;
-    // Start twice as many bodies as may be sent concurrently.
+    // Answer each of the 16 RPCs below with a large body. That is twice the number of bodies that a
+    // session sends concurrently.
     let server = pair.member.clone();
     tokio::spawn(async move {
         while let Ok(call) = server.accept_call().await {
@@ -125,7 +127,8 @@ async fn most_urgent_message_is_delivered_first() {
         while pair.member.recv().await.unwrap().0 == TrafficClass::Bulk {
             bulk_before += 1;
         }
-        // Bulk that is still queued at the sender must not precede the urgent message.
+        // Bulk messages that are still queued at the sender must not be delivered before the urgent
+        // lease message.
         assert!(bulk_before * BULK_BYTES < FRAME_BYTES_MAX, "{bulk_before} bulk messages first");
     })
     .await;
@@ -137,7 +140,8 @@ async fn full_queue_is_reported_and_recovers() {
     let message = vec![0_u8; 1 << 20];
     let mut sent = 0;
     soon(async {
-        // The queue stays full only once the receiver's buffers are full too.
+        // Send until 100 consecutive attempts are refused, because the send queue keeps draining
+        // until the receiver's buffers are full too.
         let mut refused_in_a_row = 0;
         while refused_in_a_row < 100 {
             match pair.host.try_send(TrafficClass::Telemetry, &message) {
@@ -178,7 +182,7 @@ async fn messages_received_before_close_are_delivered() {
     pair.host.send(TrafficClass::Command, &vec![1_u8]).await.unwrap();
     pair.host.send(TrafficClass::Command, &vec![2_u8]).await.unwrap();
     soon(pair.member.recv()).await.unwrap();
-    // The call is a barrier: the second message has arrived by the time it returns.
+    // Complete an RPC round trip before closing, so that the second message has reached the member.
     let member = pair.member.clone();
     tokio::spawn(
         async move { member.accept_call().await.unwrap().respond(&CallResponse::Done).await },

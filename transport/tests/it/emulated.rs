@@ -28,7 +28,7 @@ struct EmulatedPair {
     link: Arc<Emulator>,
     host: Session,
     member: Session,
-    /// Each end's sockets and tasks.
+    /// Tokio runtimes of the host and the member, each running in its own network namespace.
     runtimes: [Option<Runtime>; 2],
     _endpoints: [Endpoint; 2],
 }

@@ -35,9 +35,10 @@ struct FaultyProxy {
     forget_tcp_tx: watch::Sender<()>,
     /// Switches to a new source port towards the member, like a NAT rebinding.
     rebind_tx: watch::Sender<()>,
-    /// While true, packets to the host are held. The last two are then released together.
+    /// While true, the proxy withholds UDP packets to the host. When set to false, it delivers the
+    /// last two of them together.
     holding_tx: watch::Sender<bool>,
-    /// Number of packets held so far.
+    /// Number of UDP packets to the host that the proxy has withheld so far.
     held: Arc<AtomicU64>,
 }
 
@@ -304,7 +305,8 @@ async fn udp_probe_is_a_single_packet() {
     until(|| received() > 1 << 20).await;
     let before = stopped();
     until(|| stopped() > before).await;
-    // Wait long enough for the rest of a burst, but not for the next probe.
+    // Wait for 256 KiB more over TCP: long enough for any further packets of this UDP probe to
+    // arrive, but shorter than the probe interval.
     let then = received();
     until(|| received() > then + (256 << 10)).await;
     assert_eq!(stopped() - before, 1);
@@ -320,7 +322,8 @@ async fn a_session_changes_to_tcp_and_back_without_losing_a_message() {
         let received = setup.host.stats().received_bytes;
         until(|| setup.host.stats().received_bytes > received + 20_000).await;
         setup.network.open_udp();
-        // The next probe finds that UDP works, and the member follows.
+        // The host's next UDP probe succeeds, so the host and then the member switch back from TCP
+        // to UDP.
         let through_udp = setup.network.addr.ip();
         until(|| setup.host.stats().transport == PacketTransport::Udp).await;
         until(|| setup.member.remote_addr().ip() == through_udp).await;
@@ -334,13 +337,15 @@ async fn nearby_bulk_session_uses_fast_path_until_it_fails() {
     let setup = ProxiedPair::dialled(|_| (), dial).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Migration, async {
         until(|| setup.host.stats().transport == PacketTransport::Tunnel).await;
-        // The fast path discovers an MTU far above the UDP proxy's.
+        // Over the TCP fast path, MTU discovery reaches packet sizes far above the 2 KiB that the
+        // UDP proxy forwards.
         until(|| setup.host.stats().mtu_bytes > 8_000).await;
         setup.network.forget_tcp_tx.send_replace(());
         until(|| setup.host.stats().transport == PacketTransport::Udp).await;
         let received = setup.host.stats().received_bytes;
         until(|| setup.host.stats().received_bytes > received + 20_000).await;
-        // The first connection only tested whether the peer is nearby.
+        // Expect two TCP connections: one that tested whether the peer is nearby, and one for the
+        // fast path.
         let connections = setup.network.tcp_connections.load(Ordering::Relaxed);
         assert_eq!(connections, 2, "the fast path must not be retried");
     })

@@ -67,7 +67,8 @@ async fn closing_an_endpoint_tells_all_its_peers_why() {
 #[tokio::test]
 async fn a_member_of_another_clusters_ca_is_not_trusted() {
     let host = endpoint(Cluster::numbered(1).host(1));
-    // The first impostor has the same cluster ID but a different CA key.
+    // Both impostor clusters have a different CA key from the host's. The first also reuses the
+    // host's cluster ID.
     for impostor in [Cluster::numbered(1), Cluster::numbered(2)] {
         let server = endpoint(impostor.member(1));
         let refused = soon(host.connect(server.local_addr(), member(1))).await.unwrap_err();
@@ -93,7 +94,8 @@ async fn an_expired_certificate_is_not_accepted() {
     let cluster = Cluster::new();
     let server = endpoint(cluster.member(1));
     let host = endpoint(cluster.host_for(1, Duration::ZERO));
-    // Validity has one-second resolution, so the first attempts may still succeed.
+    // Certificate expiry has one-second resolution, so the first connection attempts may still
+    // succeed.
     let refused = soon(async {
         loop {
             match host.connect(server.local_addr(), member(1)).await {

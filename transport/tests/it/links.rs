@@ -1,4 +1,4 @@
-//! Links reconnect and follow changes to the member set.
+//! Tests that [`Links`] reconnects to members and follows membership changes.
 
 use std::sync::Arc;
 
@@ -73,7 +73,8 @@ async fn link_reconnects_after_member_restarts() {
     assert!(links.session(MemberId(1)).is_none());
 
     let second = soon(async {
-        // The old socket closes a moment after its endpoint.
+        // Retry the bind, because the old endpoint releases its UDP port shortly after being
+        // dropped.
         loop {
             match Endpoint::bind(addr, Arc::clone(&store), EndpointOptions::default()) {
                 Ok(endpoint) => return endpoint,

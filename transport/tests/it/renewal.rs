@@ -1,4 +1,4 @@
-//! Certificate renewal on live sessions, and session expiry without it.
+//! Tests that live sessions survive certificate renewal and close when a certificate expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use novacron_transport::{
 
 use crate::cluster::{Cluster, SessionPair, endpoint, endpoint_of, soon, until};
 
-/// Short, but leaves a busy machine several seconds between renewal and expiry.
+/// Certificate lifetime for renewal tests. It keeps the tests short but leaves a busy machine
+/// several seconds between renewal and expiry.
 const SHORT: Duration = Duration::from_secs(12);
 
 /// Serves certificate renewal requests on `session`.
@@ -57,7 +58,8 @@ async fn both_sides_renew_and_their_session_outlives_the_old_certificates() {
         keep_renewed(store, &path, sign).await;
     });
 
-    // After two renewals, the certificates from the handshake have expired.
+    // Wait for two renewals on each side, by which time the certificates from the handshake have
+    // expired.
     let (mut of_host, mut of_member) = (Vec::new(), Vec::new());
     until(|| {
         for (seen, session) in [(&mut of_host, &pair.member), (&mut of_member, &pair.host)] {
@@ -120,7 +122,7 @@ async fn a_refused_renewal_leaves_the_identity_as_it_was() {
         Err(RenewError::Rejected(CallRejection::Unavailable("no leader".into())))
     });
     assert!(refused.await.unwrap_err().to_string().contains("no leader"));
-    // Try a certificate for another key, then one for another host.
+    // Renewal must reject a certificate issued for another key, and one issued for another host.
     let foreign = KeyRequest::generate().unwrap();
     let wrong_key = cluster.authority.sign_host(foreign.csr(), crate::cluster::host_id(1), SHORT);
     let wrong_key = wrong_key.unwrap();

@@ -42,7 +42,8 @@ async fn revoking_a_serial_closes_its_live_session_even_after_renewal() {
     let serials = BTreeSet::from([stolen]);
     pair.member_endpoint.set_revoked(RevokedSet { serials, ..RevokedSet::default() });
     assert_eq!(soon(pair.host.closed()).await, SessionError::Closed(CloseReason::Revoked));
-    // The renewed certificate has a different serial number, so it can connect.
+    // Only the old serial number is revoked, so the host can reconnect with its renewed
+    // certificate.
     SessionPair::between(pair.host_endpoint, pair.member_endpoint).await;
 }
 

@@ -14,7 +14,7 @@ pub(super) struct HypervisorPoller {
     failures: u32,
     started_at: Duration,
     due_at: Duration,
-    /// The latest time passed to the host reconciler.
+    /// The current time, as last passed to the host reconciler by its caller.
     now: Duration,
 }
 

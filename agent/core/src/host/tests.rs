@@ -276,7 +276,8 @@ enum TestEvent {
     Unmanaged(u8),
     Task(u8, u8),
     Restart,
-    /// Runs this many fault-free rounds. Without them, few random histories would start a guest.
+    /// Runs this many simulation steps without faults. Otherwise few random event sequences would
+    /// get as far as starting a guest.
     FaultFree(u8),
 }
 
@@ -506,7 +507,8 @@ impl HostModel {
         }
     }
 
-    /// Runs `rounds` rounds without faults. Every VM takes one step per round.
+    /// Advances the simulation `rounds` times without faults, completing each VM's pending task
+    /// every time.
     fn run_fault_free(&mut self, rounds: u8) {
         for _ in 0..rounds {
             self.persist();

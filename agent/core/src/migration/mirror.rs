@@ -20,11 +20,13 @@ use novacron_protocol::{Bitrate, ByteCount, Millis};
 /// Detects a disk mirror that does not catch up with the guest's writes.
 #[derive(Debug, Clone, Default)]
 pub struct MirrorMonitor {
-    /// Progress at the start of the current window.
+    /// Migration progress at the start of the current measurement window.
     window_start: Option<MigrationProgress>,
-    /// Lag counter: incremented for a lagging window, decremented otherwise.
+    /// Incremented for each measurement window in which the disk mirror lagged behind the guest's
+    /// writes, and decremented for every other window.
     lags: u32,
-    /// Smallest backlog at the end of a window, and the number of windows since then.
+    /// Fewest disk bytes left to mirror at the end of any measurement window, and the number of
+    /// windows since that minimum.
     least: Option<(ByteCount, u32)>,
 }
 
@@ -33,24 +35,26 @@ pub struct MirrorMonitor {
 pub enum MirrorLag {
     Started,
     Ongoing,
-    /// The backlog has stopped shrinking and blocks the memory transfer; further waiting is
-    /// pointless.
+    /// The disk data left to mirror has stopped shrinking, so the migration's memory transfer
+    /// cannot start.
     Stalled,
 }
 
 const WINDOW_MIN: Millis = Millis(1_000);
 const WINDOWS: u64 = 16;
-/// Bytes that QEMU mirrors between updates of its dirty count. A shorter window could miss guest
-/// writes.
+/// Bytes that QEMU's disk mirror copies between updates of its dirty byte count. A measurement
+/// window that covers fewer bytes could miss guest writes.
 const IN_FLIGHT_BYTES: ByteCount = ByteCount::mib(16);
-/// Lagging windows needed to switch modes. A single one can be caused by a second disk's mirror
-/// starting.
+/// Number of measurement windows in which the disk mirror must lag before it switches to
+/// write-blocking mode. One is not enough, because the start of a second disk's mirror also looks
+/// like lag.
 const LAG_THRESHOLD: u32 = 2;
 const STALL_WINDOWS: u32 = 32;
 
 impl MirrorMonitor {
-    /// Records a progress sample; call it several times per second. Returns the lag status at the
-    /// end of a lagging window.
+    /// Records a migration progress sample; call this several times per second. Returns a status if
+    /// the sample ends a measurement window and the disk mirror keeps lagging behind the guest's
+    /// writes.
     pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<MirrorLag> {
         if now.disk_left == ByteCount::ZERO {
             *self = Self::default();
@@ -98,17 +102,19 @@ impl MirrorMonitor {
 /// blocks it has yet to send, although such writes defeat deduplication.
 #[derive(Debug, Clone, Default)]
 pub struct WriteBlockingTrigger {
-    /// Time and total bytes written at the previous sample.
+    /// Elapsed migration time and total bytes that the guest had written to disk at the previous
+    /// sample.
     last: Option<(Millis, ByteCount)>,
-    /// How long the write rate has stayed above the threshold.
+    /// How long the guest's disk write rate has stayed above the threshold for write-blocking mode.
     busy: Duration,
     has_lagged: bool,
 }
 
 const FINAL_PERIOD: Duration = Duration::from_secs(60);
 const LINK_SHARE: u64 = 5;
-/// Minimum write rate that counts as busy (1 MiB/s). An idle link's bandwidth is underestimated,
-/// and mere logging must not trigger the switch.
+/// Lowest guest write rate (1 MiB/s) that can switch the disk mirror to write-blocking mode. An
+/// idle link's bandwidth is underestimated, so without this minimum even a guest's logging could
+/// trigger the switch.
 const BUSY_RATE_MIN: Bitrate = Bitrate(8 << 20);
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
@@ -131,7 +137,7 @@ impl WriteBlockingTrigger {
         };
         // Compression and deduplication inflate the reported bandwidth, so cap it at the link rate.
         let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * FINAL_PERIOD;
-        // The mirror reports no total until it has scanned the disk.
+        // QEMU's disk mirror reports a total of zero bytes until it has scanned the disk.
         if now.disk_total == ByteCount::ZERO || !is_near || self.busy < BUSY_FOR {
             return None;
         }

@@ -45,7 +45,7 @@ pub struct SourceMigration {
     mode: MigrationMode,
     step: MigrationStep,
     cancelled: bool,
-    /// Error of the failed transfer.
+    /// The error with which the transfer of the guest's disks and memory failed, if any.
     failure: Option<String>,
 }
 

@@ -19,15 +19,16 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// Tracks an external power state change until it is adopted.
 #[derive(Debug, Default)]
 pub(super) struct DriftTracker {
-    /// The observed state, and when to turn it into a local override.
+    /// The power state that was set outside NovaCron, and the time at which to record it as a local
+    /// override.
     found: Option<(TargetState, Duration)>,
-    /// The last override issued. It may not be journaled yet, and the next revision may merely echo
-    /// it.
+    /// Target power state of the last local override that this tracker issued. The override may not
+    /// be journaled yet, and the VM's next revision from the control plane may only confirm it.
     submitted: Option<TargetState>,
 }
 
 impl DriftTracker {
-    /// Handles an idle VM's external transition to `state`.
+    /// Records that a VM with no task in flight changed to `state` outside NovaCron.
     pub(super) fn handle_change(
         &mut self,
         now: Duration,
@@ -52,10 +53,12 @@ impl DriftTracker {
         self.found = found.map(|found| (found, now + SETTLED_AFTER));
     }
 
-    /// Discards pending drift when a new request supersedes it.
+    /// Forgets an external power state change that is not adopted yet if the VM's new desired state
+    /// supersedes it.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
         if before.revision == next.revision {
-            // A change within one revision means that a local override took effect.
+            // The desired state changed but its revision did not, which means that a local override
+            // took effect.
             self.found.take_if(|(found, _)| *found == next.target);
             return;
         }
@@ -74,8 +77,9 @@ impl DriftTracker {
         self.found.is_some()
     }
 
-    /// Returns the target of a due override. It repeats until the override takes effect, because a
-    /// new revision cancels overrides.
+    /// Returns the power state to record as a local override once the debounce time has passed. The
+    /// state is returned periodically until the override takes effect, because a new VM revision
+    /// can cancel the override.
     pub(super) fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         let (target, due) = self.found.as_mut().filter(|(_, due)| *due <= now)?;
         *due = now + SETTLED_AFTER;

@@ -39,12 +39,13 @@ enum JournalWrite {
 /// Progress of an inbound migration.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum InboundState {
-    /// No transfer has been accepted since the agent started or last cleaned up.
+    /// No incoming migration of this VM has been accepted since the agent started or last discarded
+    /// an attempt.
     #[default]
     Fresh,
     /// The source has been allowed to send the VM.
     Opened,
-    /// Data from an earlier transfer is being removed.
+    /// The domain and files left by an earlier migration attempt are being removed.
     Discarding,
     /// The source has handed the VM over to this host.
     Owned,
@@ -63,12 +64,13 @@ pub enum DestinationReadiness {
 }
 
 impl Handover {
-    /// Creates the state from the journaled migration outcome.
+    /// Creates the VM's ownership state from the journaled outcome of its last migration.
     pub(super) fn new(outcome: Option<MigrationOutcome>) -> Self {
         Self { outcome, ..Self::default() }
     }
 
-    /// Adjusts `goal`, the VM's goal without a migration, for this host's migration role.
+    /// Returns the reconciler's goal for the VM, given this host's migration `role`. `goal` is the
+    /// goal that would apply if the VM were not migrating.
     pub(super) fn goal(&self, role: &MigrationRole, goal: VmGoal) -> VmGoal {
         let resumed = if goal == VmGoal::Run { VmGoal::Resume } else { goal };
         match role {
@@ -87,7 +89,8 @@ impl Handover {
             MigrationRole::HandedOver(_) => VmGoal::Confirm,
             MigrationRole::Destination { .. } => match self.inbound {
                 InboundState::Fresh => VmGoal::Receive,
-                // The hypervisor may open the disks at any moment, even if no domain exists yet.
+                // Leave the VM alone: the incoming migration may open its disks at any moment, even
+                // if no domain exists yet.
                 InboundState::Opened => VmGoal::Idle,
                 InboundState::Discarding => VmGoal::Remove(StopMode::Force),
                 InboundState::Owned => resumed,
@@ -107,7 +110,7 @@ impl Handover {
         *role == MigrationRole::Received || self.inbound == InboundState::Owned
     }
 
-    /// Returns whether an outcome must be journaled before the next step.
+    /// Returns whether a migration outcome must be journaled before the VM's next task starts.
     pub(super) fn is_waiting(&self) -> bool {
         self.journal_write != JournalWrite::No
     }
@@ -129,7 +132,8 @@ impl Handover {
         });
     }
 
-    /// Returns an outcome to journal. Call [`Self::handle_journalled`] when it is written.
+    /// Returns a migration outcome to write to the journal. Call [`Self::handle_journalled`] after
+    /// the write.
     pub(super) fn poll_outcome(&mut self) -> Option<MigrationOutcome> {
         match std::mem::replace(&mut self.journal_write, JournalWrite::InFlight) {
             JournalWrite::Wanted(outcome) => Some(outcome),
@@ -149,9 +153,8 @@ impl Handover {
         self.confirmed = true;
     }
 
-    /// Handles the source's request to start a transfer, discarding data from any earlier one.
-    /// Resets
-    /// `state` to `Unknown` if the hypervisor must be polled again.
+    /// Handles the migration source's request to start sending the VM, and discards data from any
+    /// earlier attempt. Resets `state` to `Unknown` if the hypervisor must be polled again.
     pub(super) fn handle_prepare(&mut self, state: &mut VmPhase) -> DestinationReadiness {
         let is_unknown = state.is_busy() || *state == VmPhase::Unknown;
         match (self.inbound, *state) {
@@ -184,7 +187,8 @@ impl Handover {
         }
     }
 
-    /// Resets the inbound state after the migration role changed.
+    /// Forgets the progress of an incoming migration when this host becomes or stops being the
+    /// destination.
     pub(super) fn handle_role_changed(&mut self) {
         self.inbound = InboundState::Fresh;
     }

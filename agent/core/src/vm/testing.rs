@@ -1,4 +1,4 @@
-//! Desired VMs for tests.
+//! Builds `DesiredVm` values for tests.
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};

@@ -20,7 +20,7 @@ impl VmHarness {
         Self { reconciler: VmReconciler::new(Arc::new(desired), counts, None), now: Duration::ZERO }
     }
 
-    /// Returns a harness whose VM is running and settled.
+    /// Returns a test harness whose VM is running and has no pending task.
     fn running() -> Self {
         let mut harness = Self::new(|_| {});
         harness.observe(Some(DomainState::On));
@@ -332,7 +332,7 @@ fn custom_grace_period_is_honoured() {
 #[test]
 fn graceful_hold_ignores_an_earlier_forced_stop() {
     let mut harness = VmHarness::running();
-    // `vm stop --force` followed by `vm start` leaves this stop mode.
+    // A running VM still has the stop mode `Force` after `vm stop --force` followed by `vm start`.
     harness.update(|vm| vm.stop_mode = StopMode::Force);
     harness.reconciler.handle_hold(Some(StopMode::Graceful));
     harness.steps(&["shutdown"]);
@@ -476,7 +476,7 @@ fn source_receives_the_preparation_error() {
     );
 }
 
-/// Repeats host 7's request to send the VM.
+/// Repeats the migration source's request to prepare for the VM, as after a failed transfer.
 fn request_again(harness: &mut VmHarness) {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
     assert_eq!(

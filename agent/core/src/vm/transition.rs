@@ -16,46 +16,47 @@ pub enum VmPhase {
     Unknown,
     /// The domain does not exist, but the VM's files may.
     Absent,
-    /// In flight: the image is being fetched and the disks created.
+    /// The agent is fetching the VM's image and creating its disks.
     Preparing,
     /// All of the VM's files exist.
     Prepared,
-    /// In flight: the domain is being defined from the newest spec.
+    /// The agent is defining the domain from the VM's current spec.
     Defining,
-    /// The domain is off and its definition is the newest.
+    /// The domain is off and has just been defined from the VM's current spec.
     Defined,
     /// The domain is off.
     Off,
-    /// In flight: the domain is being started.
+    /// The agent is starting the domain.
     Starting,
     On,
-    /// In flight: the guest is being paused.
+    /// The agent is pausing the guest.
     Pausing,
     /// The guest was paused on request.
     Paused,
-    /// The hypervisor paused the guest, because a disk is full or a job is running.
+    /// The hypervisor paused the guest, for example because a disk is full or a libvirt job needs
+    /// the pause.
     Blocked,
-    /// In flight: a one-shot action, after which the hypervisor is polled.
+    /// The agent is running a one-shot action, such as a reset or snapshot.
     InAction,
-    /// In flight: an ACPI shutdown is being requested.
+    /// The agent is requesting a graceful shutdown of the guest.
     Signalling,
     /// The guest was asked to power off and has not yet.
     Stopping,
     /// The shutdown grace period has expired.
     Overdue,
-    /// In flight: the domain is being forced off.
+    /// The agent is forcing the domain off.
     Destroying,
-    /// In flight: domain and files are being removed.
+    /// The agent is removing the VM's domain and files.
     Removing,
-    /// Neither domain nor files are left.
+    /// The VM's domain and files have been removed from this host.
     Removed,
-    /// In flight: the VM is being migrated to another host.
+    /// The agent is migrating the VM to another host.
     Migrating,
     /// Another host owns the VM. The local files stay until their removal is requested.
     Migrated,
-    /// In flight: the paused guest is being resumed.
+    /// The agent is resuming the paused guest.
     Resuming,
-    /// In flight: the handover is being confirmed to the destination.
+    /// The agent is telling the migration destination that the destination now owns the VM.
     Confirming,
 }
 
@@ -83,7 +84,7 @@ pub enum VmGoal {
     Restart(StopMode),
     Stop(StopMode),
     Remove(StopMode),
-    /// Complete or definitely abort a live migration.
+    /// Drive a live migration until it is known to have completed or aborted.
     Migrate,
     /// Migrate a stopped VM, after redefining its domain from the current spec.
     MigrateCold,
@@ -91,7 +92,7 @@ pub enum VmGoal {
     Receive,
     /// Like `Run`, for a guest that was received paused from a migration.
     Resume,
-    /// Confirm the handover to the migration destination.
+    /// Tell the migration destination that it now owns the VM.
     Confirm,
     /// Take no step, because another host owns the VM.
     Idle,
@@ -117,13 +118,13 @@ pub enum VmStep {
     Migrate,
     /// Resume a paused guest.
     Resume,
-    /// Confirm the handover to the migration destination.
+    /// Tell the migration destination that it now owns the VM.
     Confirm,
     Pause,
 }
 
 impl VmPhase {
-    /// Returns the step whose task is in flight.
+    /// Returns the kind of VM task that runs during this phase, if any.
     pub(super) const fn step_in_flight(self) -> Option<VmStep> {
         match self {
             Self::Preparing => Some(VmStep::Prepare),
@@ -150,7 +151,7 @@ impl VmPhase {
         matches!(self, Self::On | Self::Paused | Self::Blocked)
     }
 
-    /// Whether the guest is known not to execute.
+    /// Whether the VM is known to be powered off on this host.
     pub const fn is_halted(self) -> bool {
         matches!(self, Self::Absent | Self::Prepared | Self::Defined | Self::Off | Self::Removed)
     }
@@ -203,8 +204,8 @@ impl VmPhase {
         }
     }
 
-    /// Returns the phase after a failed task, normally `Unknown` to force a poll. After a failed
-    /// ACPI request the guest is simply forced off when the grace period ends.
+    /// Returns the VM's phase after a failed task, normally `Unknown` to force a hypervisor poll.
+    /// After a failed shutdown request, the guest is instead forced off when the grace period ends.
     const fn after_failed(self) -> Self {
         match self {
             Self::Signalling => Self::Stopping,
@@ -213,7 +214,7 @@ impl VmPhase {
         }
     }
 
-    /// The next step to `goal` and the state that taking it leads to.
+    /// Returns the VM's next phase on the way to `goal`, and the task to start, if any.
     pub const fn towards(self, goal: VmGoal) -> (Self, Option<VmStep>) {
         match goal {
             VmGoal::Remove(mode) => return self.towards_removal(mode),
@@ -225,7 +226,8 @@ impl VmPhase {
             _ => {}
         }
         match (self, goal) {
-            // Never replace a missing migrated VM with fresh disks.
+            // If a VM that migrated here has lost its domain, never recreate it: fresh disks would
+            // lack its data.
             (Self::Absent, VmGoal::Resume) => (self, None),
             (Self::Paused, VmGoal::Run | VmGoal::Resume) | (Self::Blocked, VmGoal::Resume) => {
                 (Self::Resuming, Some(VmStep::Resume))
@@ -255,7 +257,8 @@ impl VmPhase {
         }
     }
 
-    /// Starts the migration task from almost any idle phase; the task inspects the domain itself.
+    /// Returns the VM's next phase and task for an outgoing migration. The migration task checks
+    /// the domain's state itself, so it can start in almost any phase in which no other task runs.
     const fn towards_migration(self) -> (Self, Option<VmStep>) {
         match self {
             Self::Unknown | Self::Migrated | Self::Stopping => (self, None),
@@ -414,7 +417,7 @@ mod tests {
         }
     }
 
-    /// Returns whether prepared disks or a possibly complete inbound domain exist.
+    /// Returns whether, in phase `state`, the migration destination has the VM's disks or domain.
     fn has_inbound_data(state: VmPhase) -> bool {
         let empty = [VmPhase::Unknown, VmPhase::Absent, VmPhase::Removed, VmPhase::Migrated];
         !state.is_busy() && !empty.contains(&state)
@@ -437,7 +440,8 @@ mod tests {
                 | (_, VmGoal::Idle) => {
                     return true;
                 }
-                // A missing migrated VM is deliberately not recreated.
+                // A VM whose domain disappeared after it migrated here is deliberately not
+                // recreated.
                 (VmPhase::Absent, VmGoal::Resume) => return true,
                 (_, VmGoal::Receive) if has_inbound_data(state) => return true,
                 (VmPhase::Off | VmPhase::Defined, VmGoal::Stop(_)) => return true,

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
-/// Time from the last feed to the reset. Long enough for systemd to restart a hung fencer, and
-/// shorter than the remaining time of a regularly renewed lease.
+/// Time after which an unfed watchdog resets the host. It is long enough for systemd to restart a
+/// hung fencer, and shorter than the remaining time of a regularly renewed lease.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// With a watchdog, guests are killed this much earlier, so that they exit before the reset even on
-/// a busy host.
+/// With a hardware watchdog, the fencer kills guests this long before their usual kill deadline, so
+/// that even on a busy host they exit in time to avoid a host reset.
 pub(super) const KILL_SOONER: Duration = Duration::from_secs(2);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
 /// Written before close, this byte disarms the watchdog. Any other byte feeds it.
@@ -30,7 +30,8 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Creates a handle. The first feed arms the device.
+    /// Creates a handle to the watchdog device at `path`. The device is not armed until
+    /// [`Self::feed`] is called.
     pub(super) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), device: None, has_failed: false }
     }

@@ -16,8 +16,8 @@ use crate::hypervisor::domain_xml::{self, DeviceNames};
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
-/// Time allowed for the balloon to reach its target. It never does in a guest without a balloon
-/// driver.
+/// Time allowed for the memory balloon to reach its target size. A guest without a balloon driver
+/// always times out.
 const BALLOON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a guest to release a disk. Some guests wait 5 s in case the unplug is
 /// cancelled.
@@ -25,7 +25,8 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(15);
 const GUEST_POLL: Duration = Duration::from_millis(100);
 
 impl Connection {
-    /// Applies every change that works live, then fails with a list of those that need a restart.
+    /// Applies the spec changes that a running guest supports. If other changes need a restart,
+    /// returns an error that lists them.
     pub(super) fn adjust(&self, spec: &DomainSpec) -> CallResult<()> {
         let domain = self.domain(spec.vm)?;
         if !domain.is_active()? {
@@ -71,7 +72,8 @@ impl Connection {
 /// Sets the balloon target to `kib`. Returns the reason if the guest does not reach it.
 fn adjust_memory(domain: &Domain, kib: u64) -> CallResult<Option<String>> {
     if configured_memory_kib(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
-        // The target is unchanged, so do not wait again for a guest that lacks a balloon driver.
+        // The memory size is unchanged. Skip waiting for the balloon, which would time out again if
+        // the guest has no balloon driver.
         return Ok(None);
     }
     let max_kib = domain.info()?.max_mem;
@@ -118,12 +120,13 @@ fn adjust_disks(
     let mut has_scsi = xml.contains("<controller type='scsi'");
     for disk in own() {
         let path = disk.path.to_string_lossy();
-        // Errors are labeled with the disk's field in the spec.
+        // Name of this disk's field in the VM spec, used as the prefix of error messages.
         let field = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
         match live.iter().find(|live| attribute(live, "source", "file") == Some(&escape(&path))) {
             None => {
                 if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
-                    // libvirt's default SCSI controller would not fit a free PCIe port.
+                    // Attach a virtio-scsi controller explicitly, because libvirt's default SCSI
+                    // controller cannot be plugged into a PCIe root port.
                     note(field, attach(&domain_xml::scsi_controller()));
                 }
                 note(field, attach(&domain_xml::disk(disk, spec, &mut names)));

@@ -45,7 +45,7 @@ pub(super) struct NodeInfo {
 const KEEPALIVE_INTERVAL_S: i32 = 5;
 const KEEPALIVE_COUNT: u32 = 3;
 
-/// How long the probe guest must keep running.
+/// How long a test guest must keep running for KVM to count as working.
 const PROBE_DURATION: Duration = Duration::from_millis(200);
 
 impl Connection {
@@ -128,7 +128,7 @@ impl Connection {
     /// Starts a transient domain, checks that it keeps running, and destroys it.
     pub(super) fn try_run(&self, xml: &str) -> CallResult<()> {
         let domain = self.connect.create_domain_xml(xml, sys::VIR_DOMAIN_START_AUTODESTROY)?;
-        // A virtual CPU that fails stops its domain within its first instructions.
+        // A short wait is enough: if KVM is broken, the domain stops within its first instructions.
         std::thread::sleep(PROBE_DURATION);
         let state = domain.state();
         domain.destroy()?;
@@ -195,8 +195,8 @@ impl Connection {
         };
         let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
         if defined.contains(&escape(&path.to_string_lossy())) {
-            // The domain never started, so any file in `dir` belongs to an earlier domain of the
-            // same name.
+            // The domain already uses `path` but has never started, so any UEFI variables in `dir`
+            // belong to an earlier domain of the same name.
             return Ok(());
         }
         let held = dir.join(format!("{}_VARS.fd", domain.name()?));
@@ -242,7 +242,8 @@ impl Connection {
     /// NVRAM.
     pub(super) fn undefine(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
-        // libvirt would keep the domain running as transient while the agent deletes its files.
+        // Undefining a running domain would only make it transient, so it would keep running while
+        // the agent deletes its files.
         if domain.is_active()? {
             return Err(CallError::Refused("cannot undefine a running domain".to_owned()));
         }
@@ -306,8 +307,8 @@ impl Connection {
 
     fn all_stats(&self, groups: u32, flags: u32) -> CallResult<Vec<StatsRecord>> {
         let mut records: *mut sys::virDomainStatsRecordPtr = std::ptr::null_mut();
-        // SAFETY: the connection is open as long as `self`; libvirt writes one pointer to
-        // `records` when it gives a count.
+        // SAFETY: the connection stays open while `self` exists. On success, libvirt stores a list
+        // of `count` records, which we own, in `records`.
         unsafe {
             let connect = self.connect.as_ptr();
             let count = sys::virConnectGetAllDomainStats(connect, groups, &raw mut records, flags);
@@ -315,8 +316,8 @@ impl Connection {
         }
     }
 
-    /// Queries each domain separately, for drivers without bulk statistics. Those run in-process,
-    /// so calls are cheap.
+    /// Queries each domain separately, for libvirt drivers without bulk statistics. Such drivers
+    /// run in-process, so the extra calls are cheap.
     fn each_info(&self, flags: u32) -> CallResult<Vec<StatsRecord>> {
         let mut records = Vec::new();
         for domain in self.connect.list_all_domains(flags)? {
@@ -349,9 +350,12 @@ impl Connection {
         }
     }
 
+    /// Registers `callback` for the libvirt domain event `event`.
+    ///
     /// # Safety
     ///
-    /// `callback` has the signature that libvirt calls for `event`, and takes its last argument for an [`EventSink`].
+    /// `callback` must have the signature that libvirt uses for `event`, and must treat its last
+    /// argument as a pointer to an [`EventSink`].
     unsafe fn register(
         &mut self,
         event: sys::virDomainEventID,
@@ -359,7 +363,8 @@ impl Connection {
         sink: &EventSink,
     ) -> Result<(), Error> {
         let opaque = Box::into_raw(Box::new(EventSink::clone(sink)));
-        // SAFETY: `opaque` is owned by the registration, which ends with `free_sink`.
+        // SAFETY: if the callback is registered, libvirt owns `opaque` and frees it through
+        // `free_sink`. Otherwise it is freed here.
         unsafe {
             let id = sys::virConnectDomainEventRegisterAny(
                 self.connect.as_ptr(),
@@ -381,8 +386,8 @@ impl Connection {
     /// Registers the close callback. In-process drivers do not support it and never disconnect.
     fn watch_close(&self, sink: &EventSink) {
         let opaque = Box::into_raw(Box::new(EventSink::clone(sink)));
-        // SAFETY: the registration owns `opaque` until `free_sink`. On failure, ownership stays
-        // here.
+        // SAFETY: if the callback is registered, libvirt owns `opaque` and frees it through
+        // `free_sink`. Otherwise it is freed here.
         unsafe {
             let registered = sys::virConnectRegisterCloseCallback(
                 self.connect.as_ptr(),
@@ -471,9 +476,11 @@ unsafe extern "C" fn on_device(
     unsafe { emit_event(domain, opaque, HypervisorEvent::Changed) }
 }
 
+/// Reports `event` for `domain` to `sink`.
+///
 /// # Safety
 ///
-/// `domain` is alive, and `sink` an [`EventSink`].
+/// `domain` must be a valid libvirt domain pointer, and `sink` must point to an [`EventSink`].
 unsafe fn emit_event(
     domain: sys::virDomainPtr,
     sink: *mut c_void,
@@ -495,7 +502,8 @@ unsafe extern "C" fn on_close(_connect: sys::virConnectPtr, _reason: c_int, opaq
 }
 
 unsafe extern "C" fn free_sink(opaque: *mut c_void) {
-    // SAFETY: called once per registration, with the box that it was given.
+    // SAFETY: libvirt calls this function once per registered callback, with the `Box` pointer
+    // passed at registration.
     drop(unsafe { Box::from_raw(opaque.cast::<EventSink>()) });
 }
 
@@ -509,7 +517,8 @@ fn start_event_loop() -> Result<(), Error> {
         std::thread::Builder::new()
             .name("libvirt-events".to_owned())
             .spawn(|| {
-                // An error concerns a single handle, so keep the loop running.
+                // An error affects only one watched file descriptor, so keep libvirt's event loop
+                // running.
                 loop {
                     let _ = virt::event::event_run_default_impl();
                 }

@@ -27,17 +27,17 @@ use virt::sys;
 
 use super::{CallError, CallResult};
 
-/// Maximum guest output read per event.
+/// Maximum bytes of serial console output read per libvirt stream event.
 const OUTPUT_CHUNK_BYTES: usize = 16 << 10;
-/// Input buffer size; enough for a pasted page of text.
+/// Size of the serial console's input buffer in bytes; enough for a pasted page of text.
 const INPUT_CHUNK_BYTES: usize = 4 << 10;
 /// Stack size of the input thread, which only copies bytes through libvirt's client.
 const STACK_BYTES: usize = 256 << 10;
 /// Return value of a non-blocking libvirt stream call that would block.
 const WOULD_BLOCK: c_int = -2;
 const PAUSE: Duration = Duration::from_millis(10);
-/// Interval for checking that the guest still runs, because libvirt does not close the stream when
-/// it stops.
+/// Interval for checking that the guest still runs, because libvirt does not close the console
+/// stream when the guest stops.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens a guest's serial console. Disconnects any previous session, which is often the same user's
@@ -91,8 +91,8 @@ impl SerialConsole {
             | sys::VIR_STREAM_EVENT_ERROR
             | sys::VIR_STREAM_EVENT_HANGUP;
         let opaque = Box::into_raw(Box::new(screen));
-        // SAFETY: the stream is open; `opaque` is owned by the registration, which ends with
-        // `free_output`, and is ours again when there is none.
+        // SAFETY: the stream is open. If the callback is registered, libvirt owns `opaque` and
+        // frees it through `free_output`. Otherwise it is freed here.
         unsafe {
             let added = sys::virStreamEventAddCallback(
                 self.stream.as_ptr(),
@@ -119,7 +119,8 @@ impl SerialConsole {
                 _ => return,
             };
             while !rest.is_empty() {
-                // SAFETY: the stream is open as long as `self`, and reads `rest.len()` bytes.
+                // SAFETY: the stream stays open while `self` exists, and libvirt reads at most
+                // `rest.len()` bytes from `rest`.
                 let sent = unsafe {
                     sys::virStreamSend(self.stream.as_ptr(), rest.as_ptr().cast(), rest.len())
                 };
@@ -166,7 +167,8 @@ impl ConsoleOutput {
 
     /// Sends `bytes` without blocking. Returns `false` if the socket is full.
     fn put(&self, bytes: &[u8]) -> bool {
-        // A write this small to a Unix socket is never partial.
+        // Console output comes in chunks of at most 16 KiB, which a Unix socket accepts entirely or
+        // not at all.
         send(&self.socket, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
     }
 }
@@ -191,6 +193,7 @@ unsafe extern "C" fn on_event(stream: sys::virStreamPtr, _events: c_int, opaque:
 }
 
 unsafe extern "C" fn free_output(opaque: *mut c_void) {
-    // SAFETY: called once per registration, with the box that it was given.
+    // SAFETY: libvirt calls this function once per registered callback, with the `Box` pointer
+    // passed at registration.
     drop(unsafe { Box::from_raw(opaque.cast::<ConsoleOutput>()) });
 }

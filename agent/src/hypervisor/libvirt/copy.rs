@@ -32,7 +32,8 @@ use crate::hypervisor::xml::{XmlWriter, escape};
 const POLL: Duration = Duration::from_millis(100);
 /// Polling interval for mirror progress while the guest is paused.
 const POLL_WHILE_PAUSED: Duration = Duration::from_millis(2);
-/// Time allowed for mirrors to catch up, applied once before the pause and once during it.
+/// Time allowed for disk mirrors to catch up with the guest's writes. It applies once before the
+/// guest is paused and again while it is paused.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Guests that are paused for a disk copy. They are reported as running, or the reconciler would
@@ -65,7 +66,8 @@ impl CopyPauses {
         }
         self.0.lock().insert(vm);
         let done = domain.suspend().map_err(CallError::from).and_then(|()| work());
-        // If both attempts fail, the reconciler sees the guest as paused externally.
+        // Try twice to resume the guest. If both attempts fail, the reconciler treats the guest as
+        // paused outside NovaCron.
         let _ = domain.resume().or_else(|_| domain.resume());
         self.0.lock().remove(&vm);
         done
@@ -97,7 +99,8 @@ impl Connection {
         let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from).is_some();
         let (open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
         let finish = || {
-            // Copy the data that the freeze flushed before pausing, to keep the pause short.
+            // Freezing the guest's file systems flushed more data to disk. Mirror that data before
+            // pausing the guest, to keep the pause short.
             await_synced(&domain, &open, POLL)?;
             copy_pauses.while_paused(vm, &domain, || detach_mirrors(&domain, &open))
         };
@@ -122,7 +125,7 @@ fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
 }
 
-/// Starts the mirrors with the guest paused until each one tracks writes.
+/// Starts the disk mirror jobs, and keeps the guest paused until every job tracks guest writes.
 fn begin_mirrors_paused(
     vm: VmId,
     domain: &Domain,
@@ -130,13 +133,15 @@ fn begin_mirrors_paused(
     copy_pauses: &CopyPauses,
     should_abort: &dyn Fn() -> bool,
 ) -> CallResult<()> {
-    // QEMU first zeroes a destination that has no backing image, mostly allocating qcow2 tables. A
-    // throwaway mirror does that while the guest still runs.
+    // A mirror job first zeroes a destination that has no backing image, which mostly means
+    // allocating qcow2 tables. To shorten the guest's pause, do that with a temporary mirror job
+    // while the guest still runs.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
     await_started(domain, &bare, || check_not_cancelled(should_abort))?;
     bare.iter().try_for_each(|copy| end_mirror(domain, &copy.from))?;
-    // Do not pause if a migration cancelled the copy: libvirt would refuse to resume the guest.
+    // If a migration cancelled the disk copy, do not pause the guest: libvirt refuses to resume a
+    // migrating guest.
     check_not_cancelled(should_abort)?;
     let deadline = Instant::now() + MIRROR_START_TIMEOUT;
     copy_pauses.while_paused(vm, domain, || {
@@ -154,7 +159,7 @@ fn await_started(
     check_deadline: impl Fn() -> CallResult<()>,
 ) -> CallResult<()> {
     while QemuMonitor(domain).mirrors_started()? < copies.len() {
-        // Fails if a mirror job has died.
+        // Call `is_ready` only for its error, which reports a failed disk mirror job.
         is_ready(domain, copies)?;
         check_deadline()?;
         thread::sleep(POLL_WHILE_PAUSED);
@@ -192,7 +197,7 @@ fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> CallResult<bool> {
     })
 }
 
-/// Drains and detaches the mirrors of a paused guest.
+/// Waits for a paused guest's disk mirrors to copy all pending data, then ends the mirror jobs.
 fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     if !await_synced(domain, copies, POLL_WHILE_PAUSED)? {
         return Err(CallError::Busy("timed out waiting for disk mirrors to sync".to_owned()));

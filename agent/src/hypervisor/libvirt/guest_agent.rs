@@ -42,7 +42,8 @@ impl Connection {
         Ok(with_agent_timeout(&self.domain(vm)?, QUERY_TIMEOUT_S, |domain| {
             // Query the hostname first, because it fails fastest if there is no guest agent.
             let hostname = domain.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)?;
-            // Some guest agents do not support the remaining queries.
+            // Ignore errors from the OS and IP address queries, which some guest agents do not
+            // support.
             let os = os_name(domain).unwrap_or_default();
             let source = sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_AGENT;
             let nics = domain.interface_addresses(source, 0).unwrap_or_default();
@@ -126,7 +127,7 @@ fn thaw(domain: &Domain) {
     }
 }
 
-/// Attempts a thaw and returns whether the guest agent failed to respond.
+/// Tries to thaw the guest's file systems, and returns whether the guest agent failed to respond.
 fn thaw_times_out(domain: &Domain) -> bool {
     // SAFETY: `domain` outlives the call, and a null list selects all file systems.
     let thaw = |domain: &Domain| {
@@ -187,7 +188,7 @@ fn with_agent_timeout<T>(
 ) -> Result<T, Error> {
     set_agent_timeout(domain, timeout_s)?;
     let response = request(domain);
-    // This fails only if the domain no longer exists.
+    // Restoring the guest agent timeout fails only if the domain no longer exists.
     let _ = set_agent_timeout(domain, sys::VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK);
     response
 }
@@ -202,8 +203,8 @@ fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {
 
 fn os_name(domain: &Domain) -> Option<String> {
     let (mut params, mut count) = (std::ptr::null_mut(), 0);
-    // SAFETY: `domain` keeps the pointer valid; libvirt writes the list that it made to `params`, and
-    // that is freed below.
+    // SAFETY: `domain` keeps the pointer valid. libvirt stores a newly allocated list in `params`,
+    // which is freed below.
     let result = unsafe {
         let wanted = sys::VIR_DOMAIN_GUEST_INFO_OS;
         sys::virDomainGetGuestInfo(domain.as_ptr(), wanted, &raw mut params, &raw mut count, 0)

@@ -56,8 +56,8 @@ impl MigrationDriver for Libvirt {
         let connection = self.open(Arc::new(|_| {}))?;
         let default = network::default_name(self.bridge.as_ref());
         connection.send(vm, guest, route, default).map_err(|error| match error {
-            // The error may concern the connection to the destination, so do not treat ours as
-            // lost.
+            // The local libvirt connection is alive, so any connection error concerns the migration
+            // destination. Do not report the local hypervisor as unreachable.
             CallError::Libvirt(error) if connection.is_alive() => {
                 HypervisorError::Refused(error.message().to_owned())
             }
@@ -229,7 +229,8 @@ impl Connection {
         }
         domain.suspend()?;
         if self.guest_location(vm)? != GuestLocation::Switchover {
-            // The migration has ended, and its cleanup may have run before this pause.
+            // The migration has already ended, and its cleanup may have run before the guest was
+            // paused above. Resume the guest so that it does not stay paused.
             domain.resume()?;
             return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
@@ -240,8 +241,8 @@ impl Connection {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
-            // For a guest paused throughout, wait for `send` to return, because only it knows the
-            // downtime.
+            // If the guest was paused for the whole migration, do not report completion here,
+            // because only `send` has measured the downtime.
             reason if was_sent(reason) && !self.misses_writes(&domain.xml_desc(0)?)? => {
                 GuestLocation::Destination
             }
@@ -273,13 +274,14 @@ impl Connection {
                     "timed out aborting an earlier migration".to_owned(),
                 ));
             }
-            // The abort fails if the job has just ended.
+            // Ignore the error: aborting fails if the migration job has just ended.
             let _ = abort(&domain);
             std::thread::sleep(ABORT_PAUSE);
         }
         let (state, reason) = domain.state()?;
         if state == DomainState::Paused.into() {
-            // A guest that was running would have the pause reason "migration".
+            // The pause reason "user" identifies a domain that was started paused for a cold
+            // migration. A guest that had been running would have the reason "migration".
             let was_started_paused = matches!(
                 &reason,
                 Enum::Known(DomainStateReason::Paused(why)) if why.is(DomainPausedReason::User)
@@ -341,8 +343,8 @@ impl JobStats {
     fn of(domain: &Domain, flags: u32) -> CallResult<Self> {
         let (mut kind, mut count) = (0, 0);
         let mut params: sys::virTypedParameterPtr = std::ptr::null_mut();
-        // SAFETY: `domain` keeps the pointer valid; libvirt writes the list that it made to
-        // `params`, and that is freed below.
+        // SAFETY: `domain` keeps the pointer valid. libvirt stores a newly allocated list in
+        // `params`, which is freed below.
         let result = unsafe {
             sys::virDomainGetJobStats(
                 domain.as_ptr(),
@@ -368,7 +370,7 @@ impl JobStats {
         Ok(job)
     }
 
-    /// Stores one parameter; see `VIR_DOMAIN_JOB_*` in libvirt-domain.h.
+    /// Stores one value of libvirt's job statistics; see `VIR_DOMAIN_JOB_*` in libvirt-domain.h.
     fn take(&mut self, name: &str, value: u64) {
         let progress = &mut self.progress;
         match name {

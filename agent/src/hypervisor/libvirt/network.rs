@@ -35,8 +35,8 @@ pub(super) fn all(
     Ok(within_limit(HostNetworks { bridges: names.collect(), networks: networks(connection)? }))
 }
 
-/// Returns `None` above the inventory's limit, because a truncated list would make the scheduler
-/// reject networks that exist.
+/// Returns `None` if the host has more networks than it can report, because a truncated list would
+/// make the scheduler reject networks that exist.
 fn within_limit(all: HostNetworks) -> Option<HostNetworks> {
     if all.count() > NETWORKS_PER_HOST_MAX {
         tracing::warn!(
@@ -50,11 +50,12 @@ fn within_limit(all: HostNetworks) -> Option<HostNetworks> {
 
 fn networks(connection: &Connection) -> CallResult<BTreeSet<LocalName>> {
     let names = connection.networks()?;
-    // Skip names that a VM spec cannot express.
+    // Skip networks whose names are not valid in a VM spec.
     Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
-/// Resolves a requested link to a bridge or network of this host. Fails if it does not exist.
+/// Resolves a NIC's requested network to a bridge or libvirt network of this host. Fails if the
+/// host has no such bridge or network.
 pub(super) fn resolve_link(
     connection: &Connection,
     link: &NicLink,

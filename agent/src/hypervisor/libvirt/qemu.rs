@@ -39,8 +39,8 @@ impl QemuMonitor<'_> {
         self.execute("query-version", &json!({})).map(|all: Versions| all.qemu)
     }
 
-    /// Counts the mirror jobs that have finished their initial disk scan, after which they report a
-    /// length.
+    /// Counts the mirror jobs that have finished their initial disk scan, which QEMU shows by
+    /// reporting a nonzero job length or the ready flag.
     pub(super) fn mirrors_started(&self) -> CallResult<usize> {
         Ok(self.mirrors()?.filter(|job| job.len > 0 || job.ready).count())
     }
@@ -62,8 +62,8 @@ impl QemuMonitor<'_> {
         })
     }
 
-    /// Resumes the guest directly, because libvirt refuses to during a migration. A QMP event
-    /// updates libvirt's state.
+    /// Resumes the guest through QMP, because libvirt refuses to resume a migrating guest. libvirt
+    /// learns of the change from a QMP event.
     pub(super) fn resume(&self) -> CallResult<()> {
         self.execute::<Value>("cont", &json!({})).map(drop)
     }

@@ -16,7 +16,8 @@ use super::{CallError, CallResult};
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
 impl Connection {
-    /// Fails if the live or persistent definition has a replaced disk.
+    /// Fails if the domain's live or persistent definition uses another file in place of a disk in
+    /// `spec`.
     pub(super) fn check_disks(&self, spec: &DomainSpec) -> CallResult<()> {
         let domain = match self.domain(spec.vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
@@ -40,7 +41,8 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
             let others = own().map(|other| &other.path).chain(&spec.detaching);
             others.into_iter().any(|other: &PathBuf| other == file)
         };
-        // A detached disk's file has been moved away, and a new disk may have reused its name.
+        // A missing file is not a replacement: it belonged to a detached disk, whose name a new
+        // disk may have reused.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);
         let instead =
             found.iter().find(|it| it.matches(disk) && !is_known(it.file) && is_there(it.file));
@@ -77,8 +79,9 @@ impl<'a> AttachedDisk<'a> {
         })
     }
 
-    /// Whether this disk takes the role of `disk`, matched by serial number. An adopted disk may
-    /// lack one until the next start and is matched by target; a root disk never has one.
+    /// Whether this attached disk corresponds to `disk` in the spec, judging by serial number. An
+    /// adopted disk may have no serial number until the next start and is matched by target name. A
+    /// root disk never has a serial number.
     fn matches(&self, disk: &DomainDisk) -> bool {
         match (&disk.name, self.serial) {
             (Some(name), Some(serial)) => serial_of(name) == serial,

@@ -96,12 +96,13 @@ impl Connection {
                 tracing::debug!(%vm, %error, "cannot restore the balloon target after a revert");
             }
         }
-        // A snapshot taken before adoption has no revision.
+        // A snapshot taken before NovaCron adopted the domain has no spec revision in its metadata,
+        // so use 0.
         let revision = leaf(&domain.xml_desc(0)?, REVISION).parse().unwrap_or_default();
         Ok(Generation(revision))
     }
 
-    /// Updates the revision in an active domain's live metadata.
+    /// Updates the VM's spec revision in an active domain's live metadata.
     pub(super) fn record_revision(&self, vm: VmId, revision: Generation) -> CallResult<()> {
         // libvirt adds the namespace prefix to every element.
         let mark = format!("<vm><id>{vm}</id><revision>{revision}</revision></vm>");
@@ -115,8 +116,8 @@ impl Connection {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         match snapshot.delete(0) {
-            // libvirt finds a snapshot's disks by target name, which changes when disks are
-            // attached or detached.
+            // Fall back to deleting the snapshot through QEMU. libvirt finds a snapshot's disks by
+            // target name, which changes when disks are attached or detached.
             Err(error)
                 if error.code() == ErrorNumber::OperationUnsupported.into()
                     && domain.is_active()?

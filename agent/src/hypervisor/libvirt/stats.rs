@@ -41,7 +41,8 @@ impl StatsRecord {
         }
     }
 
-    /// Stores one parameter. Counters are summed over all disks and NICs.
+    /// Stores one value of libvirt's domain statistics. I/O counters are summed over all disks and
+    /// NICs.
     fn take(&mut self, name: &str, value: u64) {
         let add = |sum: &mut u64| *sum = sum.saturating_add(value);
         match name {
@@ -50,7 +51,7 @@ impl StatsRecord {
             "cpu.time" => self.cpu_time_ns = value,
             "balloon.rss" => self.memory_kib = value,
             "balloon.current" => self.balloon_kib = value,
-            // Present only after a measurement. The unit is MiB/s.
+            // libvirt reports the memory dirty rate, in MiB/s, only after it has been measured.
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
             _ => match name.rsplit_once('.') {
                 Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.io.disk_read_bytes),
@@ -117,7 +118,8 @@ impl StatsRecord {
     }
 }
 
-/// Converts a raw record. Returns `None` if the domain's UUID cannot be read.
+/// Converts a raw libvirt domain statistics record. Returns `None` if the domain's UUID cannot be
+/// read.
 ///
 /// # Safety
 ///

@@ -48,7 +48,8 @@ impl Connection {
     pub(super) fn live_definition(&self, vm: VmId) -> CallResult<Option<String>> {
         let domain = self.domain(vm)?;
         let xml = domain.xml_desc(0)?;
-        // Check after reading: for a domain that just stopped, libvirt returns the persistent XML.
+        // Check that the domain is active after reading its XML, because libvirt returns the
+        // persistent XML if the domain has just stopped.
         Ok(domain.is_active()?.then_some(xml))
     }
 }

@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-/// Size of one buffer, which serves many reads.
+/// Size of one pooled buffer in bytes. Many socket reads share one buffer.
 const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -29,7 +29,8 @@ impl BufferPool {
         pool.free.pop().unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES))
     }
 
-    /// Returns a slice of a buffer. The buffer is reused once its last slice is returned.
+    /// Gives `part`, a slice of a pooled buffer, back to the pool. The buffer is reused once all
+    /// its slices are back.
     pub(super) fn give_back(&self, part: Bytes) {
         if let Ok(mut buffer) = part.try_into_mut() {
             buffer.clear();

@@ -1,5 +1,5 @@
-//! Reads a migrated VM's disk pages for the cache directly from its files, so disk streams need no
-//! recording.
+//! Reads a migrated VM's disk pages from its local disk files into the migration cache, which
+//! avoids recording the migration's disk streams.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -13,7 +13,7 @@ const PART_BYTES: usize = 256 * PAGE_BYTES;
 /// Reads pages from open disk files, which stay readable after the VM's directory is deleted.
 #[derive(Debug)]
 pub(super) struct DiskPages {
-    /// Remaining files; the last one is being read.
+    /// Disk files that remain to be read, in reverse order: the last element is the current file.
     files: Vec<File>,
     offset: u64,
     bytes_left: u64,

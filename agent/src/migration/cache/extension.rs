@@ -23,16 +23,18 @@ use super::{LargeFile, MODE, MigrationCache};
 pub(super) struct CacheExtension {
     migration_cache: MigrationCache,
     hasher: ChunkHasher,
-    /// An unlinked file, so that a crash leaves no data behind.
+    /// File that stores the added pages. It is unlinked, so that a crash leaves no data behind.
     file: OnceLock<LargeFile>,
-    /// Remaining capacity in pages. The lock also serializes writers.
+    /// Number of pages that can still be added to the cache entry. The lock also serializes
+    /// writers.
     pages_left: Mutex<usize>,
     /// Hashes of the stored pages, in file order.
     hashes: watch::Sender<Vec<u64>>,
 }
 
 impl CacheExtension {
-    /// Creates an extension for an entry of `entry_bytes` whose signature uses `hasher`.
+    /// Creates storage for pages added to a cache entry that already holds `entry_bytes` bytes.
+    /// `hasher` must be the hasher of the entry's existing pages.
     pub(super) fn new(
         migration_cache: &MigrationCache,
         entry_bytes: u64,
@@ -59,7 +61,8 @@ impl CacheExtension {
         self.hashes.subscribe()
     }
 
-    /// Stores as many of `pages` as fit. Skips them if another stream is writing.
+    /// Adds as many of `pages` to the cache entry as fit. Adds none if another migration stream is
+    /// currently adding pages.
     pub(super) fn add(&self, pages: &[u8]) {
         let Ok(mut pages_left) = self.pages_left.try_lock() else { return };
         let pages = &pages[..pages.len().min(*pages_left * PAGE_BYTES)];
@@ -97,7 +100,8 @@ impl CacheExtension {
     }
 }
 
-/// Streams the hashes of added pages to the source until the extension is dropped.
+/// Streams the hashes of newly cached pages to the migration source until the [`CacheExtension`] is
+/// dropped.
 pub(crate) async fn send_hashes(
     mut hashes: watch::Receiver<Vec<u64>>,
     mut channel: ChannelWriter,
@@ -113,7 +117,8 @@ pub(crate) async fn send_hashes(
     Ok(())
 }
 
-/// Adds the hashes from [`send_hashes`] to the source's index `known`.
+/// Receives the hashes of pages that the migration destination has newly cached, and adds them to
+/// the deduplication index `known`.
 pub(crate) async fn receive_hashes(mut channel: ChannelReader, known: &ChunkIndex) {
     let mut received = BytesMut::new();
     while let Ok(Some(chunk)) = channel.chunk().await {

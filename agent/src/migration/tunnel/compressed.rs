@@ -28,22 +28,25 @@ use crate::migration::cache::{CacheEntry, CacheWriter};
 
 /// Compressor memory limit. It allows at most zstd level 9, leaving CPU time for other guests.
 const COMPRESSOR_BYTES: usize = 16 << 20;
-/// Maximum consecutive reads before a block is compressed.
+/// Maximum consecutive reads from QEMU's socket before the buffered data is compressed.
 const READS_MAX: usize = 8;
 /// Read buffer size, shared by many small reads.
 const READ_BUFFER_BYTES: usize = 1 << 20;
-/// Maximum wait before checking a busy link again.
+/// Maximum wait before checking again whether a busy link can take more migration data.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Blocks up to this size are processed inline, which is faster than a thread handoff.
+/// Data blocks up to this many bytes are compressed or deduplicated on the async thread, which is
+/// faster than passing them to a worker thread.
 const QUICK_BYTES: usize = 16 << 10;
-/// Base flow-control window: bytes sent but not yet consumed by the destination's QEMU. One round
-/// trip at [`AHEAD_BYTES_PER_S`] is added.
+/// Minimum flow-control window of a memory stream: bytes sent but not yet consumed by the
+/// destination's QEMU. The full window adds the RTT multiplied by [`AHEAD_BYTES_PER_S`].
 const AHEAD_BYTES: u64 = 4 << 20;
 const AHEAD_BYTES_PER_S: f64 = 256e6;
-/// Limit on memory data queued here, in link time. QEMU counts queued data as sent, so it adds to
-/// downtime. A lower limit would starve the link while CPUs are busy.
+/// Limit on guest memory queued in the source agent, expressed as the time that the link needs to
+/// send it. QEMU counts queued data as sent, so the queue adds to downtime. A lower limit would
+/// leave the link idle while the CPUs are busy.
 const BACKLOG: Duration = Duration::from_millis(300);
-/// Minimum backlog, because smaller blocks compress poorly.
+/// Bytes of guest memory that may be queued even on the slowest link, because smaller blocks
+/// compress poorly.
 const BACKLOG_BYTES_MIN: usize = 256 << 10;
 /// Factor by which the link speed estimate grows each time the link is found idle.
 const GROWTH: f64 = 1.25;
@@ -60,8 +63,9 @@ pub(crate) struct StreamContext {
     pub(crate) consumed: Option<watch::Receiver<u64>>,
 }
 
-/// Forwards both directions, compressing the outbound one for [`receive`]. Sending starts
-/// immediately; `from_remote` resolves once the peer accepts the channel.
+/// Tunnels a migration socket to the peer's [`receive`], compressing outbound data and forwarding
+/// replies unchanged. Sending starts immediately; `from_remote` resolves once the peer accepts the
+/// channel.
 pub(crate) async fn send(
     local: UnixStream,
     to_remote: ChannelWriter,
@@ -137,8 +141,9 @@ impl StreamReader {
         Self { local, buffer, deduplicator, cache_writer, consumed, session, content_bytes: 0 }
     }
 
-    /// Whether the flow-control window is exhausted. Page references are so small that the link
-    /// alone would not limit the destination's backlog, which adds to downtime.
+    /// Whether the memory stream's flow-control window is exhausted. References to cached pages are
+    /// so small that the link could deliver them faster than the destination's QEMU consumes the
+    /// pages, and that backlog would add to downtime.
     fn is_ahead(&self) -> bool {
         let Some(consumed) = &self.consumed else { return false };
         let ahead = self.content_bytes.saturating_sub(*consumed.borrow());
@@ -152,19 +157,21 @@ impl StreamReader {
     async fn await_consumed(&mut self) {
         let (content_bytes, ahead_max) = (self.content_bytes, self.ahead_max());
         if let Some(consumed) = &mut self.consumed {
-            // If the reports stop, the stream itself is about to end.
+            // Ignore a closed channel: flow-control updates stop only when the memory stream is
+            // about to end.
             let _ = consumed
                 .wait_for(|consumed| content_bytes.saturating_sub(*consumed) <= ahead_max)
                 .await;
         }
     }
 
-    /// Reads available data into `sender`, up to `backlog_bytes` for memory streams. Waits only if
-    /// `sender` is empty.
+    /// Reads available data from QEMU into the encoder `sender`. For memory streams, stops once the
+    /// encoder holds `backlog_bytes`. Waits for data only if the encoder is empty.
     async fn fill(&mut self, sender: &mut StreamEncoder, backlog_bytes: usize) -> io::Result<()> {
         for _ in 0..READS_MAX {
             let is_backlog = self.consumed.is_some() && sender.pending_bytes() >= backlog_bytes;
-            // Leave space for data that the deduplicator withheld from an earlier read.
+            // Leave space in the encoder for data that the deduplicator still buffers from an
+            // earlier read.
             if is_backlog || sender.input_capacity() < 2 * PIECE_BYTES {
                 break;
             }
@@ -177,8 +184,8 @@ impl StreamReader {
             if sender.is_empty() && self.wait().await? == WaitResult::TimedOut {
                 return self.release(sender);
             }
-            // Each retained slice keeps its whole buffer alive, so use a buffer up before replacing
-            // it.
+            // Replace the read buffer only when it is nearly full, because any slice still in use
+            // keeps the whole allocation alive.
             if self.buffer.capacity() < PIECE_BYTES / 4 {
                 match &self.cache_writer {
                     Some(cache_writer) => self.buffer = cache_writer.buffer(),
@@ -208,8 +215,8 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Waits for data. Times out quickly if the deduplicator withholds bytes, because the peer may
-    /// need them to reply.
+    /// Waits for data from QEMU. Times out quickly if the deduplicator has buffered bytes, because
+    /// QEMU may be waiting for the destination's reply to those bytes.
     async fn wait(&self) -> io::Result<WaitResult> {
         let readable = self.local.readable();
         let ready = match self.deduplicator.as_ref().is_some_and(Deduplicator::has_buffered) {
@@ -234,7 +241,7 @@ impl StreamReader {
         deduplicated
     }
 
-    /// Flushes the bytes that the deduplicator withheld.
+    /// Passes the deduplicator's buffered bytes to the encoder `sender`.
     fn release(&mut self, sender: &mut StreamEncoder) -> io::Result<()> {
         let withheld = self.deduplicator.as_mut().map(Deduplicator::flush).unwrap_or_default();
         sender.push(withheld).map_err(io::Error::other)
@@ -270,7 +277,8 @@ impl RateEstimate {
         BACKLOG_BYTES_MIN.max((self.bytes_per_s * BACKLOG.as_secs_f64()) as usize)
     }
 
-    /// Updates the estimate. An idle link is assumed to be faster than measured.
+    /// Updates and returns the link speed estimate. If the send queue is empty, the link is assumed
+    /// to be faster than measured.
     fn link(&mut self, session: &Session, remote: &ChannelWriter) -> LinkEstimate {
         let stats = session.stats();
         let measured = stats.path_bytes_per_s();
@@ -278,7 +286,8 @@ impl RateEstimate {
             0 => (self.bytes_per_s * GROWTH).clamp(measured, BYTES_PER_S_MAX.max(measured)),
             _ => measured,
         };
-        // Count only this channel's queue, so that other streams do not delay an NBD handshake.
+        // Count only the bytes queued on this channel. Otherwise the backlog of other migration
+        // streams would make the encoder delay an NBD handshake.
         LinkEstimate { bytes_per_s: self.bytes_per_s, queued_bytes: remote.queued_bytes() }
     }
 }
@@ -511,7 +520,8 @@ mod tests {
         stream
     }
 
-    /// Migrates `stream` away and returns the resulting cache entry and its index.
+    /// Sends `stream` as an outgoing migration, and returns the resulting migration cache entry and
+    /// the index of its page hashes.
     async fn leave(
         hosts: &Hosts,
         migration_cache: &MigrationCache,
@@ -569,7 +579,8 @@ mod tests {
             sent as f64 / changed.len() as f64
         };
         assert!(bring().await > 0.5);
-        // Use a closed copy of the hashes, so that the stream ends.
+        // Copy the page hashes into an already closed channel, so that `send_hashes` returns after
+        // sending them.
         let (_, hashes) = watch::channel(hashes.borrow().clone());
         let (opened, agreed) = hosts.open_channel().await;
         let ((receiving, _), (_, sending)) = (opened.split(), agreed.split());

@@ -36,7 +36,8 @@ impl SocketSink {
         Self { local, gathered: Rope::default(), restorer, consumed }
     }
 
-    /// Returns the peer's next chunk, flushing first if it has to wait.
+    /// Returns the next chunk from the peer. Writes buffered data to the local socket before
+    /// waiting for the chunk.
     pub(super) async fn next(&mut self, remote: &mut ChannelReader) -> io::Result<Option<Bytes>> {
         let ready = if self.is_full() { None } else { remote.chunk().now_or_never() };
         let chunk = match ready {

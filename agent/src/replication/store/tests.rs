@@ -201,7 +201,8 @@ fn replica_is_promoted_once() {
         fixture.send(&store, name, "copied").unwrap();
     }
     store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")]).unwrap();
-    // Simulate a crash after the first disk was promoted.
+    // Simulate a crash during failover, after the first replica file was moved into the VM's
+    // directory.
     fs::create_dir_all(fixture.disk("a").parent().unwrap()).unwrap();
     let from = fixture.files().replica_dirs(fixture.vm.id)[0].join(numbered(1, &role("a")));
     fs::rename(from, fixture.disk("a")).unwrap();
@@ -239,7 +240,7 @@ fn only_unneeded_replicas_are_removed() {
     store.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
     let has = |store: &ReplicaStore| {
         store.clear();
-        // Wait for the background cleanup that the desired set started.
+        // Wait for the background removal of replicas that `handle_desired` started.
         while !store.state.lock().busy.is_empty() {
             std::thread::yield_now();
         }

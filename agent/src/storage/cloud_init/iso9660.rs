@@ -20,14 +20,14 @@ const PATH_TABLE_LEN: u32 = 10;
 /// Encoding of file and volume names.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameEncoding {
-    /// Eight capital letters, digits and `_`, a dot, and a version.
+    /// ISO 9660 short names: up to eight capital letters, digits or `_`, followed by `.;1`.
     Short,
-    /// UCS-2, big-endian.
+    /// Joliet names, encoded as big-endian UCS-2.
     Joliet,
 }
 
-/// Builds an ISO image labeled `volume`. `files` must be sorted by name, and names must differ in
-/// their first eight characters; all files fit a sector count of 32 bits.
+/// Builds an ISO image labeled `volume`. `files` must be sorted by name, the names must differ in
+/// their first eight characters, and each file must be smaller than 4 GiB.
 pub(super) fn image(volume: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut extents = Vec::new();
     let mut end = FILES;
@@ -55,7 +55,8 @@ pub(super) fn image(volume: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     image
 }
 
-/// A volume descriptor (8.4, and 8.5 with Joliet's escape sequence).
+/// Encodes an ISO 9660 primary volume descriptor (ECMA-119 section 8.4), or a supplementary one for
+/// Joliet names (section 8.5).
 fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
     let (kind, paths, root) = match names {
         NameEncoding::Short => (1, PRIMARY_PATHS, PRIMARY_ROOT),
@@ -82,7 +83,8 @@ fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
     bytes.extend(record(&[0], root, SECTOR, Flags::Directory));
     // Blank volume set, publisher, preparer and application ids, and three unused file ids.
     bytes.extend(padded("", names, 4 * 128 + 3 * 37));
-    // Four unspecified dates (8.4.26.1).
+    // Leave the ISO volume's creation, modification, expiration and effective dates unspecified
+    // (ECMA-119 section 8.4.26.1).
     for _ in 0..4 {
         bytes.extend(b"0000000000000000\0");
     }
@@ -106,12 +108,12 @@ enum Flags {
     Directory = 2,
 }
 
-/// A directory record (9.1).
+/// Encodes an ISO 9660 directory record (ECMA-119 section 9.1).
 fn record(identifier: &[u8], extent: usize, len: usize, flags: Flags) -> Vec<u8> {
     let mut bytes = vec![0, 0];
     bytes.extend(both_u32(extent));
     bytes.extend(both_u32(len));
-    // An unspecified recording date.
+    // Seven zero bytes mark the file's recording date as unspecified.
     bytes.extend([0; 7]);
     bytes.extend([flags as u8, 0, 0]);
     bytes.extend(both_u16(1));
@@ -152,7 +154,7 @@ fn padded(text: &str, names: NameEncoding, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// A number in both byte orders (7.2.3, 7.3.3).
+/// Encodes `number` as little-endian followed by big-endian (ECMA-119 sections 7.2.3 and 7.3.3).
 fn both_u16(number: u16) -> Vec<u8> {
     [number.to_le_bytes(), number.to_be_bytes()].concat()
 }

@@ -1,5 +1,7 @@
-//! Per-VM locks on disks. A replication copy is cancelled by any other operation on the VM. A clone
-//! is not, so conflicting operations wait for it.
+//! Per-VM disk locks, called claims.
+//!
+//! Any other operation on a VM cancels a disk copy made for replication. Cloning is not cancelled
+//! in this way, so conflicting operations wait until it finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use novacron_protocol::VmId;
 use parking_lot::{Condvar, Mutex};
 use tokio_util::sync::CancellationToken;
 
-/// The disk claims of all VMs on this host.
+/// Per-VM disk locks that coordinate cloning, replication and other operations on this host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DiskClaims(Arc<SharedClaims>);
 
@@ -25,11 +27,12 @@ struct ClaimTable {
     cloned: BTreeSet<VmId>,
     /// VMs with a replication copy in progress, and the token that cancels it.
     copied: BTreeMap<VmId, CancellationToken>,
-    /// Number of other operations in progress per VM.
+    /// Per VM, the number of running operations that block replication, such as a start or
+    /// migration.
     held: BTreeMap<VmId, u32>,
 }
 
-/// A claim on one VM's disks, released on drop.
+/// A lock on one VM's disks, released on drop.
 #[derive(Debug)]
 pub(crate) struct DiskClaim {
     claims: DiskClaims,
@@ -44,7 +47,8 @@ enum ClaimKind {
     Hold,
 }
 
-/// Time allowed for a cancelled copy to end. libvirt detaches a mirror within 10 s or not at all.
+/// Time to wait for a cancelled disk copy to stop. Exceeds the 10 s allowed for libvirt to abort a
+/// disk mirror job.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl DiskClaims {
@@ -53,8 +57,8 @@ impl DiskClaims {
         self.0.claims.lock().cloned.contains(&vm)
     }
 
-    /// Claims `vm` as the source of a clone, after cancelling any replication copy. Returns `None`
-    /// if it is already being cloned.
+    /// Locks the disks of `vm` for cloning, and cancels any copy in progress for replication.
+    /// Returns `None` if `vm` is already being cloned.
     pub(crate) fn clone_from(&self, vm: VmId) -> Option<DiskClaim> {
         if !self.0.claims.lock().cloned.insert(vm) {
             return None;
@@ -63,8 +67,8 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Clone))
     }
 
-    /// Claims `vm` for a replication copy that `cancellation` can cancel. Returns `None` if its
-    /// disks are already claimed.
+    /// Locks the disks of `vm` to copy them for replication; other operations interrupt the copy
+    /// through `cancellation`. Returns `None` if the disks are already locked.
     pub(crate) fn copy(&self, vm: VmId, cancellation: &CancellationToken) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
         if all.cloned.contains(&vm) || all.held.contains_key(&vm) || all.copied.contains_key(&vm) {
@@ -74,8 +78,8 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// Blocks new replication copies of `vm` so that old copy files can be removed. Returns `None`
-    /// if a copy is in progress; other claims do not conflict.
+    /// Prevents replication from copying the disks of `vm`, so that the previous copy's files can
+    /// be deleted. Returns `None` only if a replication copy is in progress.
     pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
         if all.copied.contains_key(&vm) {
@@ -85,8 +89,8 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// Claims `vm` for an operation that excludes replication copies. Cancels a running copy and
-    /// waits for it to end.
+    /// Locks the disks of `vm` against replication. Cancels any disk copy in progress for
+    /// replication and waits for it to stop.
     pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
         *self.0.claims.lock().held.entry(vm).or_default() += 1;
         self.end_copy(vm);

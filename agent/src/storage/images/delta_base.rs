@@ -11,7 +11,7 @@ use novacron_protocol::Digest;
 use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_protocol::storage::image::{ImageChunk, ManifestFile};
 
-/// A complete file of another cached image.
+/// A cached image file against which a new file is downloaded as a delta.
 #[derive(Debug, Clone)]
 pub(super) struct DeltaBase {
     path: PathBuf,
@@ -38,8 +38,8 @@ impl DeltaBase {
         Ok(best.map(|(_, path)| Self { path }))
     }
 
-    /// Reads the base's data at the position of chunk `index`. Returns no bytes if that fails, so
-    /// the full chunk is fetched.
+    /// Reads this cached file's data at the offset of chunk `index`. Returns an empty buffer on a
+    /// read error, so that the chunk is downloaded in full.
     pub(super) fn chunk(&self, index: usize, chunk: ImageChunk) -> Bytes {
         let read = || -> io::Result<Vec<u8>> {
             let file = File::open(&self.path)?;

@@ -13,7 +13,7 @@ use super::*;
 struct FakeMembers {
     blobs: Mutex<HashMap<Digest, Bytes>>,
     fetches: AtomicUsize,
-    /// Number of fetches after which the link fails.
+    /// Number of fetches to serve before simulating a network failure.
     cut_after: Option<usize>,
 }
 

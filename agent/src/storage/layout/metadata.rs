@@ -1,5 +1,5 @@
-//! Metadata files in a VM's directory: backing images, pools in use, in-progress markers and the
-//! drift baseline.
+//! Metadata files in a VM's directory: backing images, pools in use, markers of unfinished clones
+//! and migrations, and the domain definition digest used to detect external changes.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -40,7 +40,8 @@ impl VmFiles {
         File::open(self.of(vm))?.sync_all()
     }
 
-    /// Returns the source of an incomplete clone, whether it is running or was interrupted.
+    /// Returns the VM from which `vm` is cloned, if the cloning is still in progress or was
+    /// interrupted.
     pub fn copied_from(&self, vm: VmId) -> Option<VmId> {
         fs::read_to_string(self.of(vm).join(COPYING)).ok()?.parse().ok()
     }
@@ -66,8 +67,8 @@ impl VmFiles {
         files::remove(&self.of(vm).join(ARRIVING))
     }
 
-    /// Saves the baseline for drift checks. It is not fsynced, because a missing baseline is simply
-    /// recreated.
+    /// Saves the digest of the VM's domain definition, used to detect changes made outside
+    /// NovaCron. The file is not fsynced, because a missing digest is recreated.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -76,7 +77,8 @@ impl VmFiles {
         files::replace(&self.of(vm).join(DEFINITION), &bytes, files::Fsync::No)
     }
 
-    /// Returns the drift baseline, or `None` if it is missing or corrupt.
+    /// Returns the saved digest of the VM's domain definition, or `None` if it is missing or
+    /// corrupt.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -85,11 +87,11 @@ impl VmFiles {
         Ok(bytes.and_then(|bytes| record::decode(DEFINITION_FORMAT, &bytes).ok()))
     }
 
-    /// Returns the digests of the image files used by any VM directory, including VMs outside the
-    /// desired set.
+    /// Returns the digests of the image files used by any VM directory, including those of VMs no
+    /// longer assigned to this host.
     ///
     /// # Errors
-    /// If a record cannot be read or parsed.
+    /// If a VM's `bases` file cannot be read or parsed.
     pub fn bases(&self) -> io::Result<Vec<Digest>> {
         let mut bases = Vec::new();
         for entry in fs::read_dir(self.dirs.default_dir())? {
@@ -100,8 +102,8 @@ impl VmFiles {
         Ok(bases)
     }
 
-    /// Appends the VM's image files to its record. Old entries stay, because an existing disk keeps
-    /// its original backing image.
+    /// Adds the digests of the VM's image files to its `bases` file. Old digests stay, because an
+    /// existing disk keeps its original backing image.
     pub(super) fn add_bases(&self, vm: &DesiredVm) -> io::Result<()> {
         let dir = self.of(vm.id);
         make_dir(&dir)?;
@@ -125,7 +127,7 @@ impl VmFiles {
     pub(super) fn pools_of(&self, vm: VmId) -> io::Result<BTreeSet<Name>> {
         let dir = self.of(vm);
         match fs::read_to_string(dir.join(POOLS)) {
-            // Without a record, any pool may hold files of this VM.
+            // The VM's list of pools is missing, so assume that any pool may hold its files.
             Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => {
                 Ok(self.dirs.pools().map(|(pool, _)| pool.clone()).collect())
             }
@@ -156,7 +158,7 @@ impl VmFiles {
 
     fn record_pools(&self, vm: VmId, pools: BTreeSet<&Name>) -> io::Result<()> {
         let text: String = pools.iter().map(|pool| format!("{pool}\n")).collect();
-        // An empty record needs no fsync: if it is lost, all pools are searched.
+        // An empty pool list needs no fsync: if the file is lost, the agent searches all pools.
         let sync = if pools.is_empty() { files::Fsync::No } else { files::Fsync::Yes };
         files::replace(&self.of(vm).join(POOLS), text.as_bytes(), sync)
     }

@@ -52,8 +52,9 @@ impl VmFiles {
         vm: &DesiredVm,
         images: &ImageStore,
     ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
-        // Create this directory even if all disks are in pools: a restarted agent must find stale
-        // mirror jobs while a pool is unmounted.
+        // Create `outgoing/<vm>` in the default directory even if all disks are in pools. A
+        // restarted agent uses it to find VMs with stale mirror jobs, even while a pool is
+        // unmounted.
         let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();

@@ -38,7 +38,7 @@ fn flushed_disk_leaves_the_page_cache() {
     let fincore = std::process::Command::new("fincore").args(["-nbo", "RES"]).arg(&disk).output();
     let output = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
     let cached_bytes: usize = output.trim().parse().unwrap();
-    // The kernel may skip pages that are in use, so allow some to remain.
+    // The kernel may not evict pages that are in use, so allow some to remain in the page cache.
     assert!(cached_bytes < content.len() / 2, "{cached_bytes} bytes are cached");
     assert!(fs::read(&disk).unwrap() == content);
 }
@@ -116,7 +116,8 @@ fn adopted_disk_is_never_moved_or_deleted() {
     let link = vms.of(vm.id).join("data-vda.qcow2");
     let made = || fs::symlink_metadata(&link).unwrap().ino();
     let first = made();
-    // The hard link prevents reuse of the inode number.
+    // Keep the symlink's inode allocated, so that a recreated symlink would get a different inode
+    // number.
     fs::hard_link(&link, dir.path().join("first")).unwrap();
     vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
     assert_eq!(made(), first, "a correct link must not be recreated");

@@ -33,7 +33,8 @@ pub struct DatagramStream {
 pub struct ProbeResult {
     pub sent: u64,
     pub received: u64,
-    /// IP bytes received after the first packet, over the duration `span`.
+    /// Bytes received during `span`, including IP headers. Excludes the first packet, whose arrival
+    /// starts `span`.
     pub bytes: u64,
     pub span: Duration,
     /// One-way delays of the first 100,000 datagrams.
@@ -197,5 +198,6 @@ const DELAYS_MAX: usize = 100_000;
 const BUFFER_BYTES: usize = 32 << 20;
 /// Maximum size of a GRO batch.
 const RECEIVE_BYTES: usize = 65_536;
-/// Idle time after which the receiver stops. Exceeds every measured delay.
+/// Time without packets after which the probe receiver stops. Exceeds the delay of every link under
+/// test.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(700);

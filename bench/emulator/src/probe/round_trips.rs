@@ -12,7 +12,7 @@ use super::sleep_until;
 use crate::end::LinkEnd;
 use crate::priority::{self, ThreadPriority};
 
-/// Size of each IP packet.
+/// Size in bytes of an RTT probe packet, including the IP and UDP headers.
 pub const PACKET_BYTES: usize = 16 + super::UDP_HEADER_BYTES;
 
 /// Sends `count` probes, one every `pause`, and returns the RTTs of those that were not lost.
@@ -89,5 +89,5 @@ fn collect(
     Ok(times)
 }
 
-/// Time to wait for the last response. Exceeds every measured RTT.
+/// Time to wait for the echo of the last RTT probe. Exceeds the RTT of every link under test.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);

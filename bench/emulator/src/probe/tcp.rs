@@ -59,5 +59,5 @@ fn measure(mut stream: &TcpStream, warm_up: Duration, length: Duration) -> Resul
     }
 }
 
-/// Large enough to make system call overhead negligible.
+/// Size of each TCP read and write; large enough to make system call overhead negligible.
 const CHUNK_BYTES: usize = 256 << 10;

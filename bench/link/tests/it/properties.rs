@@ -126,7 +126,8 @@ proptest! {
         };
         let (_, counters) = saturate(config, seed, 50_000);
         let sent = (counters.lost + counters.delivered) as f64;
-        // Five standard deviations of the binomial.
+        // Allow the measured loss rate to deviate by five standard deviations of the binomial
+        // distribution.
         let band = 5.0 * (probability * (1.0 - probability) / sent).sqrt();
         let lost = counters.lost as f64 / sent;
         prop_assert!((lost - probability).abs() < band, "{lost} of {probability}");

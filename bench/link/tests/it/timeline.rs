@@ -45,7 +45,8 @@ fn summary(counters: &Counters) -> String {
     )
 }
 
-/// 12 Mbit/s: a full packet takes 1 ms. 5 ms of delay.
+/// Returns a link with 5 ms of delay and a rate of 12 Mbit/s, at which a 1,500-byte packet takes 1
+/// ms.
 fn slow() -> LinkConfig {
     LinkConfig { rate: Rate::mbps(12.0), delay: MS(5), ..LinkConfig::default() }
 }

@@ -97,7 +97,7 @@ impl Etcd {
         &self.members
     }
 
-    /// Client listen addresses of the members.
+    /// Returns the addresses on which the etcd members accept client requests.
     pub(crate) fn clients(&self) -> &[SocketAddr] {
         &self.clients
     }

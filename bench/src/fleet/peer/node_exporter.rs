@@ -36,7 +36,8 @@ impl NodeExporter {
         Ok(Some(Self { version, program, address }))
     }
 
-    /// Scrapes ten times, as Prometheus would in two and a half minutes.
+    /// Fetches node_exporter's metrics ten times, as often as Prometheus would in two and a half
+    /// minutes.
     pub(crate) fn scrape_a_while(&self) -> Result<()> {
         (0..SCRAPES).try_for_each(|_| self.scrape())
     }

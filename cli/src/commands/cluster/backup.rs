@@ -27,15 +27,15 @@ use crate::output::{self, age};
 /// Arguments shared by `backup` and `verify`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// Backup file, or `-` for standard output or input
+    /// Use this backup file, or `-` for standard output or input
     file: PathBuf,
-    /// Read the key from a file (age identity, age public keys or random text) instead of prompting
-    /// for a passphrase or using NOVACRON_BACKUP_PASSPHRASE
+    /// Read the encryption key from a file (age identity, age public keys or random text) instead
+    /// of prompting for a passphrase or using NOVACRON_BACKUP_PASSPHRASE
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 
-/// Extra response timeout while the member collects image blobs.
+/// Extra time allowed for a backup request, during which the member gathers the image data.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -254,7 +254,7 @@ mod tests {
         }
     }
 
-    /// Re-executes the test binary, because Ctrl-C ends the process.
+    /// Runs the backup in a child copy of the test binary, because Ctrl-C ends the process.
     #[test]
     fn ctrl_c_leaves_no_partial_file() {
         const IS_CHILD: &str = "NOVACRON_TEST_CHILD";

@@ -86,7 +86,8 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     report.push(checks::releases(&seen, hosts.as_deref().unwrap_or_default()));
 }
 
-/// Lists a collection with a stale read, which works without a leader.
+/// Lists all resources in `collection` from one member's possibly stale state, which works without
+/// a leader.
 fn list_stale<T: serde::de::DeserializeOwned>(
     client: &Client,
     collection: &'static str,
@@ -141,7 +142,8 @@ fn examine_endpoint(
             report.push(checks::endpoint(endpoint, &cluster, ahead_ms));
             ProbeResult::Healthy(Box::new(cluster))
         }
-        // The endpoint works; the token is checked separately.
+        // An authentication error still shows that the endpoint is reachable. `examine_token`
+        // reports the invalid token.
         Err(error) if error.is(ProblemCode::Unauthenticated) => {
             report.push(Finding::ok("endpoint", format!("{endpoint} is reachable")));
             ProbeResult::Rejected
@@ -166,7 +168,7 @@ fn difference_ms(a: Timestamp, b: Timestamp) -> i64 {
     signed(a) - signed(b)
 }
 
-/// Checks the token and returns whether the cluster accepts it.
+/// Reports and returns whether the cluster accepts the user's API token.
 fn examine_token(client: &Client, context: &Context, report: &mut DoctorReport) -> bool {
     if let Err(error) = client.get::<Value>("/hosts?limit=1&consistency=stale") {
         report.push(Finding::failure("token", error.into()));

@@ -1,4 +1,4 @@
-//! `novacron dwcp`: the sessions between a member and its peers.
+//! `novacron dwcp`: shows the connections of a control-plane member to hosts and other members.
 
 use clap::Subcommand;
 use novacron_protocol::api::dwcp::{DwcpSession, DwcpStatus};
@@ -10,12 +10,12 @@ use crate::output::table::{Cell, Table, Tone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DwcpCommand {
-    /// Show a member's transport sessions
+    /// Show a control-plane member's connections to hosts and other members
     ///
     /// Rates and counters describe traffic sent by the member that serves the request. Given a
     /// peer, also shows each traffic class and its scheduling state.
     Status {
-        /// Name or ID of a host or member
+        /// Show details of the connection to the host or member with this name or ID
         peer: Option<String>,
     },
 }

@@ -34,7 +34,7 @@ member without gaps or duplicates.")]
         /// Show only user actions (the audit log)
         #[arg(long)]
         audit: bool,
-        /// Show all events after this log index
+        /// Show all events after this Raft log index
         #[arg(long, value_name = "INDEX")]
         after: Option<LogIndex>,
         /// Show this many recent events
@@ -67,7 +67,8 @@ pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> CliResult {
     follow(&client, filter, cursor, |value, view| invocation.output.item(value, || line(view)))
 }
 
-/// Fetches the newest `count` events. The API returns whole log entries, so the surplus is trimmed.
+/// Fetches the newest `count` events. The API may return more, because it never splits the events
+/// of one Raft log entry, so the oldest extra events are dropped.
 fn newest(client: &Client, filter: &str, count: u32) -> CliResult<JsonResponse<EventPage>> {
     let mut page = client.get::<EventPage>(&format!("/events?limit={count}{filter}"))?;
     let more = page.view.items.len().saturating_sub(count as usize);

@@ -10,17 +10,17 @@ use crate::output::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HaCommand {
-    /// Show whether automatic failover is armed
+    /// Show whether automatic VM failover is enabled (armed)
     Status,
-    /// Suspend automatic failover and fencing, for network maintenance
+    /// Suspend automatic VM failover and fencing, for network maintenance
     ///
     /// Hosts must receive this change, so disarm before disconnecting them.
     Disarm {
-        /// Record why failover is disarmed
+        /// Record why automatic VM failover is suspended
         #[arg(long, default_value = "disarmed by an operator")]
         reason: String,
     },
-    /// Resume automatic failover
+    /// Resume automatic VM failover
     Arm,
 }
 

@@ -17,7 +17,8 @@ use crate::wait::{self, Detach};
 /// Options shared by `drain` and `maintenance`.
 #[derive(Debug, Args)]
 pub(crate) struct DrainOptions {
-    /// Limit concurrent migrations, up to 16 [default: 1 to 4, depending on their duration]
+    /// Limit concurrent migrations, up to 16 [default: 1 to 4, depending on how long migrations
+    /// take]
     #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=i64::from(DRAIN_PARALLEL_MAX)))]
     parallel: Option<u32>,

@@ -21,10 +21,11 @@ use crate::resolve;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddMemberArgs {
-    /// Replace this member (number or name) once the new member has caught up
+    /// Replace this control-plane member (ID or name) once the new member has caught up with the
+    /// Raft log
     #[arg(long, value_name = "MEMBER")]
     replace: Option<String>,
-    /// Set the token's lifetime, 1s to 30d
+    /// Set how long the join token is valid, from 1s to 30d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
     ttl: Millis,
     /// Wait until the new member becomes a voter
@@ -83,7 +84,8 @@ fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> S
     )
 }
 
-/// Waits until a member with an ID above `newest` becomes a voter.
+/// Waits until a newly joined member becomes a Raft voter. `newest` is the highest member ID before
+/// the join.
 fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> CliResult {
     let _hint =
         InterruptHint::set("the token remains valid; check progress with `novacron member list`");

@@ -11,10 +11,11 @@ use crate::output::age;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct AutopilotArgs {
-    /// Remove members that are unreachable for this long (1m to 366d), if three voters remain
+    /// Remove control-plane members that stay unreachable for this long (1m to 366d), provided that
+    /// at least three voters remain
     #[arg(long, value_name = "DURATION", value_parser = dead_after)]
     remove_dead_after: Option<Millis>,
-    /// Disable automatic removal
+    /// Disable automatic removal of unreachable control-plane members
     #[arg(long, conflicts_with = "remove_dead_after")]
     off: bool,
 }

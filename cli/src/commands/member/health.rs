@@ -19,10 +19,11 @@ use crate::output::table::{Cell, Table, Tone};
 
 /// Short retry timeout, so that an unhealthy member does not delay the report.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Lag in log entries up to which a member counts as healthy.
+/// Maximum number of committed Raft log entries that a member may have left to apply and still
+/// count as healthy.
 const BEHIND_MAX: u64 = 1_000;
 
-/// Result of probing one member.
+/// A control-plane member and its response to the health query.
 struct MemberProbe {
     member: MemberView,
     response: Result<ClusterView, String>,

@@ -55,7 +55,8 @@ pub(super) fn request_lines(member: &FakeMember) -> Vec<String> {
     member.requests().iter().map(line).collect()
 }
 
-/// Starts a member on which creating VM web1 finishes with the operation status `ending`.
+/// Starts a fake API server on which the operation that creates VM web1 ends with the status
+/// `ending`.
 fn creating(authority: &FakeAuthority, ending: &'static str) -> FakeMember {
     authority.member(move |number, request| match (request.method.as_str(), &request.target[7..]) {
         ("GET", "/images/tiny") => FakeResponse::json(200, &image(&"ab".repeat(32), "tiny")),
@@ -164,7 +165,8 @@ fn edit_rejects_the_spec_file_of_another_vm() {
     assert_eq!(request_lines(&member), ["GET /vms/web1"]);
 }
 
-/// Re-executes the test binary with an editor that sends SIGINT to its parent.
+/// Reruns this test in a child process, with `EDITOR` set to a command that simulates Ctrl-C by
+/// sending SIGINT to that process.
 #[test]
 fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
     const DRAFTS: &str = "NOVACRON_TEST_DRAFTS";
@@ -429,8 +431,8 @@ fn member_add_prints_join_instructions() {
     ");
 }
 
-/// Starts a member that verifies and stores blobs, and disconnects from upload number `fails_at`
-/// on.
+/// Starts a fake API server that verifies and stores image blobs. It drops the connection on upload
+/// number `fails_at` and on every later upload.
 fn storing(
     authority: &FakeAuthority,
     known: BTreeSet<Digest>,
@@ -481,7 +483,7 @@ fn storing(
     (member, blobs)
 }
 
-/// Writes a disk of three full chunks, two of them identical, and a partial chunk.
+/// Writes a disk image of three 1 MiB chunks, two of them identical, followed by a partial chunk.
 fn disk(dir: &std::path::Path) -> (String, Vec<u8>) {
     let mut content = vec![7; 2 << 20];
     content.extend((0..(1 << 20) + 77).map(|at: u32| (at % 251) as u8));

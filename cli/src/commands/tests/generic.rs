@@ -1,4 +1,5 @@
-//! Tests of `apply`, `diff`, `get` and `delete` with kinds that the CLI has no code for.
+//! Tests of `apply`, `diff`, `get` and `delete` with resource kinds that the CLI knows only through
+//! API discovery.
 
 use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::{Value, json};
@@ -21,7 +22,8 @@ fn resource(name: &str, app: &str) -> Value {
     json!({ "id": format!("id-{name}"), "name": name, "labels": { "app": app } })
 }
 
-/// Starts a member that ignores label filters and whose operations fail.
+/// Starts a fake API server that ignores label filters and reports every long-running operation as
+/// failed.
 fn cluster(authority: &FakeAuthority) -> FakeMember {
     authority.member(|_, request| {
         let kind = |name: &str, verbs: &[&str]| {
@@ -63,7 +65,8 @@ fn cluster(authority: &FakeAuthority) -> FakeMember {
     })
 }
 
-/// Runs `line` with `FILE` holding `yaml`. Returns stdout, the result and the mutating requests.
+/// Runs the command `line`, replacing the word `FILE` with the path of a file that contains `yaml`.
+/// Returns stdout, the command's result and the write requests sent to the API.
 fn run(line: &str, yaml: &str) -> (String, CliResult, Vec<String>) {
     let dir = files(&[("all.yaml", yaml)]);
     let authority = FakeAuthority::new();

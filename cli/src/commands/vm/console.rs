@@ -38,7 +38,8 @@ pub(crate) struct ConsoleArgs {
 }
 
 impl ConsoleArgs {
-    /// The local admin socket supports only `--tail`, not interactive consoles.
+    /// Builds the `--local` request for recent console output. The agent's admin socket does not
+    /// support interactive consoles.
     pub(super) fn local_request(&self) -> LocalRequest {
         let tail = self.tail.unwrap_or(TAIL_DEFAULT);
         let bytes_max = u32::try_from(tail.0).unwrap_or(u32::MAX);
@@ -46,7 +47,8 @@ impl ConsoleArgs {
     }
 }
 
-/// Amount of console output printed when there is no terminal.
+/// Number of bytes of recent console output to print when an interactive console is unavailable and
+/// `--tail` is not given.
 const TAIL_DEFAULT: ByteCount = ByteCount(64 << 10);
 /// Ctrl-], which disconnects the console, as in telnet and virsh.
 const ESCAPE_BYTE: u8 = 0x1d;
@@ -130,7 +132,8 @@ pub(super) fn vnc(invocation: &Invocation, vm: &str, port: u16) -> CliResult {
     Ok(())
 }
 
-/// Reports a disconnect by the member, which always has a `reason`, as an error.
+/// Returns an error if the server closed the console connection. `reason` is the server's close
+/// reason, or `None` if the user disconnected.
 fn end(vm: &VmView, reason: Option<String>) -> CliResult {
     let Some(reason) = reason else { return Ok(()) };
     let why = if reason.is_empty() { "closed by the member" } else { &reason };
@@ -138,8 +141,8 @@ fn end(vm: &VmView, reason: Option<String>) -> CliResult {
         .hint(format!("check the VM with `novacron vm show {}`", vm.meta.name)))
 }
 
-/// Copies bytes in both directions until either side closes. Returns the member's reason if the
-/// member closed first.
+/// Relays bytes between the local terminal or VNC viewer and the WebSocket until either closes.
+/// Returns the close reason if the server closed first.
 fn splice(
     mut local: impl Read + AsFd,
     output: &mut impl Write,
@@ -169,7 +172,8 @@ fn splice(
     }
 }
 
-/// Blocks until either end is readable. Returns the readiness of each.
+/// Blocks until the local input or the console WebSocket is readable. Returns whether each is
+/// readable, in that order.
 fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> CliResult<(bool, bool)> {
     let mut fds = [PollFd::new(local, PollFlags::IN), PollFd::new(remote, PollFlags::IN)];
     match poll(&mut fds, None) {
@@ -180,7 +184,8 @@ fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> CliResult<(bool, bool)> {
     Ok((local, remote))
 }
 
-/// Unbuffered stdin that ends at [`ESCAPE_BYTE`].
+/// Unbuffered stdin reader that ends the console session when the user types Ctrl-]
+/// ([`ESCAPE_BYTE`]).
 struct TerminalInput<'a>(io::StdinLock<'a>);
 
 impl Read for TerminalInput<'_> {

@@ -32,7 +32,7 @@ pub(crate) enum DiskCommand {
     Attach {
         /// Name or ID of the VM
         vm: String,
-        /// Name of the disk in this VM
+        /// Name for the attached disk, unique within the VM
         name: Name,
         /// Set the disk size, such as 40GiB [default: the volume's size]
         #[arg(long, value_name = "SIZE", required_unless_present = "volume")]

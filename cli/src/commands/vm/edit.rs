@@ -143,7 +143,8 @@ pub(super) fn apply(
     }
 }
 
-/// Replaces a VM's spec, failing if the spec changed since it was `read`.
+/// Replaces a VM's spec. Fails if the stored spec no longer matches `read`, the copy that the
+/// caller fetched earlier.
 pub(super) fn replace(
     invocation: &Invocation,
     read: &JsonResponse<VmView>,
@@ -170,7 +171,8 @@ pub(super) fn replace(
     })
 }
 
-/// Sends a conditional update. Retries if the ETag changed only because of a status report.
+/// Updates a VM's spec, conditional on the VM's ETag. Status reports also change the ETag, so a
+/// mismatch is retried if the stored spec is unchanged.
 fn put(
     client: &Client,
     read: &JsonResponse<VmView>,
@@ -197,11 +199,13 @@ fn put(
     }
 }
 
-/// Attempts per update. Exceeds the number of status changes of a starting VM.
+/// Maximum number of attempts at a conditional spec update. Each VM status change can fail one
+/// attempt by changing the ETag, so the limit exceeds the number of status changes during a VM
+/// start.
 const TRIES_MAX: u32 = 8;
 
-/// Lists the `changes` that need a restart. The host's `reason` has the form `cpus: ..; disks: ..`
-/// and may cover earlier changes too.
+/// Formats the spec `changes` that take effect only after a VM restart. `reason` is the host's
+/// explanation per field, such as `cpus: ..; disks: ..`, and may also cover earlier edits.
 fn pending_restart(changes: &[SpecChange], reason: Option<&str>) -> String {
     let reasons: Vec<&str> = reason.map(|all| all.split("; ").collect()).unwrap_or_default();
     let why = |field: &str| {
@@ -266,7 +270,7 @@ impl EditorFile {
         let _ = fs::remove_file(&self.path);
     }
 
-    /// Keeps the file after an error and tells the user how to retry.
+    /// Adds a hint to `error` that tells the user where the edited spec is saved and how to retry.
     fn keep(&self, error: CliError) -> CliError {
         error.hint(self.retry_hint())
     }

@@ -16,12 +16,12 @@ use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 use crate::sanitize;
 
-/// A healthy agent responds immediately.
+/// Timeout for a response on the agent's admin socket. A healthy agent responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sends `requests` in order and prints the last response. All but the last must be stop requests;
-/// each is awaited until the VM is off.
+/// Sends `requests` to the local agent in order and prints the last response. Every request but the
+/// last must stop a VM; the next request is sent once that VM is off.
 pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalRequest]) -> CliResult {
     let (last, before) = requests.split_last().expect("every command sends at least one request");
     for request in before {

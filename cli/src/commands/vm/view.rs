@@ -159,7 +159,7 @@ fn replica_summary(invocation: &Invocation, replica: &ReplicaView) -> String {
     }
 }
 
-/// Formats a value with its hotplug maximum.
+/// Formats a VM's CPU count or memory size, followed by its hotplug limit if the two differ.
 fn with_maximum<T: Display + PartialEq>(now: T, max: Option<T>) -> String {
     match max.filter(|max| *max != now) {
         Some(max) => format!("{now} (hotplug up to {max})"),
@@ -235,14 +235,16 @@ pub(crate) fn change_table(changes: &[SpecChange]) -> Table {
     table
 }
 
-/// Formats a changed value, adding units to byte counts.
+/// Formats the old or new value of a changed spec field, adding a unit if the field is a byte
+/// count.
 fn value(field: &str, text: Option<&str>) -> Option<String> {
     let is_size = field.rsplit('/').next().is_some_and(|last| SIZES.contains(&last));
     let size = |text: &str| text.parse().ok().filter(|_| is_size).map(ByteCount);
     text.map(|text| size(text).map_or_else(|| text.to_owned(), |size| size.to_string()))
 }
 
-/// Renders each host's score, with its score components or rejection reasons below.
+/// Renders a table of each host's placement score, followed by the score's components or the
+/// reasons why the scheduler rejected the host.
 fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> String {
     let mut table = Table::new(&["HOST", ">SCORE", "DETAILS"]);
     for candidate in &explanation.hosts {
@@ -263,7 +265,8 @@ fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> S
     format!("{}{counts}{more}\n", invocation.output.table_or(&table, "no hosts have joined"))
 }
 
-/// Returns the details that the host's summary does not already contain.
+/// Lists a candidate host's placement score components and rejection reasons, omitting any that its
+/// summary line already mentions.
 fn reasons(candidate: &HostEvaluation) -> Vec<String> {
     let is_new = |text: &str| !candidate.summary.contains(text);
     let parts = candidate.parts.iter().filter(|part| is_new(&part.text));

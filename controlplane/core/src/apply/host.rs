@@ -22,7 +22,8 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("a host is added with a join token"))
     }
 
-    /// Changes only the cordon, because a host's labels come from its agent.
+    /// Cordons or uncordons a host. Labels in the update are ignored, because a host's labels come
+    /// from its agent.
     fn update(tx: &mut Transaction<'_>, _: &Host, new: &Manifest<Self>) -> ApplyResult {
         tx.set_cordon(new.id, new.spec.cordon.as_deref())?;
         Ok(Outcome::Stored(ResourceId::Host(new.id)))
@@ -134,7 +135,8 @@ impl Transaction<'_> {
         self.emit(EventKind::HostRemoved, ResourceId::Host(id), message);
     }
 
-    /// Increments and returns the generation of a host's desired set.
+    /// Marks a host's desired state as changed by incrementing its generation. Returns the new
+    /// generation.
     pub(crate) fn touch_host(&mut self, id: HostId) -> Generation {
         let generation = self.update_host(id, |status| {
             status.generation = status.generation.next();

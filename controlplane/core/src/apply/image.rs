@@ -1,4 +1,5 @@
-//! Image commands. The state has the metadata; the members' blob stores have the content.
+//! Applies image commands. Raft replicates only image metadata; each control-plane member keeps the
+//! image data in its blob store.
 
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{ImageId, MemberId};
@@ -34,8 +35,8 @@ impl Lifecycle for ImageSpec {
 }
 
 impl Transaction<'_> {
-    /// Imports an image. Importing it again under the same name only adds a holder, which repairs
-    /// an image whose only holder was lost before replication.
+    /// Imports an image. A repeated import under the same name only records that the receiving
+    /// member stores the data. This repairs an image whose only copy was lost before replication.
     pub(crate) fn import_image(&mut self, new: &NewImage) -> ApplyResult {
         let (id, operation) = (new.boot.image, new.operation);
         let spec = ImageSpec { boot: new.boot.clone(), size: new.size };

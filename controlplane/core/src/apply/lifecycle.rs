@@ -8,11 +8,13 @@ use crate::resources::event::EventKind;
 use crate::resources::{AnyManifest, Kind, ResourceId, registry};
 use crate::store::{Manifest, Metadata, Object};
 
-/// A kind's rules for the generic commands. The defaults suit a kind that is plain data.
+/// Defines how a resource kind is created, updated and deleted. The default methods only change the
+/// stored object and emit an event.
 ///
 /// `update` and `delete` run only if the object exists and has the expected generation.
 pub(crate) trait Lifecycle: Kind {
-    /// If set, all generic commands are rejected with this message.
+    /// If set, `Create`, `Update` and `Delete` commands for this resource kind are rejected with
+    /// this message.
     const UNSUPPORTED: Option<&str> = None;
 
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
@@ -37,7 +39,8 @@ impl Transaction<'_> {
         Ok(Outcome::Stored(S::resource_id(new.id)))
     }
 
-    /// Replaces an object's labels and spec, and emits `<kind>.updated`, unless they are equal.
+    /// Replaces an object's labels and spec and emits a `<kind>.updated` event. Has no effect if
+    /// both are unchanged.
     pub(crate) fn replace<S: Kind>(
         &mut self,
         old: &Object<S>,

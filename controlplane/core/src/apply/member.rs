@@ -59,7 +59,8 @@ impl State {
             };
             tx.set_role(id, role);
         }
-        // With fewer voters, a pending image import may now have a majority of holders.
+        // An image import completes when a majority of the voters store the image, so removing a
+        // voter may complete a pending import.
         let imports = tx.open_operations().filter_map(|operation| match operation.spec.subject {
             OperationSubject::Image(image) => Some(image),
             _ => None,
@@ -206,7 +207,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes `manifest` the only member, and a voter.
+    /// Replaces all control-plane members with a single Raft voter, described by `manifest`.
     pub(crate) fn set_only_member(&mut self, manifest: &NewMember) {
         self.resources.members.remove_where(|_| true);
         let mut member = self.new_object(manifest.clone());

@@ -24,7 +24,8 @@ impl Lifecycle for OperationSpec {
 }
 
 impl Transaction<'_> {
-    /// Starts an operation, which supersedes any open operation on the same subject.
+    /// Starts a long-running operation, and cancels any unfinished operation on the same VM, host
+    /// or image.
     pub(crate) fn begin_operation(
         &mut self,
         id: OperationId,
@@ -73,8 +74,8 @@ impl Transaction<'_> {
         self.prune_operations();
     }
 
-    /// Withdraws a VM's pending one-shot action, so that a reconnecting host does not run it after
-    /// it was reported as failed. Spec edits are persistent and stay.
+    /// Withdraws a VM's pending action, such as a reset, so that a reconnecting host does not run
+    /// it after the user was told that it failed. A pending spec edit is not withdrawn.
     fn drop_action(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let is_over = vm.status.seen.as_ref().is_some_and(|seen| seen.actions >= vm.status.actions);
@@ -85,7 +86,9 @@ impl Transaction<'_> {
         self.touch(id);
     }
 
-    /// Cancels an operation and restores the previous target, if the kind of operation allows it.
+    /// Cancels a running operation. A migration or drain stops, a VM being created or cloned is
+    /// deleted, and a VM being started returns to its previous power state. Other operations cannot
+    /// be cancelled.
     pub(crate) fn cancel_operation(&mut self, id: OperationId) -> ApplyResult {
         let operation = self.resources.operations.require(id)?;
         if !operation.is_open() {
@@ -143,8 +146,8 @@ impl Transaction<'_> {
                 }
                 self.end_operation(*id, OperationStatus::Failed { reason });
                 match (kind, subject) {
-                    // On an unreachable host the clone may have succeeded and be running, so it is
-                    // kept.
+                    // Delete a timed-out VM clone, unless its host is unreachable: there, the clone
+                    // may have succeeded and be running.
                     (OperationKind::CloneVm, OperationSubject::Vm(vm)) if self.is_reachable(vm) => {
                         self.retarget(vm, TargetState::Absent, StopMode::Force);
                     }
@@ -160,7 +163,7 @@ impl Transaction<'_> {
         self.vm(vm).and_then(|vm| vm.status.host).is_none_or(|host| self.is_connected(host))
     }
 
-    /// Deletes the operations that finished first, down to [`OPERATIONS_RETAINED`].
+    /// Deletes the oldest finished operations until at most [`OPERATIONS_RETAINED`] of them remain.
     fn prune_operations(&mut self) {
         while self.resources.operations.len() - self.open_operation_count() > OPERATIONS_RETAINED {
             let Some(oldest) = self.finished_operations().next().map(|it| it.meta.id) else {

@@ -32,7 +32,8 @@ impl Lifecycle for TokenSpec {
             }
             (None, None) => format!("{} use(s)", spec.uses),
         };
-        // Spent tokens stay until their slots are needed, so that joins get a precise error.
+        // Keep expired and used-up join tokens until the token limit is reached, so that a join
+        // with one gets a more precise error than "no such token".
         if tx.resources.tokens.len() >= TOKENS_MAX {
             let now = tx.clock;
             tx.resources.tokens.remove_where(|it| it.is_expired(now) || it.uses_left() == 0);

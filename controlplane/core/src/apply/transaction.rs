@@ -14,13 +14,14 @@ use crate::resources::{Kind, ResourceId};
 use crate::state::State;
 use crate::store::{Manifest, Metadata, Object};
 
-/// The state together with the actor of the log entry that is being applied.
+/// Mutable access to the cluster state while one Raft log entry is applied, with the user or node
+/// that issued the command.
 ///
 /// There is no rollback: a command must finish its checks before its first change.
 pub(crate) struct Transaction<'a> {
     state: &'a mut State,
     pub(crate) actor: &'a Actor,
-    /// Number of events that this entry has emitted so far.
+    /// Number of events emitted so far by the Raft log entry being applied.
     ordinal: u32,
 }
 
@@ -37,7 +38,8 @@ impl<'a> Transaction<'a> {
         message: impl Into<String>,
     ) {
         let mut message: String = message.into();
-        // Events are long-lived, and `format!` may allocate twice the needed capacity.
+        // Free the message's spare capacity, because events stay in memory for long and `format!`
+        // may allocate twice the needed size.
         message.shrink_to_fit();
         let (index, ordinal, at) = (self.applied, self.ordinal, self.clock);
         let (object, actor) = (object.into(), self.actor.clone());

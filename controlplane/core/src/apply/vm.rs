@@ -104,10 +104,10 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Sets a VM's target and gives it a new revision. Deleting an unplaced VM purges it
-    /// immediately.
+    /// Sets a VM's desired power state and marks the VM as changed for its agent. If the target is
+    /// deletion and the VM has no host, its record is removed immediately.
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
-        // A new target supersedes a migration in progress.
+        // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
         self.update_vm(id, |status| (status.target, status.stop_mode) = (target, stop_mode));
         self.touch(id);
@@ -137,8 +137,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Assigns an unplaced VM to a validated host. Returns the timestamp of the replica that it
-    /// starts from, if any.
+    /// Assigns an unplaced VM to a host that the caller has checked. If the VM starts from a disk
+    /// replica on that host, returns the replica's sync time.
     pub(crate) fn assign_host(&mut self, id: VmId, host_id: HostId) -> Option<String> {
         let copied_at = self.promote_replica(id, host_id);
         self.update_vm(id, |status| {
@@ -152,8 +152,9 @@ impl Transaction<'_> {
         copied_at
     }
 
-    /// Adopts a local override made on a host, unless the VM has a newer revision. Both cases emit
-    /// an event.
+    /// Makes a power state requested on the host with `--local` the VM's desired state, unless the
+    /// control plane has changed the VM since. Emits an event if the request is adopted or
+    /// overruled.
     pub(crate) fn adopt_override(
         &mut self,
         host_id: HostId,
@@ -180,7 +181,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Gives a VM a new revision in the desired sets of its host and of its migration peer.
+    /// Marks a VM's desired state as changed, so that it is sent to the VM's host and, during a
+    /// migration, to the other host involved.
     pub(crate) fn touch(&mut self, id: VmId) {
         let Some(mut hosts) = self.vm(id).map(Vm::hosts) else { return };
         let Some(revision) = hosts.next().map(|host| self.touch_host(host)) else { return };
@@ -193,13 +195,14 @@ impl Transaction<'_> {
         });
     }
 
-    /// Releases a VM's resources on a host and increments the generation of its desired set.
+    /// Releases a VM's reserved resources on a host and marks the host's desired state as changed.
     pub(crate) fn leave_host(&mut self, host_id: HostId, usage: ResourceUsage) {
         self.release(host_id, &usage);
         self.touch_host(host_id);
     }
 
-    /// Deletes a VM from the state and from its host's desired set.
+    /// Removes a VM's record from the cluster state and releases its host resources and disk
+    /// replicas.
     pub(crate) fn purge_vm(&mut self, id: VmId) {
         self.change_replicas(id, ReplicaSet::remove_all);
         self.release_leftovers(id);
@@ -213,7 +216,7 @@ impl Transaction<'_> {
     }
 }
 
-/// Turns the scheduler's reasons against `host`, if there are any, into a rejection.
+/// Rejects placing a VM on `host` if the scheduler found any `reasons` why the host is unsuitable.
 fn check_feasible(host: &Host, reasons: &[FilterReason]) -> Result<(), Rejection> {
     if reasons.is_empty() {
         return Ok(());

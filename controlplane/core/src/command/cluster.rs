@@ -26,11 +26,13 @@ pub enum ClusterCommand {
     Redeem(Redemption),
     /// Emits an event for a request that failed authentication or authorisation.
     RecordRejection { request: String, reason: String },
-    /// Emits an event for a backup. This entry is the last one in that backup.
+    /// Records a backup in the event log. This command is the last Raft log entry that the backup
+    /// includes.
     RecordBackup,
     /// Records since when each member has been unreachable, or `None` if it is reachable again.
     SetReachability { members: Vec<(MemberId, Option<Timestamp>)> },
-    /// Sets the outage after which the autopilot removes a member. `None` disables removal.
+    /// Sets how long a control-plane member may be unreachable before it is removed automatically.
+    /// `None` disables removal.
     SetAutopilot { remove_dead_after: Option<Millis> },
     /// Validates and audits a leadership transfer, which the Raft driver then performs.
     TransferLeadership { to: Option<MemberId> },

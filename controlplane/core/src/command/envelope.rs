@@ -9,10 +9,11 @@ use novacron_protocol::{Digest, RequestId, Timestamp};
 use super::Command;
 use crate::resources::actor::Actor;
 
-/// A command with its actor, timestamp and idempotency key.
+/// A Raft command with the user or node that issued it, its timestamp and its idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Envelope {
-    /// The value of [`Command::version`]. The leader of an older cluster rejects the command.
+    /// The cluster version that the command requires ([`Command::version`]). The leader rejects the
+    /// command if the cluster's version is older.
     pub version: Version,
     /// Wall-clock time of the proposing member.
     pub at: Timestamp,

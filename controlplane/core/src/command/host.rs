@@ -22,14 +22,15 @@ pub enum HostCommand {
     Uncordon { host: HostId },
     /// Cordons a host and migrates its VMs away, at most `parallel` at a time.
     Drain { host: HostId, reason: String, parallel: u32, operation: OperationId },
-    /// Ends a drain if it is complete or blocked.
+    /// Ends a host drain if all VMs have left the host or the remaining ones cannot migrate.
     EndDrain { host: HostId },
-    /// Records the changed VMs of an agent's report, and the `generation` that it has persisted.
+    /// Records the VM state changes that an agent reported, and the `generation` of its desired
+    /// state that the agent has persisted.
     Observe { host: HostId, generation: Generation, vms: Vec<ObservedVm> },
-    /// Records the changed replicas of an agent's report.
+    /// Records the disk replica status changes that an agent reported.
     ObserveReplicas { host: HostId, replicas: Vec<ObservedReplica> },
-    /// Moves VMs off a lost host, unless its desired set has changed since `generation`. A VM
-    /// without a destination is being deleted.
+    /// Moves VMs off a lost host, unless the host's desired state has changed since `generation`.
+    /// In `moves`, a VM that is being deleted has no destination host.
     FailOver { host: HostId, generation: Generation, moves: Vec<(VmId, Option<HostId>)> },
     /// Records an operator's confirmation that a host is off, which allows immediate failover.
     ConfirmDown { host: HostId, vms: FailoverScope },
@@ -37,11 +38,12 @@ pub enum HostCommand {
     RemoveLost { host: HostId },
     /// Re-registers a host that joined after the restored backup was taken.
     Adopt { host: HostId, inventory: HostInventory },
-    /// Imports VMs from a host's persisted desired set after a restore.
+    /// After a restore, imports VMs from the desired state that a host's agent has on disk.
     ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
     /// Imports the replicas that a host stores after a restore.
     ResyncReplicas { host: HostId, vms: Vec<VmId> },
-    /// Ends a resync, given the generation and all VMs of the host's persisted desired set.
+    /// Finishes importing a host's VMs after a restore. `generation` and `vms` describe the
+    /// complete desired state that the agent has on disk.
     FinishResync { host: HostId, generation: Generation, vms: Vec<VmId> },
     /// Audits a change to a volume. A `deleted` volume can no longer be attached.
     RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
@@ -75,8 +77,8 @@ impl HostCommand {
 /// The VMs that fail over from a host that is confirmed down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverScope {
-    /// Only VMs with `ha = restart`.
+    /// Fail over only VMs with `ha = restart`.
     Protected,
-    /// All VMs, even those that lose their disks.
+    /// Fail over all VMs, even those that have no replica and so lose their disk contents.
     All,
 }

@@ -16,15 +16,15 @@ use crate::state::State;
 
 /// Minimum number of voters after an automatic removal. Fewer voters tolerate no failure.
 const VOTERS_MIN: usize = 3;
-/// Grace period for a member that this leader has never seen. After a full outage, machines boot
-/// minutes apart.
+/// Minimum time before a new leader automatically removes a member that it has never heard from.
+/// After a cluster-wide outage, machines may boot minutes apart.
 const STARTUP_GRACE: Duration = Duration::from_secs(600);
 
 /// The leader's view of member reachability. `now` is monotonic time.
 #[derive(Debug, Clone)]
 pub struct Autopilot {
     timeout: Duration,
-    /// Start of this member's leadership.
+    /// Monotonic time at which this member became the Raft leader.
     since: Duration,
     last_seen: BTreeMap<MemberId, Duration>,
 }
@@ -41,7 +41,8 @@ impl Autopilot {
         self.last_seen.extend(active.map(|progress| (progress.member, now)));
     }
 
-    /// Returns the command to propose, if any. `at` is wall-clock time.
+    /// Returns a command that records member reachability or removes a dead member, if either is
+    /// needed. `at` is wall-clock time.
     pub fn reconcile(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
         let members: Vec<_> = state
             .members()
@@ -53,7 +54,8 @@ impl Autopilot {
         }
     }
 
-    /// The new `unreachable_since` of `member`, if it differs from the state.
+    /// Returns the new value for `member`'s `unreachable_since` if its reachability differs from
+    /// that in the replicated state.
     fn reachability_change(
         &self,
         now: Duration,

@@ -24,36 +24,41 @@ use crate::scheduler::drain::{self, DrainStep};
 use crate::scheduler::{self, failover};
 use crate::state::State;
 
-/// VMs per `Observe` command. With three strings of 1,024 bytes per VM this is 200 kB, below the
-/// command size limit.
+/// Maximum number of VM reports in one `Observe` command. A report has up to three strings of 1,024
+/// bytes, so a command takes about 200 kB, below the command size limit.
 const OBSERVATIONS_PER_COMMAND: usize = 64;
-/// Replicas per `ObserveReplicas` command. Each may carry an error of 512 bytes.
+/// Maximum number of replica reports in one `ObserveReplicas` command. Bounds the command's size,
+/// because each report may include a 512-byte error message.
 const REPLICAS_PER_COMMAND: usize = 256;
-/// Maximum placements per round, so that a burst of new VMs does not delay host reports.
+/// Maximum number of VMs placed per call to `reconcile`, so that a burst of new VMs does not delay
+/// the handling of host reports.
 const PLACEMENTS_PER_ROUND: usize = 256;
-/// Operations expired by one command.
+/// Maximum number of timed-out operations listed in one `Expire` command.
 const EXPIRIES_PER_COMMAND: usize = 1_000;
 
-/// Agent messages received during the current leadership, and the controllers that use them.
+/// The Raft leader's controller for hosts and VMs. Holds the latest agent reports received since
+/// this member became leader.
 #[derive(Debug, Default)]
 pub struct FleetController {
     liveness: HostLiveness,
     leases: LeaseIssuer,
     /// Time of the last message from any host.
     last_contact: Duration,
-    /// Start of the current period without a long gap in host messages.
+    /// Time at which host messages last resumed after all hosts had been silent, or else at which
+    /// this member became leader.
     contact_since: Duration,
-    /// The last `now` of [`Self::reconcile`].
+    /// Monotonic time of the latest call to [`Self::reconcile`].
     reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
     reports: BTreeMap<HostId, HostReport>,
-    /// Local overrides that have been proposed at least once.
+    /// Power state changes made on hosts with `--local` that have been proposed to Raft at least
+    /// once, by VM and revision.
     adopted: BTreeSet<(VmId, Generation)>,
-    /// Hosts whose latest report may differ from the state.
+    /// Hosts whose latest VM report may not be recorded in the replicated state yet.
     unsettled: BTreeSet<HostId>,
     /// The latest replica report of each host.
     replicas: BTreeMap<HostId, Vec<ObservedReplica>>,
-    /// Hosts that sent a replica report since the last round.
+    /// Hosts that have reported on their disk replicas since the last call to `reconcile`.
     new_replica_reports: BTreeSet<HostId>,
     replica_placer: ReplicaPlacer,
 }
@@ -91,7 +96,7 @@ impl FleetController {
         self.last_contact = now;
     }
 
-    /// The heartbeats that are waiting for a lease.
+    /// Returns the issuer that grants HA leases in response to host heartbeats.
     pub fn leases(&mut self) -> &mut LeaseIssuer {
         &mut self.leases
     }
@@ -115,7 +120,7 @@ impl FleetController {
         self.unsettled.insert(host);
     }
 
-    /// Records a host's report on all replicas in its desired set.
+    /// Records a host's report on all disk replicas that it sends or stores.
     pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
         self.handle_contact(now, host);
         self.replicas.insert(host, replicas);
@@ -155,10 +160,11 @@ impl FleetController {
         [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
     }
 
-    /// The time by which all leases of `host` have expired.
+    /// Returns the time by which all HA leases of `host` have expired, so that its VMs may fail
+    /// over.
     ///
-    /// The wait restarts after an outage of all hosts. Otherwise the first host to reconnect would
-    /// receive the VMs of all others.
+    /// The wait restarts when contact resumes after all hosts were unreachable. Otherwise, the VMs
+    /// of all other hosts would fail over to the first host that reconnects.
     fn lost_at(&self, host: HostId) -> Duration {
         self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
     }
@@ -198,8 +204,9 @@ impl FleetController {
         self.replicas.retain(|id, _| known(id));
     }
 
-    /// Proposes replica reports that differ from the state. All reports are rechecked periodically,
-    /// because a replica may be dropped and placed again without its host noticing.
+    /// Returns commands that record changes in the reported status of disk replicas. Old reports
+    /// are rechecked periodically, because the control plane may drop a replica and place it on the
+    /// same host again without triggering a new report.
     fn new_replicas(&mut self, now: Duration, state: &State) -> Vec<Command> {
         let mut hosts = std::mem::take(&mut self.new_replica_reports);
         if self.replica_placer.is_scan_due(now) {
@@ -228,7 +235,8 @@ impl FleetController {
         changed.collect()
     }
 
-    /// Proposes the local overrides that agents have reported.
+    /// Returns commands that record the VM starts and stops that operators requested on hosts with
+    /// `--local`.
     fn new_overrides(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         for (&host, report) in &self.reports {
@@ -236,8 +244,8 @@ impl FleetController {
                 let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;
                 };
-                // A current override is proposed until applied; a superseded one only once, for the
-                // audit log.
+                // Propose a `--local` power state change until it is applied. If a newer request
+                // has superseded it, propose it only once, for the audit log.
                 if self.adopted.insert((id, request.revision)) || vm.accepts_override(&request) {
                     commands.push(VmCommand::AdoptOverride { host, vm: id, request }.into());
                 }
@@ -250,7 +258,8 @@ impl FleetController {
     fn new_observations(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         self.unsettled.retain(|id| {
-            // Skip hosts that await resync: reports on unknown VMs would be proposed forever.
+            // Skip hosts whose VMs have not been re-imported since a restore. Their reports may
+            // concern unknown VMs and would be proposed forever.
             let host = state.host(*id).filter(|host| !host.status.needs_resync);
             let (Some(report), Some(host)) = (self.reports.get(id), host) else { return true };
             let updates: Vec<ObservedVm> =
@@ -270,7 +279,7 @@ impl FleetController {
     }
 }
 
-/// Whether applying `report` would change the state.
+/// Whether an agent's `report` on a VM would change the replicated state.
 fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     if let Some(host) = state.host(host).filter(|host| host.has_leftover(report.id)) {
         return host.confirms_leftover_removed(report);
@@ -279,7 +288,8 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     if vm.migration_event(host, report).is_some() {
         return true;
     }
-    // `apply` ignores such a report, so it would be proposed forever.
+    // The state machine ignores a report from a host that does not own the VM, or with a future
+    // revision. Treating it as a change would propose it forever.
     if vm.status.host != Some(host) || report.revision > vm.status.revision {
         return false;
     }
@@ -290,8 +300,8 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
 
 /// Places unplaced VMs by priority, then by age, and reserves the chosen capacity in `plan`.
 fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
-    // Free capacity only shrinks within a round, so skip VMs at least as large as one that did not
-    // fit.
+    // Free host capacity only shrinks during this pass, so once a VM fits on no host, skip all VMs
+    // that need at least as much.
     let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
         // A VM with a replica reuses the replica's disk space, so it may fit where others do not.
@@ -313,7 +323,8 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
     waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
 }
 
-/// Whether a host that cannot take `known` cannot take `vm` either.
+/// Whether `vm` needs at least the resources of the VM `known`, so that any host unsuitable for
+/// `known` is also unsuitable for `vm`.
 fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
     fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
         vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
@@ -334,7 +345,8 @@ fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
         || state.hosts().any(|host| host.has_leftover(vm.meta.id))
 }
 
-/// Proposes the next migrations of each drain, or its end.
+/// Returns commands that start the next migrations of each host drain, or end a drain that is
+/// complete or blocked.
 fn drains(state: &State, at: Timestamp) -> Vec<Command> {
     let mut commands = Vec::new();
     for host in state.hosts() {

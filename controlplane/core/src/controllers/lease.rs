@@ -21,15 +21,18 @@ use novacron_protocol::{Generation, HostId, Millis};
 use crate::resources::host::Host;
 use crate::state::State;
 
-/// Heartbeats that await a lease. The caller confirms leadership whenever
-/// [`LeaseIssuer::poll_confirmation`] returns true.
+/// Grants HA leases in response to host heartbeats. The caller must confirm its Raft leadership
+/// with a quorum whenever [`LeaseIssuer::poll_confirmation`] returns true.
 #[derive(Debug, Default)]
 pub struct LeaseIssuer {
-    /// The newest heartbeat of each host that no confirmation covers yet.
+    /// Each host's newest heartbeat that is waiting for the next Raft leadership confirmation to
+    /// start.
     waiting: BTreeMap<HostId, PendingHeartbeat>,
-    /// Heartbeats covered by the leadership confirmation in progress.
+    /// Host heartbeats that arrived before the current Raft leadership confirmation started, and
+    /// can be answered once it succeeds.
     confirming: Option<BTreeMap<HostId, PendingHeartbeat>>,
-    /// Hosts with a pending failover, and the generation at which it was proposed.
+    /// Hosts that get no lease because a failover is pending, each with the generation of its
+    /// desired state when the failover was proposed.
     suspended: BTreeMap<HostId, Generation>,
 }
 
@@ -44,7 +47,8 @@ struct PendingHeartbeat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseGrant {
     pub host: HostId,
-    /// The only session on which the lease may be sent.
+    /// The agent connection on which the heartbeat arrived. The lease must not be sent on any other
+    /// connection.
     pub session: u64,
     pub sent: Millis,
 }
@@ -73,7 +77,8 @@ impl LeaseIssuer {
         self.settle(state);
         let beats = self.confirming.take().unwrap_or_default();
         let is_eligible = |(id, beat): &(HostId, PendingHeartbeat)| {
-            // A host must be recorded as connected first, because until then its VMs may fail over.
+            // Grant a lease only once the replicated state shows the host as connected, because
+            // until then its VMs may fail over.
             let is_known =
                 |host: &Host| beat.generation >= host.status.fence && host.is_connected();
             let known = state.host(*id).is_some_and(is_known);
@@ -88,12 +93,14 @@ impl LeaseIssuer {
         beats.into_iter().filter(is_eligible).map(grant).collect()
     }
 
-    /// Drops the heartbeats of a failed confirmation. The agents will send new ones.
+    /// Drops the host heartbeats for which Raft leadership could not be confirmed, without granting
+    /// leases. The agents will send new heartbeats.
     pub fn handle_unconfirmed(&mut self) {
         self.confirming = None;
     }
 
-    /// Withholds leases from `host` until its desired set is newer than `generation`.
+    /// Withholds HA leases from `host` while its failover is pending, which lasts until the host's
+    /// desired state advances past `generation`.
     pub(crate) fn suspend(&mut self, host: HostId, generation: Generation) {
         self.suspended.insert(host, generation);
     }
@@ -103,7 +110,8 @@ impl LeaseIssuer {
         self.suspended.contains_key(&host)
     }
 
-    /// Lifts the suspension of hosts whose failover has been decided.
+    /// Allows HA leases again for hosts whose proposed failover has been applied or can no longer
+    /// apply.
     pub(crate) fn settle(&mut self, state: &State) {
         self.suspended.retain(|id, generation| {
             state.host(*id).is_some_and(|host| host.status.generation <= *generation)

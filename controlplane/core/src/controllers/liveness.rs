@@ -15,7 +15,7 @@ use crate::state::State;
 #[derive(Debug, Clone, Default)]
 pub struct HostLiveness {
     timeout: Duration,
-    /// Start of this member's leadership.
+    /// Monotonic time at which this member became the Raft leader.
     since: Duration,
     seen_at: BTreeMap<HostId, Duration>,
 }
@@ -53,7 +53,7 @@ impl HostLiveness {
         connected.map(|host| self.last_seen(host.meta.id) + self.timeout).min()
     }
 
-    /// Forgets hosts that are no longer in the state.
+    /// Stops tracking hosts that have been removed from the cluster.
     pub fn retain_known(&mut self, state: &State) {
         self.seen_at.retain(|id, _| state.host(*id).is_some());
     }

@@ -9,8 +9,8 @@ use novacron_protocol::{LogIndex, MemberId};
 use crate::resources::member::{Member, MemberRole};
 use crate::state::State;
 
-/// Maximum lag, in log entries, at which a learner is promoted. It can catch up within one
-/// heartbeat.
+/// Maximum number of log entries by which a Raft learner may lag and still be promoted to voter. A
+/// learner can close such a gap within one heartbeat.
 const CAUGHT_UP_WITHIN: u64 = 100;
 
 /// The next change to the Raft group.
@@ -39,19 +39,20 @@ pub struct MemberProgress {
     pub is_active: bool,
 }
 
-/// The next step for the leader `own` of the Raft group `group`.
+/// Returns the next membership change for the Raft leader to make, if any. `own` is the leader's
+/// id, and `group` has each member's replication progress.
 pub fn next_step(state: &State, own: MemberId, group: &[MemberProgress]) -> Option<MembershipStep> {
     let group = RaftGroup { own, members: group };
     let unknown = group.members.iter().map(|progress| progress.member);
-    // A member may be deleted from the state while the entry that adds it to the group is in
-    // flight.
+    // Remove Raft peers that have no member record. This happens if a member is deleted while the
+    // configuration change that adds it is in flight.
     let unknown = unknown.filter(|id| *id != own && state.member(*id).is_none());
     let mut unknown = unknown.filter_map(|id| group.removal(id));
     unknown.next().or_else(|| state.members().find_map(|member| group.step(state, member)))
 }
 
-/// The best target for a leadership transfer from `own`: the active, remaining voter with the
-/// longest log.
+/// Chooses the member to which the leader `own` should transfer leadership: the reachable voter
+/// with the longest log that is not leaving the cluster.
 pub fn successor(state: &State, own: MemberId, group: &[MemberProgress]) -> Option<MemberId> {
     let stays = |id| state.member(id).is_some_and(|member| member.status.role == MemberRole::Voter);
     let candidates = group.iter().filter(|progress| progress.votes && progress.is_active);
@@ -73,8 +74,9 @@ impl RaftGroup<'_> {
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
             }
-            // The replaced member was the leader and had no successor until this member became a
-            // voter.
+            // Remove the member that this voter replaces, if it is still in the Raft group. This
+            // happens when the old member was the leader and had no other voter to transfer
+            // leadership to.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
             (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,
@@ -144,7 +146,8 @@ impl RaftGroup<'_> {
     }
 }
 
-/// Whether a learner can be promoted. An unreachable one would only enlarge the quorum.
+/// Whether a Raft learner is reachable and current enough to become a voter. An unreachable voter
+/// would enlarge the quorum without contributing to it.
 fn has_caught_up(state: &State, progress: &MemberProgress) -> bool {
     #[cfg(feature = "planted")]
     if novacron_protocol::planted::is_injected(

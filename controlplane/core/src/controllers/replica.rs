@@ -13,13 +13,14 @@ use crate::resources::vm::Vm;
 use crate::scheduler;
 use crate::state::State;
 
-/// Places replicas, and moves them off hosts that stay unavailable. The grace period avoids a full
-/// transfer after a host reboot.
+/// Chooses hosts for VM disk replicas. A replica moves off an unavailable host only after a grace
+/// period, so that a host reboot does not cause a full disk copy.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaPlacer {
     since: BTreeMap<HostId, Duration>,
     next_scan: Duration,
-    /// The last VM considered. The next round continues after it.
+    /// The last VM for which replica placement was attempted. The next scan resumes after it, so
+    /// that no VM is starved.
     tried: Option<VmId>,
 }
 
@@ -27,7 +28,7 @@ pub(crate) struct ReplicaPlacer {
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Interval between scans of all replicated VMs, of which there may be 50,000.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum replica placements attempted per round.
+/// Maximum number of replica placements attempted in one scan of the replicated VMs.
 const PER_ROUND: usize = 64;
 
 impl ReplicaPlacer {
@@ -47,7 +48,8 @@ impl ReplicaPlacer {
             .replicated()
             .filter(|vm| self.is_due(now, plan, vm))
             .partition(|vm| Some(vm.meta.id) <= self.tried);
-        // Bound the attempts, because a failed search costs as much as a successful one.
+        // Limit placement attempts rather than successes, because a failed search for a host costs
+        // as much as a successful one.
         let due: Vec<Vm> = after.into_iter().chain(before).take(PER_ROUND).cloned().collect();
         self.tried = due.last().map(|vm| vm.meta.id);
         let place = |vm: Vm| {

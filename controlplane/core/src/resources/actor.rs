@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The user or node that issued a command.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 pub enum Actor {
-    /// A controller on the leader.
+    /// The control plane itself, acting through a controller on the Raft leader.
     System,
     User {
         id: UserId,

@@ -13,11 +13,11 @@ use crate::resources::actor::Actor;
 use crate::resources::{ResourceId, ResourceKind};
 use crate::store::queue::Queue;
 
-/// A change to the cluster, with its subject and its actor.
+/// A logged change to the cluster, with the affected resource and the user or node that caused it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Index of the log entry that caused the event. Readers resume after the last index that they
-    /// received completely.
+    /// Index of the Raft log entry that caused the event. One entry can cause several events, so a
+    /// client resumes after the last index for which it received all events.
     pub index: LogIndex,
     /// Position among the events of the same log entry, from 0.
     pub ordinal: u32,
@@ -169,17 +169,18 @@ pub enum EventScope {
     Audit,
 }
 
-/// The latest [`EVENTS_RETAINED`] user actions, and as many other events.
+/// The cluster's event log. Keeps the latest [`EVENTS_RETAINED`] user actions and, separately, the
+/// same number of other events.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventLog {
-    /// System events first, user actions second.
+    /// Two ring buffers: index 0 holds system events and index 1 holds user actions.
     rings: [EventRing; 2],
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct EventRing {
     events: Queue<Event>,
-    /// Events up to and including this index may have been evicted.
+    /// Events up to and including this Raft log index may have been evicted from the ring buffer.
     evicted: LogIndex,
 }
 
@@ -213,8 +214,9 @@ impl EventLog {
         Ok(merged(self.rings(scope), index.next()))
     }
 
-    /// The index to pass to [`Self::after`] for the latest `count` events. It is rounded to whole
-    /// log entries and excludes evicted ranges.
+    /// Returns the log index to pass to [`Self::after`] to read the latest `count` events. The read
+    /// may return more, because the events of one log entry are never split, or fewer if older
+    /// events were evicted.
     pub fn before_newest(&self, scope: EventScope, count: usize) -> LogIndex {
         let indexes = |ring: &EventRing| -> Vec<LogIndex> {
             ring.events.iter().rev().take(count).map(|event| event.index).collect()
@@ -263,13 +265,14 @@ impl Event {
     fn is_user_action(&self) -> bool {
         match self.kind {
             EventKind::AccessRefused => false,
-            // An operator runs these locally on a member or host, without API credentials.
+            // These events count as user actions although they have no API user, because an
+            // operator triggers them locally on a member or host.
             EventKind::ClusterInitialised
             | EventKind::ClusterRecovered
             | EventKind::ClusterRestored
             | EventKind::VmOverridden => true,
             _ => match self.actor {
-                // A join uses a token that a user issued.
+                // A join counts as a user action, because a user issued the join token.
                 Actor::User { .. } | Actor::Token(_) | Actor::Unknown { .. } => true,
                 Actor::System | Actor::Host(_) | Actor::Member(_) => false,
             },

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
 
-/// A hypervisor host. Its labels are those of its inventory.
+/// A hypervisor host. Its labels are copied from the inventory that its agent reports.
 pub type Host = Object<HostSpec>;
 
 /// The settings of a host that operators control.
@@ -41,21 +41,25 @@ pub struct HostStatus {
     pub inventory: Option<HostInventory>,
     pub connectivity: Connectivity,
     pub connectivity_since: Timestamp,
-    /// Generation of the host's desired set. It increases with every change to the set.
+    /// Version number of the desired state sent to this host's agent. It increases with every
+    /// change.
     pub generation: Generation,
-    /// The newest generation that the agent has persisted.
+    /// The newest generation of the host's desired state that its agent has persisted.
     pub accepted: Generation,
-    /// The oldest generation that gets a lease. Older sets may list VMs that now run elsewhere.
+    /// The oldest generation of desired state with which the agent may obtain an HA lease. Older
+    /// generations may list VMs that now run elsewhere.
     pub fence: Generation,
     /// Whether an operator confirmed the host down and allowed failover of VMs without `ha` too.
     pub given_up: bool,
     /// Old copies of VMs that failed over, which the agent must stop or remove.
     pub leftovers: Vec<DesiredVm>,
-    /// BLAKE3 hash of the public key used to join. `None` if the join was lost in a restore.
+    /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
+    /// from a backup that predates the join.
     pub key: Option<Digest>,
     /// Resources reserved for the host's VMs and replicas.
     pub allocated: ResourceUsage,
-    /// Whether the host must report its VMs after a restore before it gets a desired set.
+    /// Whether the host has yet to report its VMs after a control-plane restore. It receives no
+    /// desired state until then.
     pub needs_resync: bool,
     pub drain: Option<Drain>,
     /// Deleted volumes that the inventory still lists. They cannot be attached.
@@ -82,11 +86,12 @@ impl Default for HostStatus {
     }
 }
 
-/// A drain in progress.
+/// A host drain in progress, which migrates all VMs off the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub operation: OperationId,
-    /// Maximum number of concurrent migrations, or 0 to adapt it to their duration.
+    /// Maximum number of concurrent migrations. With 0, the limit is chosen automatically from how
+    /// long migrations take.
     pub parallel: u32,
     /// The first migration failure of this drain.
     pub failure: Option<String>,
@@ -102,7 +107,8 @@ pub struct ResourceUsage {
     pub disk: ByteCount,
     /// Disk space by storage pool.
     pub pools: BTreeMap<Name, ByteCount>,
-    /// Encoded size in the host's desired set, which must fit in one frame.
+    /// Bytes that the VMs occupy in the desired-state message to the host's agent, which must fit
+    /// in one protocol frame.
     pub desired_set_bytes: ByteCount,
 }
 
@@ -142,8 +148,9 @@ impl Host {
         (!names.is_empty()).then(|| format!("{} volume(s): {}", volumes.len(), names.join(", ")))
     }
 
-    /// Free space in `pool`, or in the default disk directory, after `used` and the detached
-    /// volumes. Volumes that `spec` attaches count as free. A missing pool has no space.
+    /// Returns the free space in `pool`, or in the default disk directory if `None`: the capacity
+    /// minus `used` and minus detached volumes. Volumes that `spec` attaches are not subtracted.
+    /// Returns zero if the host has no such pool.
     pub fn free_disk(
         &self,
         pool: Option<&Name>,
@@ -171,12 +178,12 @@ impl Host {
         self.disk_capacity(pool).is_some_and(|capacity| capacity.file_system == file_system)
     }
 
-    /// Whether an old copy of `vm` is still to be removed here.
+    /// Whether this host still has an old copy of `vm` from before a failover.
     pub fn has_leftover(&self, vm: VmId) -> bool {
         self.leftover(vm).is_some()
     }
 
-    /// Whether `report` confirms the removal of a leftover.
+    /// Whether `report` confirms that the agent has removed the old copy of a VM that failed over.
     pub(crate) fn confirms_leftover_removed(&self, report: &ObservedVm) -> bool {
         self.leftover(report.id)
             .is_some_and(|left| report.state == VmState::Absent && report.revision >= left.revision)

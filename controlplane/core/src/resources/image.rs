@@ -15,7 +15,7 @@ pub type Image = Object<ImageSpec>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSpec {
     pub boot: ImageBoot,
-    /// Uncompressed size of all blobs.
+    /// Total uncompressed size of the image's blobs.
     pub size: ByteCount,
 }
 

@@ -19,7 +19,7 @@ pub struct MemberSpec {
     pub key: Digest,
 }
 
-/// A member's position in the Raft group.
+/// A control-plane member's Raft role and reachability.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub role: MemberRole,

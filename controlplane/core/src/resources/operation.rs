@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::resources::actor::Actor;
 use crate::store::{Object, Spec};
 
-/// Time after which an open operation fails. The desired state that it set remains. Long enough to
-/// fetch a 2 GiB image at 20 Mbit/s.
+/// Default time after which an unfinished operation fails; long enough to fetch a 2 GiB image at 20
+/// Mbit/s. A timeout does not revert the requested change to the desired state.
 pub const OPERATION_TIMEOUT: Millis = Millis(15 * 60 * 1000);
 
 /// Time after which a migration or clone is aborted. Long enough for 1 TiB at 100 Mbit/s.
@@ -27,7 +27,8 @@ pub type Operation = Object<OperationSpec>;
 pub struct OperationSpec {
     pub kind: OperationKind,
     pub subject: OperationSubject,
-    /// The VM's target before this operation. `None` for a new VM or another kind of subject.
+    /// The VM's desired power state before this operation. `None` for a new VM, and for operations
+    /// on hosts and images.
     pub previous_target: Option<TargetState>,
     pub actor: Actor,
     pub deadline: Timestamp,
@@ -53,7 +54,7 @@ impl Spec for OperationSpec {
 /// The secondary indexes of operations.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperationKey {
-    /// The log entry that finished the operation.
+    /// Indexes a finished operation by the Raft log index at which it ended.
     Finished(LogIndex),
     Open,
     OpenOn(OperationSubject),

@@ -3,20 +3,22 @@
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// The latest restore or recovery. Changes made after the restored state are re-imported from the
-/// agents.
+/// Record of the latest restore from backup or recovery from quorum loss. Changes missing from the
+/// restored state are re-imported from the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreInfo {
     pub at: Timestamp,
     /// Index of the last log entry that was restored.
     pub from: LogIndex,
-    /// Members with lower ids belong to the lost cluster and are rejected.
+    /// Lowest valid member id. Members with lower ids belong to the cluster from before the restore
+    /// and are rejected.
     pub first_member: MemberId,
 }
 
 impl RestoreInfo {
-    /// The value at which migration and one-shot action counters resume: seconds since 1970. Agents
-    /// store results by number, so numbers must not repeat.
+    /// Returns the value at which each VM's migration and action counters resume after the restore:
+    /// the restore time in seconds since 1970. Agents store results by counter value, so earlier
+    /// values must not be reused.
     pub(crate) fn attempts(&self) -> u32 {
         u32::try_from(self.at.0 / 1000).unwrap_or(u32::MAX)
     }

@@ -18,7 +18,7 @@ pub struct TokenSpec {
     /// BLAKE3 hash of the token's secret.
     pub secret: Digest,
     pub expires_at: Timestamp,
-    /// Maximum number of joins.
+    /// Maximum number of nodes that may join with this token.
     pub uses: u32,
     /// The member that the joining member replaces.
     pub replaces: Option<MemberId>,
@@ -26,10 +26,10 @@ pub struct TokenSpec {
     pub host: Option<HostId>,
 }
 
-/// The usage of a token.
+/// Tracks how often a join token has been used.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenStatus {
-    /// Number of joins so far.
+    /// Number of nodes that have joined with this token.
     pub used: u32,
 }
 

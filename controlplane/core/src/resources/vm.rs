@@ -50,20 +50,22 @@ impl Spec for VmSpec {
 /// The secondary indexes of VMs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VmKey {
-    /// See [`Vm::indexed_state`].
+    /// Indexes VMs by their last reported state; see [`Vm::indexed_state`].
     State(Option<VmState>),
-    /// The assigned host or the migration peer.
+    /// Indexes VMs by host. A migrating VM is listed under both its source and its destination.
     Host(HostId),
     Unplaced,
     Replicated,
     ReplicaHost(HostId),
-    /// An explicitly configured address. Adopted VMs may share one.
+    /// Indexes VMs by explicitly configured MAC address. Not unique, because adopted libvirt
+    /// domains may share an address.
     MacAddress(MacAddress),
-    /// The name without its trailing number: `web-12` and `web-13` are siblings.
+    /// Indexes VMs by name without the trailing number, so that `web-12` and `web-13` are grouped
+    /// under `web`.
     NameStem(Arc<str>),
 }
 
-/// Builds the manifest of a VM, whose metadata repeats the labels of its spec.
+/// Builds a VM's manifest, copying the labels from the spec into the resource metadata.
 pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSpec> {
     Manifest { labels: spec.labels.clone(), ..Manifest::new(id, name.clone(), spec.clone()) }
 }
@@ -76,37 +78,41 @@ pub struct StoredVmStatus {
     pub boot: Option<ImageBoot>,
     /// The image in the CD-ROM drive.
     pub iso: Option<ImageBoot>,
-    /// Upper bound on the size of the VM's entry in a desired set. It is stored because measuring
-    /// encodes the spec, and the scheduler needs it for every candidate host.
+    /// Upper bound on the bytes that this VM adds to its host's desired-state message. Cached
+    /// because computing it requires encoding the spec, and the scheduler needs it for every
+    /// candidate host.
     pub entry_bytes: ByteCount,
     /// The power state that the agent must reach.
     pub target: TargetState,
     pub stop_mode: StopMode,
     /// Number of restarts requested so far.
     pub restarts: u32,
-    /// Number of one-shot actions requested so far.
+    /// Number of one-shot actions, such as resets and snapshots, requested for this VM so far.
     pub actions: u32,
-    /// The latest one-shot action, until another request supersedes it.
+    /// The VM's latest one-shot action, such as a reset or snapshot. Kept until another request
+    /// supersedes it.
     pub action: Option<OneShotKind>,
     /// The assigned host, or `None` while the VM is unplaced.
     pub host: Option<HostId>,
-    /// Generation of the host's desired set at which this VM's entry last changed.
+    /// Version of this VM's desired state: the generation of its host's desired state in which the
+    /// VM last changed.
     pub revision: Generation,
-    /// First generation of the host's desired set that requires a lease for this VM. An agent with
-    /// an older set may not enforce it.
+    /// First generation of the host's desired state in which this VM requires an HA lease. An agent
+    /// with an older generation might keep the VM running after the lease expires.
     pub lease_generation: Generation,
     /// The agent's latest report, if any.
     pub seen: Option<VmReport>,
-    /// The last revision that changed the guest's virtual hardware.
+    /// The VM's `revision` at the last spec edit that changed its virtual hardware.
     pub hardware_revision: Generation,
-    /// Memory that stays reserved after the spec was reduced, until the guest releases it.
-    /// Otherwise zero.
+    /// The VM's previous memory size, which stays reserved on the host after a reduction until the
+    /// guest releases the memory. Zero if no reduction is pending.
     pub held_memory: ByteCount,
     /// Number of migrations started, including aborted ones.
     pub attempts: u32,
     /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
-    /// The source from which the disks are being created. `Image` once they exist.
+    /// Source of the VM's initial disk contents: its image, another VM or a replica. Reset to
+    /// `Image` once the disks exist.
     pub origin: DiskOrigin,
     /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
@@ -232,7 +238,8 @@ impl Vm {
         }
     }
 
-    /// Whether a local override is still current: the VM has not changed since, or been deleted.
+    /// Whether a power state requested on the host with `--local` still applies: the control plane
+    /// has neither changed nor deleted the VM since.
     pub(crate) fn accepts_override(&self, request: &LocalOverride) -> bool {
         request.revision == self.status.revision && self.status.target != TargetState::Absent
     }
@@ -252,12 +259,12 @@ impl Vm {
             .is_some_and(|seen| seen.defined < self.status.hardware_revision)
     }
 
-    /// Whether the guest uses no more memory than its spec: it was defined from that spec, or it
-    /// stays stopped.
+    /// Whether the guest can no longer use more memory than its current spec allows, because its
+    /// domain was defined from that spec or the VM is stopped and will stay so.
     pub(crate) fn has_released_memory(&self) -> bool {
         let Some(seen) = &self.status.seen else { return false };
         let is_off = matches!(seen.state, VmState::Stopped | VmState::Absent);
-        // A VM that is starting may still use its previous spec.
+        // A stopped VM that is about to start may still boot with its previous, larger memory size.
         let stays_off = is_off
             && self.status.target != TargetState::Running
             && seen.revision >= self.status.hardware_revision;
@@ -271,7 +278,8 @@ impl Vm {
         seen.map_or("", |seen| &seen.action_failure)
     }
 
-    /// Whether the latest one-shot action applies a spec edit to the existing domain.
+    /// Whether the latest action requested for the VM is a `LiveUpdate`, which applies a spec edit
+    /// to the existing libvirt domain.
     pub(crate) fn is_updating_live(&self) -> bool {
         matches!(self.status.action, Some(OneShotKind::LiveUpdate { .. }))
     }
@@ -298,7 +306,7 @@ impl Vm {
         }
     }
 
-    /// The assigned host and the migration peer.
+    /// Returns the VM's assigned host and, during a migration, the other host involved.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
         self.status
             .host
@@ -358,7 +366,8 @@ impl Vm {
             || !self.spec.disks.is_empty()
     }
 
-    /// The index key that this VM shares with its siblings.
+    /// Returns the index key shared by VMs whose names differ only in a trailing number, such as
+    /// `web-1` and `web-2`.
     pub(crate) fn sibling_key(&self) -> VmKey {
         let stem = self.meta.name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
         VmKey::NameStem(stem.trim_end_matches('-').into())
@@ -369,7 +378,8 @@ impl Vm {
         self.spec.disks.iter().filter_map(|disk| disk.volume)
     }
 
-    /// The VM's entry in its host's desired set, ignoring any migration.
+    /// Builds the desired state of this VM that is sent to its host's agent, as if the VM were not
+    /// migrating.
     pub(crate) fn desired(&self) -> DesiredVm {
         DesiredVm {
             id: self.meta.id,

@@ -44,11 +44,13 @@ pub enum DrainStep {
 
 /// Value of [`Drain::parallel`] that adapts concurrency to the duration of recent migrations.
 pub const ADAPTIVE_PARALLELISM: u32 = 0;
-/// Number of recent migrations whose duration determines the concurrency.
+/// Number of recent migrations whose durations determine how many VMs a host drain migrates at
+/// once.
 const DURATION_SAMPLES: usize = 3;
-/// Number of finished operations searched for those migrations.
+/// Maximum number of finished operations searched to find a host drain's most recent migrations.
 const OPERATIONS_SCANNED: usize = 256;
-/// Length of the suffix of an operation id that identifies the drained host.
+/// Number of trailing bytes in a migration's operation id that identify the host whose drain
+/// started the migration.
 const TAG_BYTES: usize = 4;
 /// Maximum number of VMs listed in the message of a blocked drain.
 const NAMED_MAX: usize = 5;
@@ -59,7 +61,8 @@ pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a V
     let mut planned = state.clone();
     let cloned: BTreeSet<VmId> = state.vms_on(host.meta.id).filter_map(Vm::source).collect();
     let mut vms: Vec<&Vm> = state.vms_on(host.meta.id).collect();
-    // Running VMs go first, and large VMs before small ones fragment the free capacity.
+    // Migrate running VMs first, then order by priority. Within a priority, migrate large VMs
+    // first, so that small ones do not fragment the destinations' free capacity.
     vms.sort_by_key(|vm| {
         let runs = vm.readiness(&state.observed(vm)) == MigrationReadiness::Running;
         (Reverse(runs), Reverse(vm.spec.priority), Reverse(vm.spec.memory_limit()), vm.meta.id)

@@ -19,11 +19,11 @@ use crate::state::State;
 /// Maximum VMs per failover command, which keeps it far below the command size limit.
 const MOVES_MAX: usize = 256;
 
-/// VMs with their destinations. `None` means that the VM is being deleted.
+/// VMs to fail over, each with its destination host, or with `None` if the VM is being deleted.
 pub type FailoverMoves = Vec<(VmId, Option<HostId>)>;
 
-/// Plans the failover of the `lost` hosts, and reserves the chosen capacity in `plan`. VMs are
-/// served by priority across all hosts, then by age.
+/// Plans the failover of the VMs on the `lost` hosts, and reserves capacity on their destinations
+/// in `plan`. VMs of all lost hosts are placed in order of priority, then age.
 pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves> {
     let off_on = |host: &Host| -> Vec<Vm> {
         let is_there = |vm: &&Vm| plan.is_sole_owner(host.meta.id, vm);
@@ -46,7 +46,8 @@ pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves
     all
 }
 
-/// The move for one VM of a lost `host`, or `None` if the VM stays.
+/// Chooses the failover destination for one VM of a lost `host`. Returns `None` if the VM stays
+/// assigned to that host.
 fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostId>)> {
     match vm.status.target {
         TargetState::Absent => Some((vm.meta.id, None)),
@@ -56,13 +57,14 @@ fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostI
             plan.assume_placed(vm.meta.id, to);
             Some((vm.meta.id, Some(to)))
         }
-        // A paused VM has lost its memory and is not restarted.
+        // Stopped, paused and non-HA VMs do not fail over. A paused VM cannot resume elsewhere,
+        // because its memory was lost with the host.
         TargetState::Running | TargetState::Paused | TargetState::Stopped => None,
     }
 }
 
-/// Whether `vm` is certain not to run: its host is confirmed down, or acknowledged that the VM
-/// needs a lease.
+/// Whether `vm` has certainly stopped on its lost `host`: either an operator confirmed the host
+/// down, or the host had acknowledged that it must stop the VM when its HA lease expires.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
     host.status.connectivity == Connectivity::Down
         || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)

@@ -14,9 +14,10 @@ use crate::store::queue::Queue;
 pub(crate) struct RequestLog {
     /// Request id, fingerprint and result, oldest first.
     responses: Queue<(RequestId, Digest, ApplyResult)>,
-    /// Number of responses popped from the queue.
+    /// Total number of cached results evicted from the front of `responses`.
     evicted: usize,
-    /// Each request's position in the queue, plus `evicted`. Ids compare faster as integers.
+    /// Maps each request id to its index in `responses` plus `evicted`, so that evictions need no
+    /// renumbering. Ids are stored as integers, which compare faster than UUIDs.
     positions: OrdMap<u128, usize>,
 }
 

@@ -14,7 +14,7 @@ use crate::resources::vm::{Vm, VmKey};
 pub enum VmFilter<'a> {
     Host(HostId),
     Label(&'a str, &'a str),
-    /// Matches [`Vm::indexed_state`].
+    /// Selects VMs by their last reported state, as given by [`Vm::indexed_state`].
     State(Option<VmState>),
     /// The VM's host is disconnected.
     Unreachable,
@@ -22,7 +22,8 @@ pub enum VmFilter<'a> {
     NamePrefix(&'a str),
 }
 
-/// Maximum ids collected for a filter. With more matches, a full scan fills a page just as quickly.
+/// Maximum number of VM ids collected from an index for one list filter. If more VMs match,
+/// scanning all VMs fills a page of results just as quickly.
 const GATHERED_MAX: usize = 2_000;
 
 impl State {
@@ -46,7 +47,8 @@ impl State {
         match *filter {
             VmFilter::Host(host) => Some(vms.ids_with_key(&VmKey::Host(host))),
             VmFilter::Label(key, value) => Some(vms.ids_with_label(key, value)),
-            // VMs on a host that is down count as stopped, regardless of their indexed state.
+            // VMs on a host that is confirmed down count as stopped, but are indexed by their last
+            // reported state, so finding them needs a full scan.
             VmFilter::State(Some(VmState::Stopped)) if self.has_host_down() => None,
             VmFilter::State(state) => Some(vms.ids_with_key(&VmKey::State(state))),
             VmFilter::Unplaced => Some(vms.ids_with_key(&VmKey::Unplaced)),

@@ -1,4 +1,4 @@
-//! A persistent secondary index.
+//! A copy-on-write secondary index over stored resources.
 
 use std::ops::RangeInclusive;
 

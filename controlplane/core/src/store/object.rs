@@ -30,17 +30,20 @@ impl<T: fmt::Debug + Clone + Eq + Serialize + DeserializeOwned + Send + Sync + '
 /// Defines a kind of resource. It is implemented by the type that holds the user's settings.
 pub trait Spec: StoredData {
     type Id: StoredData + Copy + Ord + fmt::Display + FromStr;
-    /// Data that the control plane maintains, or `()`. A new object starts with the default.
+    /// The part of the resource that the control plane maintains, or `()` if there is none. A new
+    /// resource starts with the default value.
     type Status: StoredData + Default;
-    /// The key of the kind's secondary indexes, or `()`.
+    /// Key type of this resource kind's secondary indexes, or `()` if it has none.
     type Key: fmt::Debug + Clone + Ord + Send + Sync;
-    /// The kind's name in messages, such as `VM`.
+    /// Name of the resource kind in user-facing messages, such as `VM`.
     const NOUN: &str;
-    /// Maximum number of objects in a cluster.
+    /// Maximum number of resources of this kind in a cluster.
     const LIMIT: usize;
-    /// The cluster version that introduced the kind. Older clusters reject its commands.
+    /// The cluster version that introduced this resource kind. Older clusters reject commands for
+    /// it.
     const SINCE: Version;
-    /// Whether users choose the names. Otherwise the name is the id and is not indexed.
+    /// Whether users name resources of this kind. If not, each resource uses its id as its name,
+    /// and names are not indexed.
     const IS_NAMED: bool = true;
 
     /// The keys under which the store indexes an object.
@@ -48,8 +51,9 @@ pub trait Spec: StoredData {
         Vec::new()
     }
 
-    /// The oldest cluster version that understands this spec. A field added after a release must
-    /// raise it when set, because older members cannot store that field.
+    /// Returns the oldest cluster version that can store this spec. If the spec sets a field added
+    /// in a later release, return that release's version, because older members cannot store the
+    /// field.
     fn version(&self) -> Version {
         Self::SINCE
     }
@@ -76,7 +80,7 @@ impl<S: Spec> fmt::Display for Object<S> {
 pub struct Metadata<Id> {
     pub id: Id,
     pub project: Name,
-    /// Identifies the object among those of its kind and project.
+    /// The resource's name, which identifies it among the resources of the same kind and project.
     pub name: Name,
     pub labels: Labels,
     /// Index of the log entry that last changed the object. The API uses it as the ETag.

@@ -1,7 +1,7 @@
-//! A persistent FIFO queue with O(1) clones.
+//! An in-memory FIFO queue with O(1) clones.
 //!
-//! Clones share their chunks, including unused slots. A push fills a slot that other clones cannot
-//! see, so it copies no items. The last chunk is copied only when two clones both push.
+//! Items are stored in fixed-size chunks that clones share. A push writes past the end of the other
+//! clones' items, so it needs no copy. The last chunk is copied only when two clones both push.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,19 +9,20 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
-/// Number of items allocated and freed together.
+/// Number of queue items per chunk, the unit in which memory is allocated and freed.
 const CHUNK: usize = 128;
 
 #[derive(Clone)]
 pub(crate) struct Queue<T> {
-    /// All chunks except the last are full.
+    /// The queue's items in fixed-size chunks, oldest first. All chunks except the last are full.
     chunks: Arc<VecDeque<Chunk<T>>>,
     /// Number of popped items at the start of the first chunk.
     popped: usize,
     len: usize,
 }
 
-/// Write-once slots. Slots past this queue's end may have been filled by a clone.
+/// A fixed-size array of write-once cells for queue items. Clones of the queue share it, so cells
+/// past one queue's end may hold a clone's items.
 type Chunk<T> = Arc<[OnceLock<T>]>;
 
 impl<T: Clone> Queue<T> {
@@ -138,7 +139,7 @@ mod tests {
     enum Step {
         Push(usize, usize),
         Pop(usize, usize),
-        /// Replaces this queue with a clone of the other.
+        /// Replaces the queue at the given index with a clone of the other test queue.
         Clone(usize),
     }
 

@@ -294,7 +294,8 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().clone();
-    // Reports the revision from which the guest was defined.
+    // Simulates an agent's report that the running domain was defined from VM revision `defined`.
+    // Returns whether the VM needs a restart.
     let seen = |lab: &mut Fixture, defined| {
         let revision = lab.state.vm(vm(1)).unwrap().status.revision;
         let seen = ObservedVm { defined, ..ObservedVm::new(vm(1), revision, VmState::Running) };
@@ -327,7 +328,8 @@ fn memory_stays_reserved_until_the_guest_releases_it() {
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().status.revision;
     let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().status.allocated.memory;
-    // Reports the revision from which the guest was defined.
+    // Simulates an agent's report that the domain was defined from VM revision `defined`. Returns
+    // the memory reserved on the host.
     let observe = |lab: &mut Fixture, state, defined| {
         let generation = lab.state.vm(vm(1)).unwrap().status.revision;
         let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), generation, state) }];
@@ -496,7 +498,8 @@ fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     let generation = lab.state.host(host(1)).unwrap().status.generation;
     lab.now += 800_000;
     let token = lab.token_for(77, host(1));
-    // The token determines the host, even if the key is that of another host.
+    // The rejoin token determines which host rejoins, even if the request presents another host's
+    // public key.
     let back = Redemption { key: Digest([2; 32]), host: host(99), ..redemption(token, 9) };
     assert_eq!(lab.apply(ClusterCommand::Redeem(back.clone())), Ok(Outcome::Host(host(1))));
     assert_eq!(

@@ -20,7 +20,7 @@ use novacron_protocol::{ByteCount, Generation, Labels, VcpuCount, VolumeId};
 
 use crate::fixture::{self, Fixture, code, event_lines, field, host, name, new_vm, operation, vm};
 
-/// Makes host `n` report these volumes.
+/// Makes host `n` report `volumes` in its inventory.
 fn report_volumes(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
     let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
     inventory.volumes = volumes.iter().copied().cloned().collect();
@@ -32,7 +32,7 @@ fn volume() -> Volume {
     Volume { id, name: name("old-data"), size, pool: None }
 }
 
-/// A data disk that attaches [`volume`].
+/// Returns a data disk spec that attaches the test volume from [`volume`].
 fn disk_of_volume() -> DataDisk {
     let (bus, cache, volume) = (DiskBus::Virtio, DiskCache::None, volume());
     let (size, volume) = (volume.size, Some(volume.id));

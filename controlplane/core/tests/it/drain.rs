@@ -17,7 +17,7 @@ use crate::fixture::{Fixture, host, operation, vm};
 
 const DRAIN: u128 = 900;
 
-/// Three hosts, and VMs 1 to `vms` that run on the first.
+/// Builds a cluster of three hosts, with `vms` VMs running on host 1.
 fn lab(vms: u128) -> Fixture {
     let mut lab = Fixture::new();
     for n in 1..=3 {
@@ -84,7 +84,8 @@ fn complete_migration(lab: &mut Fixture, n: u128, state: VmState) {
     complete_cleanup(lab, n);
 }
 
-/// Reports that the peer has removed its copy of a VM.
+/// Simulates the agent report that ends the migration of VM `n`: the host that does not own the VM
+/// has removed its copy.
 fn complete_cleanup(lab: &mut Fixture, n: u128) {
     let migration = lab.state.vm(vm(n)).unwrap().status.migration.clone().unwrap();
     let seen = ObservedVm::new(vm(n), migration.revision, VmState::Absent);

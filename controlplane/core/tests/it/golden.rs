@@ -42,7 +42,7 @@ use crate::fixture::{
     Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
 };
 
-/// Named sample values.
+/// Named sample values whose encodings are compared with golden files.
 type Samples<T> = Vec<(&'static str, T)>;
 
 /// Defines one sample per variant. The `match` has no wildcard, so a new variant needs a sample.
@@ -551,7 +551,7 @@ fn redemption() -> Redemption {
     Redemption { member: Some(addresses(2)), ..crate::fixture::redemption(token(), 1) }
 }
 
-/// A VM's entry in a desired set.
+/// Builds a sample of one VM's desired state, as an agent stores it.
 fn held_vm() -> DesiredVm {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);

@@ -61,7 +61,8 @@ fn test_step() -> impl Strategy<Value = TestStep> {
     ]
 }
 
-/// Gives odd-numbered VMs a data disk, replicated unless it is large.
+/// Gives odd-numbered VMs a data disk of `size` times 100 GiB, and enables replication if `size` is
+/// below 4.
 fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
     if n.is_multiple_of(2) {
         return;
@@ -184,7 +185,8 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
         let set = codec::encode(&SignedDesiredSet::unsigned(&set)).unwrap().len() as u64;
-        // Leftovers have their own allowance in the frame.
+        // Skip the size check if the host has old copies of failed-over VMs, because
+        // `desired_set_bytes` does not count them.
         assert!(
             !host.status.leftovers.is_empty() || set <= used.desired_set_bytes.0 + 64,
             "{set} bytes were counted as {}",
@@ -202,7 +204,8 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
     }
 }
 
-/// Checks that every filter that matches a VM also finds it.
+/// Checks that the indexed lookup `vms_like` returns each VM for every list filter that the VM
+/// matches.
 fn check_lists(state: &State) {
     for vm in state.vms() {
         let labels = vm.spec.labels.iter().map(|(key, value)| VmFilter::Label(key, value));

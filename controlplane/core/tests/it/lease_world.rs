@@ -48,14 +48,15 @@ impl SimRng {
         self.below(count) == 0
     }
 
-    /// A random delay of up to `usual`, or occasionally up to `longest` while faults are injected.
+    /// Returns a random delay of up to `usual` milliseconds, or occasionally up to `longest` while
+    /// faults are injected.
     pub(crate) fn span(&mut self, usual: u64, longest: u64) -> u64 {
         let end = if self.faulty && self.one_in(20) { longest } else { usual };
         self.below(end) + 1
     }
 }
 
-/// A clock that is off by up to 0.45 %.
+/// A simulated clock that runs up to 0.45 % fast or slow.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DriftingClock(u64);
 
@@ -69,17 +70,19 @@ impl DriftingClock {
     }
 }
 
-/// A current leader, or a deposed one that has not noticed yet.
+/// A simulated Raft leader: either the current one, or a deposed one that still believes it leads.
 struct Leader {
     fleet: FleetController,
     clock: DriftingClock,
     /// The last state that a deposed leader applied.
     frozen: Option<State>,
-    /// The times at which this leader was deposed and at which it notices.
+    /// Simulation times, in milliseconds, at which this Raft leader was deposed and at which it
+    /// finds out.
     deposed: Option<(u64, u64)>,
     /// Start and end time of the leadership confirmation in progress.
     confirming: Option<(u64, u64)>,
-    /// Time until which the leader waits for its proposals.
+    /// Simulation time until which the leader waits for its Raft proposals to commit before it
+    /// reconciles again.
     busy_until: u64,
     sent_sets: BTreeMap<usize, (u32, Generation)>,
 }
@@ -180,7 +183,7 @@ impl World {
         let before = self.running();
         self.machines[at].lose_power(u64::MAX);
         if self.rng.one_in(2) {
-            // The leader ran on the lost host.
+            // Simulate the case in which the Raft leader ran on the lost host and fails with it.
             self.elect();
         }
         while self.running() < before {
@@ -192,7 +195,8 @@ impl World {
         (self.now - lost_at, moved)
     }
 
-    /// Checks that every VM runs exactly once and that no host has leftovers.
+    /// Checks that every VM runs on exactly one host and that no host still has an old copy of a
+    /// failed-over VM.
     pub(crate) fn check_all_run(&self) {
         for n in 1..=VMS {
             assert_eq!(self.copies(vm(n)), 1, "seed {}: VM {n} does not run", self.seed);
@@ -271,7 +275,8 @@ impl World {
 
     fn apply(&mut self, command: Command) {
         let at = Timestamp(1_000_000 + self.now);
-        // Stale commands may be rejected.
+        // Ignore rejections, because a command may become outdated between its proposal and its
+        // commit.
         let _ = self.lab.apply_envelope(Envelope::system(at, command));
     }
 
@@ -312,7 +317,8 @@ impl World {
         listens.then_some((leader, clock))
     }
 
-    /// One turn of a leader's loop.
+    /// Runs one simulation step of a Raft leader: grants leases, sends desired state to the hosts
+    /// and proposes commands.
     fn lead(&mut self, at: usize) {
         let now = self.now;
         let (clock, deposed) = (self.leaders[at].clock.after(now), self.leaders[at].deposed);
@@ -336,7 +342,8 @@ impl World {
                 self.log.push((committed_at, command));
             }
         }
-        // Entries commit in log order.
+        // Raft commits entries in log order, so delay each entry until its predecessor has
+        // committed.
         let mut last = 0;
         for (at, _) in &mut self.log {
             last = last.max(*at);
@@ -344,7 +351,8 @@ impl World {
         }
     }
 
-    /// Runs leadership confirmations. One succeeds if it started before the leader was deposed.
+    /// Simulates the quorum check that a Raft leader makes before granting leases. The check
+    /// succeeds if it started before the leader was deposed.
     fn confirm(&mut self, at: usize, state: &State) {
         let now = self.now;
         let leader = &mut self.leaders[at];
@@ -369,7 +377,7 @@ impl World {
         }
     }
 
-    /// Sends each host its desired set when the set or the session has changed.
+    /// Sends each host its desired state if that state has changed or the agent has reconnected.
     fn send_desired_sets(&mut self, at: usize, state: &State) {
         for to in 0..self.machines.len() {
             let set = state.desired_set(host(to as u128 + 1)).unwrap();

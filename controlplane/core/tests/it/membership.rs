@@ -18,7 +18,8 @@ use novacron_protocol::{Digest, LogIndex, MemberId, Millis, Timestamp};
 
 use crate::fixture::{self, Fixture, host, vm};
 
-/// A cluster of `voters` members led by the first, and the id of one more that is joining.
+/// Builds a cluster with `voters` Raft voters, led by member 1, plus one joining member. Also
+/// returns the joining member's id.
 fn group(voters: u8) -> (Fixture, MemberId) {
     let mut lab = Fixture::new();
     for id in 2..=voters + 1 {
@@ -45,7 +46,8 @@ fn admit(lab: &mut Fixture, id: u8, replaces: Option<MemberId>) {
     lab.apply(ClusterCommand::Redeem(join)).unwrap();
 }
 
-/// Applies a Raft configuration with the first members as voters and the next ones as learners.
+/// Applies a Raft configuration in which the first `voters` members vote and the next `learners`
+/// members are learners.
 fn configure(lab: &mut Fixture, voters: u64, learners: u64) {
     let ids = |range: std::ops::RangeInclusive<u64>| range.map(MemberId).collect();
     let (voters, learners) = (ids(1..=voters), ids(voters + 1..=voters + learners));
@@ -373,7 +375,8 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
         lab.state.members().map(|member| (member.meta.id, member.status.role)).collect();
     assert_eq!(members, [(two, MemberRole::Voter)]);
     assert!(lab.state.token(open).is_none(), "a lost entry may have used the token up");
-    // A lost entry may have admitted member 5.
+    // Member id 5 must be revoked although it is unused here, because a lost Raft log entry may
+    // have assigned it.
     let revoked: Vec<_> = lab.state.revoked().copied().collect();
     assert!(
         [1, 3, 4, 5, 100]

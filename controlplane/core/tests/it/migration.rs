@@ -46,7 +46,7 @@ struct Machine {
     polling: bool,
     task: Option<(VmTask, Option<SourceMigration>)>,
     copy: GuestCopy,
-    /// Start of the latest lease granted during this boot.
+    /// Start time of the latest HA lease granted since the simulated host booted.
     leased: Option<Duration>,
 }
 
@@ -55,16 +55,18 @@ enum Event {
     Migrate,
     Cancel,
     Act(u8),
-    /// Delivers the desired set to a host.
+    /// Delivers the control plane's current desired state to the given host's agent.
     SendDesired(usize),
     Report(usize),
     Persist(usize),
     Poll(usize),
-    /// Runs the next step of a host's task. It fails if the number is 1 modulo 8.
+    /// Runs the next step of the given host's current VM task. The second field is a random number
+    /// that injects a failure if it is 1 modulo 8.
     Work(usize, u8),
-    /// Restarts an agent. Its guests keep running, and its migration breaks.
+    /// Restarts the given host's agent. Guests keep running, but a migration in progress is
+    /// interrupted.
     KillAgent(usize),
-    /// A host loses its power and comes back.
+    /// Power-cycles the given host, which stops its guest and discards its HA lease.
     PowerCut(usize),
     Pass(u16),
     Write,
@@ -95,17 +97,17 @@ struct World {
     lab: Fixture,
     machines: [Machine; 2],
     now: Duration,
-    /// The guest's last write.
+    /// Sequence number of the guest's latest disk write.
     written: u64,
     operations: u128,
-    /// Whether the VM needs a lease.
+    /// Whether the VM is an HA VM, which may run only while its host holds a lease.
     is_protected: bool,
 }
 
 const VM: u128 = 1;
 
 impl World {
-    /// A VM that runs on the first of two hosts.
+    /// Creates a simulation of two hosts with one VM running on the first.
     fn new() -> Self {
         Self::with(HaPolicy::None)
     }
@@ -368,7 +370,8 @@ impl World {
         None
     }
 
-    /// Sends the handover confirmation to the destination. It may be lost.
+    /// Tells the migration destination that the source has handed the VM over. The message is lost
+    /// unless `succeeds` is set.
     fn confirm(&mut self, at: usize, desired: &DesiredVm, succeeds: bool) -> TaskOutcome {
         let (MigrationRole::Source(to)
         | MigrationRole::Cancelling(to)
@@ -414,13 +417,15 @@ impl World {
             return Ok(());
         }
         match self.now.subsec_millis() % 4 {
-            // The transfer broke halfway.
+            // Simulate a migration that fails halfway and leaves an incomplete disk on the
+            // destination.
             0 => self.machines[other].copy.disk = Some(u64::MAX),
             1 => {
                 let half = GuestCopy { disk: Some(u64::MAX), complete: false, ..complete };
                 self.machines[other].copy = half;
             }
-            // The transfer completed, but its acknowledgement was lost.
+            // Simulate a migration that transfers all data, but whose acknowledgement to the source
+            // is lost.
             2 => self.machines[other].copy = complete,
             _ => {
                 self.machines[at].copy.domain = Some(DomainState::Paused);
@@ -463,7 +468,8 @@ fn machine() -> Machine {
     }
 }
 
-/// In this history, the first attempt to remove the files fails.
+/// Replays an event sequence in which the migration destination's first attempt to delete the VM's
+/// files fails.
 #[test]
 fn a_copy_is_not_reported_as_gone_before_its_files_are() {
     use Event::{Act, Migrate, Pass, Persist, Poll, Report, SendDesired, Work};

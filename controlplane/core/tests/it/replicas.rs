@@ -18,7 +18,7 @@ use novacron_protocol::{ByteCount, HostId, Millis, Timestamp};
 use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// 2026-12-22T12:05:00Z
+/// Replica sync time used in the tests: 2026-12-22T12:05:00Z.
 const NOON: Timestamp = Timestamp(1_797_941_100_000);
 
 fn at(seconds: u64) -> Duration {
@@ -41,7 +41,8 @@ fn spec(every: Option<ReplicationInterval>) -> VmSpec {
 
 const EVERY: Option<ReplicationInterval> = Some(ReplicationInterval(Millis(900_000)));
 
-/// A cluster of `hosts` hosts with one replicated VM on the first.
+/// Builds a cluster with the given number of hosts and one VM with disk replication running on host
+/// 1.
 fn lab(hosts: u128) -> (Fixture, FleetController) {
     let mut lab = Fixture::new();
     for n in 1..=hosts {

@@ -131,7 +131,8 @@ fn generic_commands_cannot_bypass_dedicated_ones() {
 fn operations_that_finished_first_are_pruned_and_open_ones_never() {
     let mut lab = Fixture::new();
     lab.create_vm(1, "unplaced").unwrap();
-    // Ids descend, so that id order differs from the order of completion.
+    // Use descending operation ids, to verify that pruning follows completion order rather than id
+    // order.
     let ids = (0..=OPERATIONS_RETAINED as u128).map(|n| operation(1_000_000 - n));
     for operation in ids.clone() {
         lab.apply(ImageCommand::Import(NewImage { operation, ..fixture::new_image() })).unwrap();

@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
 
 const HOSTS: u128 = 3;
-/// A time in seconds, later than any that the fixture uses.
+/// Time of the simulated restore in seconds since 1970, later than any time in the test fixture.
 const LATER_S: u64 = 1_763_713_201;
 
 /// A cluster restored from `backup`.
@@ -42,7 +42,8 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
-/// The VM states on a host that has converged to `set`.
+/// Pairs each VM in `set` with the power state that it has once its host has reached that desired
+/// state.
 fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     let state = |vm: &DesiredVm| match vm.target {
         TargetState::Running => VmState::Running,
@@ -52,7 +53,8 @@ fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     set.vms.iter().map(|vm| (vm.clone(), state(vm))).collect()
 }
 
-/// Resyncs host `n`, whose persisted desired set is `held`.
+/// Simulates host `n` reporting its VMs after a restore. `held` is the desired state that its agent
+/// has on disk.
 fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
     lab.apply(HostCommand::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
     let vms = held.vms.iter().map(|vm| vm.id).collect();
@@ -133,7 +135,8 @@ fn owner_of_a_migrating_vm_does_not_depend_on_resync_order() {
     })
     .unwrap();
     let held = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
-    // The two cases are before and after the switchover.
+    // Test a restore before the migration's switchover, when the source owns the VM, and after it,
+    // when the destination does.
     for (states, owner) in
         [([VmState::Running, VmState::Preparing], 1), ([VmState::Stopped, VmState::Running], 2)]
     {
@@ -255,7 +258,8 @@ fn one_shot_action_numbers_are_not_reused_after_a_restore() {
         lab.act(1, VmAction::Reset, op).unwrap();
     }
     let last = action(&lab).unwrap();
-    // The host's set has either the last reset or a later request.
+    // Test both cases: the host's desired state still contains the last reset, or a later restart
+    // has replaced that reset.
     for is_covered in [false, true] {
         if is_covered {
             lab.act(1, VmAction::Restart(StopMode::Force), 905).unwrap();
@@ -375,7 +379,8 @@ fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
     );
 }
 
-/// After all hosts have resynced, in any order, each gets the same VMs as before the loss.
+/// Restores a backup taken at a random point, and checks that each host keeps the VMs it had before
+/// the control plane was lost, in whichever order the hosts report.
 fn check_random_histories(cases: u32) {
     proptest!(ProptestConfig::with_cases(cases), |(
         moves in prop::collection::vec(test_step(), 1..60),
@@ -402,7 +407,8 @@ fn check_random_histories(cases: u32) {
         for n in 1..=HOSTS {
             let desired = after.state.desired_set(host(n)).unwrap();
             let mut expected = held(n);
-            // A VM may be renamed if its name was reused.
+            // Ignore VM names in the comparison, because a restore may rename a VM whose name was
+            // reused after the backup.
             for (vm, desired) in expected.vms.iter_mut().zip(&desired.vms) {
                 vm.name = desired.name.clone();
             }

@@ -82,7 +82,8 @@ impl Authenticator {
         if self.cluster.state().user(token.user).is_some() {
             return Err(AuthFailure::unauthenticated("wrong secret"));
         }
-        // This replica may lag behind the member that created the user.
+        // The user may be new and missing from this member's lagging copy of the state, so look
+        // again with a linearizable read.
         let view = self.cluster.read(Consistency::Linearizable).await;
         let view = view.map_err(|error| AuthFailure {
             failure: error.into(),
@@ -103,7 +104,8 @@ struct AuthFailure {
 }
 
 impl AuthFailure {
-    /// The client gets the same error for every reason, so it cannot probe for user ids.
+    /// Builds a 401 error. `reason` goes only to the audit log, so that a client cannot probe for
+    /// valid user ids.
     fn unauthenticated(reason: &str) -> Self {
         let failure =
             ApiError::new(ProblemCode::Unauthenticated, "a valid bearer token is required")
@@ -131,8 +133,8 @@ fn bearer_of(headers: &HeaderMap) -> Option<BearerToken> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().parse().ok())?
 }
 
-/// Derives the idempotency key. The id hashes the user and the header; the fingerprint hashes the
-/// method, URI and body.
+/// Derives a request's idempotency key. Its id is a hash of the user id and the `Idempotency-Key`
+/// header; its fingerprint is a hash of the method, URI and body.
 pub(crate) fn request_key(
     user: &User,
     parts: &Parts,

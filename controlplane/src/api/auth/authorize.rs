@@ -27,11 +27,11 @@ pub(crate) struct KindPolicy {
 }
 
 impl KindPolicy {
-    /// Viewers read and operators make changes.
+    /// Access policy under which reading needs the viewer role and changes need the operator role.
     pub(crate) const WORKLOAD: Self = Self::new(Role::Viewer, Role::Operator);
-    /// Viewers read and admins make changes.
+    /// Access policy under which reading needs the viewer role and changes need the admin role.
     pub(crate) const INFRASTRUCTURE: Self = Self::new(Role::Viewer, Role::Admin);
-    /// Only admins have access.
+    /// Access policy under which both reading and changes need the admin role.
     pub(crate) const CREDENTIALS: Self = Self::new(Role::Admin, Role::Admin);
 
     const fn new(read: Role, write: Role) -> Self {

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// Failed logins per address and window before the API returns 429. Well above the rate of a person
-/// retrying with an expired token.
+/// Number of failed logins allowed per client address per minute before the API returns 429. This
+/// is well above the rate of a person retrying with an invalid token.
 const FAILURES_MAX: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of tracked addresses, about 64 bytes each. At the limit, expired windows are
-/// evicted first, then all: a per-address limit cannot stop an attacker with that many addresses.
+/// Maximum number of client addresses that the login rate limiter tracks, at about 64 bytes each.
+/// At the limit, expired entries are evicted. If none has expired, the table is cleared, because a
+/// per-address limit cannot stop an attacker with that many addresses anyway.
 const ADDRESSES_MAX: usize = 10_000;
 
 /// Counts failed logins per address in fixed windows.

@@ -1,4 +1,5 @@
-//! Generic handlers for the standard verbs, and the parts that hand-written handlers reuse.
+//! Generic list, get, create, update and delete handlers, with helpers that hand-written handlers
+//! reuse.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -29,7 +30,8 @@ pub(crate) struct ListQuery<Id> {
 }
 
 impl<Id: Copy + FromStr + Display> ListQuery<Id> {
-    /// Takes the common list parameters. `list` names the kind and any filters of its own.
+    /// Consumes the label, name prefix and paging query parameters. `list` describes the resource
+    /// kind and any extra filters, so that a page token is valid only for the same query.
     pub(crate) fn take(params: &mut QueryParams, list: &str) -> Result<Self, ApiError> {
         let labels = Labels::from_pairs(params.all("label").iter().map(String::as_str));
         let labels = labels.map_err(|error| bad_param("label", error))?;
@@ -76,7 +78,8 @@ pub(super) async fn create<S: Creatable>(
     let command =
         Command::create(Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) });
     let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
-    // On a retry this is the id that the first request generated.
+    // Use the resource id from the command's outcome: for a retried request, it is the id that the
+    // first attempt generated.
     let Outcome::Stored(stored) = change.outcome else {
         return Err(unexpected_outcome(&change.outcome));
     };
@@ -125,7 +128,7 @@ pub(crate) async fn delete<S: ApiKind>(ctx: RequestContext) -> ApiResult {
     Ok(ApiResponse::empty().after(&change.state))
 }
 
-/// Responds with the view and ETag of the object in the request's path.
+/// Responds with the JSON representation and ETag of the resource named in the request's path.
 pub(crate) fn respond_with_target<S: ApiKind>(ctx: &RequestContext, state: &State) -> ApiResult {
     let object = find::object::<S>(state, &ctx.target)?;
     Ok(ApiResponse::ok(&S::view(&ctx.api, state, object)).etag(object.meta.generation).after(state))
@@ -140,7 +143,8 @@ pub(crate) fn check_unchanged<T: PartialEq>(
     if old == new { Ok(()) } else { Err(ApiError::invalid(pointer, "cannot be changed")) }
 }
 
-/// Builds the error for a retried create whose secret was returned earlier and is not stored.
+/// Builds the error for a retried request that creates a credential. The secret was returned to the
+/// first attempt and is not stored, so it cannot be returned again.
 pub(crate) fn secret_already_returned(kind: &str) -> ApiError {
     let detail = format!("the {kind} was created by an earlier request with this Idempotency-Key");
     ApiError::new(ProblemCode::Conflict, detail).hint(

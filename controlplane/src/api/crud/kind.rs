@@ -12,9 +12,10 @@ use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::http::ApiError;
 
-/// A kind that can be listed, read and deleted. Implemented by the kind's stored spec type.
+/// A resource kind that the API can list, read and delete. Implemented by the kind's stored spec
+/// type.
 pub(crate) trait ApiKind: Kind {
-    /// Path segment of the kind's routes, such as `vms`.
+    /// Plural name of the resource kind as used in API paths, such as `vms`.
     const PLURAL: &'static str;
     const POLICY: KindPolicy;
     /// JSON representation of an object. Must not contain secrets.
@@ -23,11 +24,12 @@ pub(crate) trait ApiKind: Kind {
     fn view(api: &Api, state: &State, object: &Object<Self>) -> Self::View;
 }
 
-/// A kind whose labels and spec can be replaced by a manifest.
+/// A resource kind whose labels and spec clients can replace with a PUT request.
 pub(crate) trait Updatable: ApiKind {
-    /// Whether the labels come from another source, so that a manifest cannot change them.
+    /// Whether API clients are barred from changing the labels, as for hosts, whose labels come
+    /// from their agents.
     const READ_ONLY_LABELS: bool = false;
-    /// The spec as clients write it.
+    /// The resource's spec in the form that API clients send.
     type Input: Serialize + DeserializeOwned + ToSchema + Send;
 
     /// Returns the part of the stored spec that clients control.
@@ -37,7 +39,7 @@ pub(crate) trait Updatable: ApiKind {
     fn update(&mut self, input: Self::Input) -> Result<(), ApiError>;
 }
 
-/// A kind that can be created from a manifest alone.
+/// A resource kind that the generic POST handler can create from a name, labels and spec.
 pub(crate) trait Creatable: Updatable {
     /// Returns a valid spec, for the OpenAPI document and the conformance test.
     fn example() -> Self::Input;
@@ -46,7 +48,7 @@ pub(crate) trait Creatable: Updatable {
     fn create(id: Uuid, input: Self::Input) -> Result<NewObject<Self>, ApiError>;
 }
 
-/// Result of [`Creatable::create`].
+/// The id, spec and optional credential of a new resource, as built by [`Creatable::create`].
 pub(crate) struct NewObject<S: ApiKind> {
     pub(crate) id: S::Id,
     pub(crate) spec: S,

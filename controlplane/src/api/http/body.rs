@@ -17,9 +17,11 @@ use tokio::sync::oneshot;
 
 use super::problem::ApiError;
 
-/// Timeout for reading a buffered body. At the 1 MiB size limit this requires 35 kB/s.
+/// Timeout for reading a whole request body into memory. A client must send 35 kB/s to deliver a
+/// body of the maximum size, 1 MiB, in time.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Drains at most the size of the largest accepted request body.
+/// Maximum number of unread request body bytes to read and discard before responding. Equals the
+/// size of the largest accepted body.
 const DRAIN_BYTES_MAX: usize = novacron_protocol::limits::BLOB_BYTES_MAX;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,7 +67,8 @@ impl Drop for ReclaimableBody {
             return;
         }
         if let Some(rest) = self.rest_tx.take() {
-            // The receiver is gone if the connection has closed.
+            // Ignore a send error, which means that the HTTP connection has closed and the body no
+            // longer needs draining.
             let _ = rest.send(std::mem::take(&mut self.body));
         }
     }

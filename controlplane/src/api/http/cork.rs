@@ -25,7 +25,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The stream `S` with coalesced writes.
 pub type Corked<S> = Join<ReadHalf<S>, DuplexStream>;
 
-/// Runs `serve` on a corked `stream`, then flushes and shuts down the stream.
+/// Runs `serve` on `stream` with small writes coalesced, then flushes and shuts down the stream.
 ///
 /// # Errors
 /// Errors of `serve` and of the stream, or [`io::ErrorKind::TimedOut`] if the peer does not read
@@ -43,7 +43,8 @@ pub async fn corked<S: AsyncRead + AsyncWrite, F: Future<Output = io::Result<()>
             tokio::select! {
                 biased;
                 result = &mut serving => break result,
-                // Flush even when a flood of requests has exhausted the task's cooperative budget.
+                // Bypass Tokio's cooperative scheduling budget, so that responses are flushed even
+                // when a flood of requests has exhausted it.
                 read = unconstrained(buffered.read_buf(&mut buffer)) => match read? {
                     0 => break Ok(()),
                     _ => send(&mut to_peer, &mut buffer).await?,
@@ -51,7 +52,8 @@ pub async fn corked<S: AsyncRead + AsyncWrite, F: Future<Output = io::Result<()>
             }
         }
     };
-    // Flush after an error too: the last frame may tell the peer the cause.
+    // Flush after an error too, because the last HTTP/2 frame may tell the peer why the connection
+    // is closing.
     buffered.read_to_end(&mut buffer).await?;
     send(&mut to_peer, &mut buffer).await?;
     result.and(timeout(WRITE_TIMEOUT, to_peer.shutdown()).await?)

@@ -46,7 +46,7 @@ impl QueryParams {
         }
     }
 
-    /// Takes all values of a repeatable parameter.
+    /// Removes and returns all values of a repeatable query parameter.
     pub(crate) fn all(&mut self, name: &str) -> Vec<String> {
         let taken = self.pairs.extract_if(.., |(key, _)| key == name);
         taken.map(|(_, value)| value).collect()
@@ -83,7 +83,7 @@ impl QueryParams {
         }
     }
 
-    /// Takes a parameter whose value must be the name of one of `choices`.
+    /// Removes and parses a query parameter whose value must be the name of one of `choices`.
     pub(crate) fn choice<T: Copy + Display>(
         &mut self,
         name: &str,
@@ -95,7 +95,7 @@ impl QueryParams {
         found.ok_or_else(|| bad_param(name, format!("must be one of {}", names.join(", "))))
     }
 
-    /// Takes `limit`, the maximum number of items in the response.
+    /// Removes and parses the `limit` query parameter, the maximum number of items in the response.
     pub(crate) fn limit(&mut self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=u64::from(PAGE_LIMIT_MAX))?;
         let limit = limit.unwrap_or(u64::from(PAGE_LIMIT_DEFAULT));
@@ -111,7 +111,7 @@ impl QueryParams {
         }
     }
 
-    /// Takes a boolean parameter, which defaults to false.
+    /// Removes and parses a boolean query parameter, which defaults to false.
     pub(crate) fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
         match self.text(name)?.as_deref() {
             None | Some("false") => Ok(false),
@@ -224,7 +224,8 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Parses a JSON body. Errors locate the invalid field with a JSON pointer (RFC 6901).
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    // Serde would otherwise accept an array as a struct with positional fields.
+    // Reject a top-level JSON array, which serde would otherwise accept as a struct with positional
+    // fields.
     if body.trim_ascii_start().starts_with(b"[") {
         let failure = ApiError::new(ProblemCode::InvalidRequest, "the body must be an object");
         return Err(failure.on("", "must be an object"));
@@ -244,9 +245,11 @@ fn bad_json(pointer: &str, error: &serde_json::Error) -> ApiError {
         let failure = ApiError::new(ProblemCode::MalformedJson, format!("not JSON: {message}"));
         return failure.on(pointer, message);
     }
-    // Drop the line and column: the JSON pointer is more useful for generated bodies.
+    // Drop the line and column from serde's message. Request bodies are usually machine-generated,
+    // so the JSON pointer locates the error better.
     let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(text, _)| text);
-    // Serde names a missing or unknown field in its message, but points at the object around it.
+    // For a missing or unknown field, serde's error path may end at the enclosing object, so append
+    // the field name from its message to the JSON pointer.
     let named = ["unknown field `", "missing field `"]
         .iter()
         .find_map(|prefix| message.strip_prefix(prefix))

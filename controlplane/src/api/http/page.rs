@@ -19,8 +19,8 @@ pub(crate) struct PageRequest<I> {
 }
 
 impl<I: FromStr + Display> PageRequest<I> {
-    /// Takes `limit` and `page_token`. `list` identifies the list and its filters; a token is valid
-    /// only for the list that issued it.
+    /// Consumes the `limit` and `page_token` query parameters. `list` identifies the listed
+    /// resources and their filters; a page token is valid only for the same `list`.
     pub(crate) fn take(params: &mut QueryParams, list: String) -> Result<Self, ApiError> {
         let limit = params.limit()?;
         let after = match params.text("page_token")? {

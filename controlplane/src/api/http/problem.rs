@@ -62,9 +62,11 @@ impl ApiError {
         self
     }
 
-    /// Prefixes the pointers of spec fields with the position of the spec in the request body.
-    /// A field that refers to a
-    /// missing object turns 404 into 422, because the URL itself exists.
+    /// Prefixes the JSON pointers of invalid spec fields with `prefix`, the spec's location in the
+    /// request body.
+    ///
+    /// If a spec field refers to a missing resource, also changes the status from 404 to 422,
+    /// because the request's URL itself exists.
     #[must_use]
     pub(crate) fn with_spec_at(mut self, prefix: &str) -> Self {
         if self.problem.is(ProblemCode::NotFound) && !self.problem.errors.is_empty() {
@@ -205,12 +207,13 @@ pub(crate) fn unexpected_response(response: &CallResponse) -> ApiError {
     }
 }
 
-/// Builds the internal error for an outcome that does not match its command.
+/// Builds the 500 error for a Raft command that returned the wrong `Outcome` variant.
 pub(crate) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
     ApiError::internal(format!("unexpected outcome {outcome:?}"))
 }
 
-/// Fails with a 422 error that lists all `errors`, given as JSON pointer and message, if any.
+/// Returns a 422 error that lists all `errors`, each a JSON pointer and a message. Succeeds if
+/// `errors` is empty.
 pub(crate) fn check_fields<P: AsRef<str>>(
     errors: impl IntoIterator<Item = (P, String)>,
 ) -> Result<(), ApiError> {

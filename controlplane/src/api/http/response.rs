@@ -54,7 +54,7 @@ impl ApiResponse {
             .header(const { HeaderName::from_static(STALENESS_HEADER) }, staleness)
     }
 
-    /// Adds the header with the state's applied log index.
+    /// Adds a response header with the index of the last Raft log entry applied to `state`.
     #[must_use]
     pub(crate) fn after(self, state: &State) -> Self {
         self.header(const { HeaderName::from_static(INDEX_HEADER) }, state.applied().0)

@@ -1,7 +1,7 @@
 //! The HTTPS server: TLS 1.3 with HTTP/2 or HTTP/1.1, with connection limits and timeouts.
 //!
-//! An idle unauthenticated connection holds a slot for at most [`HANDSHAKE_TIMEOUT`] plus
-//! [`HEADER_TIMEOUT`]. When all slots are in use, new connections wait in the listen backlog.
+//! An idle unauthenticated connection is closed after [`HANDSHAKE_TIMEOUT`] plus
+//! [`HEADER_TIMEOUT`]. At the connection limit, new connections wait in the listen backlog.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -38,17 +38,19 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Maximum concurrent streams per HTTP/2 connection. RFC 9113 section 6.5.2 recommends at least
 /// 100.
 const STREAMS_MAX: u32 = 128;
-/// Number of connections that get [`STREAMS_MAX`] streams. Further connections get [`STREAMS_MIN`],
-/// like a browser on HTTP/1.1, which caps the total at about 13,000 streams.
+/// Number of HTTP/2 connections that may each use [`STREAMS_MAX`] concurrent streams. Further
+/// connections get [`STREAMS_MIN`], a browser's concurrency on HTTP/1.1. This caps the server's
+/// total at about 14,000 streams.
 const HIGH_CONCURRENCY_CONNECTIONS_MAX: usize = 64;
 const STREAMS_MIN: u32 = 6;
-/// HTTP/2 flow control window per stream: 20 Mbit/s at an RTT of 100 ms.
+/// HTTP/2 flow control window per stream, which allows uploads at 20 Mbit/s over an RTT of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving request headers, and the idle timeout. An authenticated HTTP/2 connection
 /// is pinged at this interval instead of being closed.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of the request headers: four times a bearer token, a page token and 32 labels.
+/// Maximum size of the request headers in bytes. This is four times the size needed for a bearer
+/// token, a page token and 32 label filters.
 const HEADER_BYTES_MAX: u32 = 32 << 10;
 /// Time that in-flight requests get to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -145,7 +147,7 @@ pub async fn serve(
     }
 }
 
-/// Waits for a free slot, then accepts a connection.
+/// Waits until the server is below its connection limit, then accepts a connection.
 async fn next(
     listener: &TcpListener,
     slots: &Arc<Semaphore>,
@@ -225,7 +227,8 @@ impl HttpServer {
                 .max_header_list_size(HEADER_BYTES_MAX)
                 .max_concurrent_streams(streams)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                // With a smaller window, queued uploads could exhaust it and block the active ones.
+                // Size the connection's flow control window to cover all stream windows. Otherwise
+                // uploads waiting to be read could exhaust it and block the active ones.
                 .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
                 .serve_connection(TokioIo::new(stream), requests);
             let expired = connection.anonymous_after(HEADER_TIMEOUT);

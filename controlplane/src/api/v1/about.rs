@@ -26,7 +26,7 @@ async fn openapi(State(api): State<SharedApi>) -> ApiResponse {
     ApiResponse::bytes(StatusCode::OK, "application/json", api.openapi.as_bytes().to_vec())
 }
 
-/// List the resource kinds, each after the kinds that it refers to.
+/// List the resource kinds in dependency order, such as images before VMs.
 #[utoipa::path(get, path = "/api/v1/kinds",
     responses((status = 200, description = "The kinds and their verbs", body = Vec<KindInfo>)))]
 async fn kinds(State(api): State<SharedApi>) -> ApiResponse {

@@ -1,4 +1,5 @@
-//! `/blobs`: uploads of chunks and manifests to this member's store.
+//! Handlers for `/blobs`, which upload image chunks and manifests to this control-plane member's
+//! blob store.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub(super) fn group() -> RouteGroup {
 /// An upload is aborted when no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// List the given blobs that this member does not have.
+/// Check which of the given image blobs are missing on this control-plane member.
 #[utoipa::path(post, path = "/api/v1/blobs/missing",
     request_body = MissingBlobs,
     responses((status = 200, description = "Digests of the missing blobs",

@@ -29,7 +29,7 @@ pub(super) fn group() -> RouteGroup {
 
 /// Keep-alive interval of an idle event stream, below the idle timeout of common proxies.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Number of events that a stream reads from the state at a time.
+/// Number of events that a server-sent event stream fetches from the event log at a time.
 const BATCH: usize = 256;
 
 /// List or stream events.
@@ -99,8 +99,9 @@ fn page(
     limit: usize,
 ) -> Result<EventPage, ApiError> {
     let log = state.events();
-    // The start is rounded back to an entry boundary, so applying the limit again could drop the
-    // newest events.
+    // Without `after`, start `limit` events before the end and return all of the rest. The start is
+    // rounded back to the first event of a Raft log entry, so enforcing `limit` again could cut off
+    // the newest events.
     let (after, limit) = match after {
         Some(after) => (after, limit),
         None => (log.before_newest(scope, limit), usize::MAX),
@@ -114,7 +115,8 @@ fn page(
     })
 }
 
-/// Takes up to `limit` events, plus the remaining events of the last log entry.
+/// Takes up to `limit` events, or more if needed to avoid splitting the events of one Raft log
+/// entry.
 fn take_whole_entries<'a>(
     events: &mut std::iter::Peekable<impl Iterator<Item = &'a Event>>,
     limit: usize,
@@ -130,13 +132,15 @@ fn take_whole_entries<'a>(
     taken
 }
 
-/// One client's position in the event log. Holds no copy of the state while it waits.
+/// One client's stream of cluster events. Tracks the client's position, and holds no copy of the
+/// cluster state while waiting for new events.
 struct EventStream {
     states: watch::Receiver<Arc<State>>,
     stopping: ShutdownSignal,
     user: UserId,
     scope: EventScope,
-    /// The last entry whose events are in `ready` or sent.
+    /// Index of the last Raft log entry whose events have been sent to the client or queued in
+    /// `ready`.
     after: LogIndex,
     ready: VecDeque<SseEvent>,
 }
@@ -175,8 +179,8 @@ impl EventStream {
     }
 }
 
-/// Encodes events for SSE. Only the last event of a log entry carries an id, so a client that
-/// disconnects in mid-entry receives the whole entry again.
+/// Encodes server-sent events. Only the last event of each Raft log entry carries an SSE id, so a
+/// client that disconnects partway through an entry's events receives all of them again.
 fn sse_events(state: &State, events: &[&Event]) -> VecDeque<SseEvent> {
     let ends_entry =
         |at: usize| events.get(at + 1).is_none_or(|next| next.index != events[at].index);

@@ -20,10 +20,11 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, QueryParams};
 use crate::api::request::RequestContext;
 use crate::telemetry::RETENTION;
 
-/// A member's samples are omitted if it does not respond within this time.
+/// Timeout for fetching metric samples from another control-plane member. A member that times out
+/// is left out of the result.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Show the last hour of a host's samples.
+/// Show a host's resource usage over the last hour.
 #[utoipa::path(get, path = "/api/v1/hosts/{host}/metrics", operation_id = "metrics",
     params(("since_ms" = Option<u64>, Query,
         description = "Length of the time window in milliseconds, ending now")),
@@ -39,7 +40,7 @@ pub(crate) async fn of_host(mut ctx: RequestContext) -> ApiResult {
     Ok(ApiResponse::ok(&body).read_from(&read))
 }
 
-/// Show the last hour of a VM's samples.
+/// Show a VM's resource usage over the last hour.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/metrics", operation_id = "metrics",
     params(("since_ms" = Option<u64>, Query,
         description = "Length of the time window in milliseconds, ending now")),

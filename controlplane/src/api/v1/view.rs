@@ -1,4 +1,5 @@
-//! Converts objects of the replicated state to the API views that several kinds share.
+//! Converts objects of the replicated state to their API representations, for use by the handlers
+//! of several resource kinds.
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::ResourceId;
@@ -64,7 +65,8 @@ pub(crate) fn migration(state: &State, vm: &Vm) -> Option<MigrationView> {
     Some(MigrationView { from, to, phase, progress: None, forecast: None })
 }
 
-/// Returns the replica that a failover would use, or else the one being created.
+/// Returns the VM's disk replica that a failover would use or, if no replica is complete, the
+/// replica being created.
 fn replica(state: &State, vm: &Vm) -> Option<ReplicaView> {
     vm.spec.replicate?;
     let replicas = &vm.status.replicas;
@@ -196,8 +198,8 @@ fn subject(state: &State, subject: OperationSubject) -> SubjectView {
     SubjectView { kind: kind.to_owned(), id, name: name.map(ToString::to_string) }
 }
 
-/// Converts an event. Operation events are prefixed with the name of their subject, if it still
-/// exists.
+/// Converts an event to its API representation. The message of an operation's event is prefixed
+/// with the name of the affected VM, image or host, if that object still exists.
 pub(crate) fn event(state: &State, event: &Event) -> EventView {
     let name = match event.object {
         Some(ResourceId::Operation(id)) => {

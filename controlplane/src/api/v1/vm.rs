@@ -69,7 +69,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let state = &read.state;
     let host = find::host_id(state, host.as_deref())?;
-    // The indexes avoid a full scan but return a superset, so each filter is checked again.
+    // The VM indexes avoid a full scan but can return VMs that do not match, so each filter is
+    // checked again.
     let mut keys: Vec<_> = host.map(VmFilter::Host).into_iter().collect();
     keys.extend(status.map(index_key));
     keys.extend(query.labels.iter().map(|(key, value)| VmFilter::Label(key, value)));
@@ -81,7 +82,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     Ok(query.respond(&ctx, &read, vms))
 }
 
-/// Returns the index entry that contains all VMs with `status`.
+/// Returns the key under which the VM index lists all VMs with `status`, possibly among other VMs.
 fn index_key<'a>(status: VmStatus) -> VmFilter<'a> {
     match status {
         VmStatus::Unknown => VmFilter::Unreachable,
@@ -126,7 +127,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
     Ok(ApiResponse::ok(&VmDryRun { host: best.map(|best| best.host.clone()), explanation }))
 }
 
-/// Adds a manifest's labels to the spec, which stores a VM's labels.
+/// Merges a manifest's top-level labels into the VM spec, because a VM's labels are stored in its
+/// spec.
 fn with_labels(spec: VmSpec, labels: &Labels) -> Result<VmSpec, ApiError> {
     let all = spec.labels.iter().chain(labels.iter());
     let all = all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
@@ -193,7 +195,8 @@ async fn update(ctx: RequestContext, Json(body): Json<ResourceManifest<VmSpec>>)
     replace_spec(ctx, Some(body.name), with_labels(body.spec, &body.labels)?).await
 }
 
-/// Replaces the spec of the VM in the path. `name` is set if the spec came in a manifest.
+/// Replaces the spec of the VM named in the URL path. If the request body was a manifest, `name` is
+/// the manifest's name and must match the VM's.
 async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, spec: VmSpec) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let prefix = if name.is_some() { "/spec" } else { "" };

@@ -36,8 +36,8 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![list, get, create, update, delete, resize])
 }
 
-/// Time to wait for the host's inventory update. Hosts report immediately, but a leader election
-/// may delay the commit.
+/// Time to wait for a volume change to appear in the host's replicated inventory. Hosts report
+/// changes immediately, but a leader election may delay the commit.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// List detached volumes.
@@ -97,7 +97,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
     let volume = Volume { id, name, size, pool };
     let (existing, user) = (state.volume(id), state.volume_user(id));
     if existing.is_some() || user.is_some() {
-        // The volume may have been attached to a VM since the first request.
+        // This request is a retry. The volume that the original request created may have been
+        // attached to a VM since then.
         let (host, existing) = existing.unwrap_or((host, &volume));
         return Ok(
             ApiResponse::json(StatusCode::CREATED, &view(host, existing, user)).after(&state)
@@ -168,7 +169,8 @@ async fn delete(ctx: RequestContext) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let previous = ctx.previous_outcome(&state);
     let (host, known) = match by_id(&state, &ctx.target) {
-        // A retry succeeds although the first request has deleted the volume.
+        // A retried delete request succeeds even though the original request has already removed
+        // the volume.
         Err(_) if matches!(previous, Ok(Some(_))) => return Ok(ApiResponse::empty().after(&state)),
         found => found?,
     };
@@ -197,7 +199,8 @@ fn check_capacity(host: &Host, pool: Option<&Name>, additional: ByteCount) -> Re
     Ok(())
 }
 
-/// Sends a volume request to its host, then waits until the state satisfies `is_applied`.
+/// Sends a create, grow or delete request to the volume's host, then waits up to
+/// `INVENTORY_TIMEOUT` until the volume in the replicated inventory satisfies `is_applied`.
 async fn change_volume(
     ctx: &RequestContext,
     host: HostId,
@@ -210,7 +213,8 @@ async fn change_volume(
         VolumeRequest::Grow { id, .. } => (*id, None),
         VolumeRequest::Delete { id } => (*id, Some(*id)),
     };
-    // Commit the record first, so that no VM can attach a volume while it is being deleted.
+    // Commit the request to the Raft log before calling the host, so that no VM can attach a volume
+    // while it is being deleted.
     ctx.change(HostCommand::RecordVolume { host, description, deleted }).await?;
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {

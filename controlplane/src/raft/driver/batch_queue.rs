@@ -1,18 +1,20 @@
-//! Batches proposals or reads into Raft rounds (group commit).
+//! Batches proposals or reads so that they share a Raft round, one round trip to a quorum (group
+//! commit).
 //!
-//! A round costs dozens of times more than one extra request in it. Requests that arrive during a
+//! A round costs dozens of times more than adding one request to it. Requests that arrive during a
 //! round are therefore queued without waking the driver, and share the next round. A request on an
-//! idle member starts immediately. The next round also starts early if the current one is slow or a
-//! large batch has built up.
+//! idle member starts immediately. The next round also starts early if the current one is slow or
+//! many requests are queued.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::Receiver;
 
-/// Maximum time that a round delays the next one: several LAN round trips.
+/// Maximum time that queued requests wait for the previous batch to reach a quorum: several LAN
+/// round trips.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
-/// Maximum number of requests per round.
+/// Maximum number of proposals or reads passed to Raft as one batch.
 const BATCH_MAX: usize = 1_024;
 
 #[derive(Debug)]
@@ -20,7 +22,8 @@ pub(super) struct BatchQueue<T> {
     queue: Receiver<T>,
     /// The request received by `poll_ready`, which heads the next batch.
     first: Option<T>,
-    /// Set during a round: the time at which the next batch starts regardless.
+    /// While a batch of requests awaits its quorum, the deadline at which the next batch starts
+    /// anyway.
     closed_until: Option<Instant>,
 }
 
@@ -29,12 +32,13 @@ impl<T> BatchQueue<T> {
         Self { queue, first: None, closed_until: None }
     }
 
-    /// Allows the next batch to start immediately.
+    /// Lets the queued requests go to Raft without waiting any longer for the previous batch.
     pub(super) fn open(&mut self) {
         self.closed_until = None;
     }
 
-    /// Takes the next batch, which is empty while the current round delays it.
+    /// Dequeues the next batch of requests. The result is empty while the previous batch is in
+    /// progress, for at most [`BATCH_DELAY_MAX`].
     pub(super) fn take(&mut self, now: Instant) -> Vec<T> {
         if self.closed_until.is_some_and(|until| now < until) {
             return Vec::new();
@@ -45,7 +49,7 @@ impl<T> BatchQueue<T> {
         batch
     }
 
-    /// Polls for a request that can start a round now.
+    /// Polls for a new request. Stays pending while new requests must wait for the previous batch.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.closed_until.is_none()
             && self.first.is_none()

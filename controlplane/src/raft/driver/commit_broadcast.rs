@@ -36,7 +36,8 @@ impl CommitBroadcast {
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {
-            // Count the index as sent even if there are no followers.
+            // Mark the commit index as sent now. A leader without followers sends no message and
+            // would otherwise schedule the broadcast forever.
             self.sent = self.committed;
         }
         is_due

@@ -15,7 +15,7 @@ pub(super) struct InFlight {
 #[derive(Debug)]
 pub(super) struct PendingReady {
     pub(super) number: u64,
-    /// Messages that may be sent only once this batch and all earlier ones are durable.
+    /// Raft messages that may be sent only once this `Ready` and all earlier ones are durable.
     pub(super) messages: Vec<eraftpb::Message>,
     needs_disk: bool,
     changes_vote: bool,
@@ -40,8 +40,8 @@ impl InFlight {
         self.queue.iter().find(|pending| pending.needs_disk).map(|pending| pending.since)
     }
 
-    /// Removes the oldest batch if it is durable. `persisted` is the number of the last fsynced
-    /// batch.
+    /// Dequeues the oldest raft-rs `Ready` if it is durable. `persisted` is the sequence number of
+    /// the last fsynced `Ready`.
     pub(super) fn pop_done(&mut self, persisted: u64) -> Option<PendingReady> {
         let is_done = |pending: &PendingReady| !pending.needs_disk || pending.number <= persisted;
         if self.queue.front().is_some_and(is_done) { self.queue.pop_front() } else { None }

@@ -1,8 +1,8 @@
-//! Writes the WAL on its own thread, so that a slow disk delays no Raft message.
+//! Writes the WAL on its own thread, so that a slow disk does not block the Raft driver.
 //!
-//! Jobs run in order. Those queued during one fsync share the next (group commit).
-//! [`LogWriter::progress`] reports how far the log is durable. After a failure, no more jobs are
-//! written. In inline mode there is no thread, and the caller invokes [`LogWriter::run_jobs`].
+//! Writes run in order, and all writes queued during one fsync share the next (group commit).
+//! [`LogWriter::progress`] reports how far the log is durable. After a failure, all further writes
+//! fail. The simulator uses no thread and calls [`LogWriter::run_jobs`] itself.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -27,13 +27,14 @@ const SLOW_SYNC: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     shared: Arc<WriterShared>,
-    /// Wakes the writer thread. `None` in inline mode.
+    /// Wakes the WAL writer thread. `None` in the simulator, which has no such thread.
     wake_tx: Option<SyncSender<()>>,
 }
 
 #[derive(Debug)]
 struct WriterShared {
-    /// Locked while jobs run. `None` after a failure or after the writer is dropped.
+    /// The WAL, locked while writes run. `None` after a write has failed or the [`LogWriter`] is
+    /// dropped.
     store: Mutex<Option<Box<dyn LogStore>>>,
     queue: Mutex<WriteQueue>,
     metrics: Arc<RaftMetrics>,
@@ -42,7 +43,7 @@ struct WriterShared {
 #[derive(Debug, Default)]
 struct WriteQueue {
     waiting: Vec<WriteJob>,
-    /// Highest number of a [`WriteJob::Append`] that is durable.
+    /// Sequence number of the latest durable [`WriteJob::Append`].
     persisted: u64,
     failure: Option<StoreError>,
 }
@@ -73,35 +74,39 @@ impl LogWriter {
         std::thread::Builder::new().name("wal".to_owned()).spawn(move || {
             for () in wake_rx {
                 worker.run_jobs();
-                // If the inbox is full the driver wakes anyway, and it polls the log every turn.
+                // Losing this wakeup to a full inbox is harmless: the queued messages wake the Raft
+                // driver, which checks the WAL's progress in every iteration.
                 let _ = inbox_tx.try_send(DriverInput::Wake);
             }
         })?;
         Ok(Self { shared, wake_tx: Some(wake_tx) })
     }
 
-    /// Returns whether jobs are queued.
+    /// Returns whether WAL writes are queued.
     pub(crate) fn has_queued_jobs(&self) -> bool {
         !lock(&self.shared.queue).waiting.is_empty()
     }
 
-    /// Runs all queued jobs on this thread. A failure is reported by [`Self::progress`].
+    /// Performs all queued WAL writes on the calling thread. A failure is reported by
+    /// [`Self::progress`].
     pub(crate) fn run_jobs(&self) {
         self.shared.run_jobs();
     }
 
-    /// Blocks until all queued jobs and `hard_state` are durable.
+    /// Blocks until all queued WAL writes and `hard_state` are durable.
     pub(crate) fn flush(&self, hard_state: HardState) -> Result<(), StoreError> {
         self.wait_for(WriteJob::Flush { hard_state })
     }
 
-    /// Returns the highest durable append number, or the disk error.
+    /// Returns the sequence number of the latest durable WAL append, or the error of a failed
+    /// write.
     pub(crate) fn progress(&self) -> Result<u64, StoreError> {
         let mut queue = lock(&self.shared.queue);
         queue.failure.take().map_or(Ok(queue.persisted), Err)
     }
 
-    /// Queues a job. The `number` of each append must be higher than the last.
+    /// Queues a WAL write. Each [`WriteJob::Append`] must have a higher `number` than the previous
+    /// one.
     pub(super) fn submit(&self, job: WriteJob) {
         lock(&self.shared.queue).waiting.push(job);
         if let Some(wake_tx) = &self.wake_tx {
@@ -110,7 +115,7 @@ impl LogWriter {
         }
     }
 
-    /// Blocks until `job` and all earlier jobs are durable.
+    /// Blocks until the WAL write `job` and all earlier writes are durable.
     pub(super) fn wait_for(&self, job: WriteJob) -> Result<(), StoreError> {
         self.submit(job);
         self.run_jobs();
@@ -119,7 +124,7 @@ impl LogWriter {
 }
 
 impl Drop for LogWriter {
-    /// Closes the log, after finishing the jobs queued for the background.
+    /// Closes the WAL, after finishing any writes queued for the background thread.
     fn drop(&mut self) {
         if self.wake_tx.is_some() {
             self.run_jobs();
@@ -129,7 +134,7 @@ impl Drop for LogWriter {
 }
 
 impl WriterShared {
-    /// Runs all queued jobs with a single fsync.
+    /// Performs all queued WAL writes with a single fsync.
     fn run_jobs(&self) {
         let mut slot = lock(&self.store);
         let jobs = std::mem::take(&mut lock(&self.queue).waiting);
@@ -149,7 +154,8 @@ impl WriterShared {
         }
     }
 
-    /// Writes and fsyncs `jobs`, and returns the last append number among them.
+    /// Writes `jobs` to the WAL and fsyncs it. Returns the sequence number of the last append in
+    /// `jobs`, if any.
     fn write(
         &self,
         store: &mut dyn LogStore,

@@ -1,5 +1,5 @@
-//! Manual driving for the simulator: no threads, and the caller supplies the time and runs the
-//! background work.
+//! Lets the simulator run the Raft driver without threads: the caller supplies the time and
+//! triggers WAL writes and snapshots.
 
 use std::time::Instant;
 
@@ -41,17 +41,19 @@ impl<O: Outbound> Driver<O> {
         self.log.has_queued_jobs()
     }
 
-    /// Writes and fsyncs the queued WAL records. The next turn picks up the result.
+    /// Writes and fsyncs the queued WAL records. The next call of [`Driver::turn`] processes the
+    /// result.
     pub fn write_log(&mut self) {
         self.log.run_jobs();
     }
 
-    /// Returns whether a snapshot job is queued.
+    /// Returns whether a Raft snapshot is waiting to be created by [`Self::make_snapshot`].
     pub fn has_snapshot_work(&self) -> bool {
         self.snapshots.has_queued_job()
     }
 
-    /// Runs the queued snapshot job. The next turn picks up the result.
+    /// Encodes and saves the pending Raft snapshot. The next call of [`Driver::turn`] processes the
+    /// result.
     pub fn make_snapshot(&mut self) {
         self.snapshots.run_queued_job();
     }

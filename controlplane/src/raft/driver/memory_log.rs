@@ -14,7 +14,8 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::raft::convert;
 use crate::raft::store::{LoadedLog, StoredSnapshot};
 
-/// Maximum entries evicted per turn, because freeing many at once would stall the driver.
+/// Maximum number of log entries evicted from memory per iteration of the Raft driver, because
+/// freeing many at once would stall the driver.
 const EVICTIONS_PER_TURN_MAX: usize = 1_024;
 
 pub(crate) struct MemoryLog {
@@ -24,13 +25,14 @@ pub(crate) struct MemoryLog {
     /// Index and term of the entry preceding `entries`.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// Approximate size of `entries`.
+    /// Approximate size of `entries` in bytes.
     bytes: u64,
-    /// Approximate size of the evicted entries that no snapshot covers yet.
+    /// Approximate size in bytes of the log entries that were evicted from memory and that no
+    /// snapshot covers yet.
     evicted_bytes: u64,
-    /// The configuration at the applied index.
+    /// The Raft membership as of the last applied log entry.
     configuration: ConfState,
-    /// A member needs a snapshot that does not exist yet.
+    /// Set when a follower needs a newer snapshot than the latest one.
     snapshot_wanted: Cell<bool>,
 }
 
@@ -51,7 +53,7 @@ impl MemoryLog {
         }
     }
 
-    /// Returns and clears the request for a newer snapshot.
+    /// Returns whether a follower needs a newer snapshot, and clears the flag.
     pub(crate) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.take()
     }
@@ -64,12 +66,13 @@ impl MemoryLog {
         self.hard_state = state;
     }
 
-    /// Returns the approximate size of the entries in memory.
+    /// Returns the approximate size in bytes of the log entries in memory.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the approximate size of the entries, including those evicted from memory.
+    /// Returns the approximate size in bytes of the log entries, including those evicted from
+    /// memory.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
         self.bytes + self.evicted_bytes
     }
@@ -122,7 +125,8 @@ impl MemoryLog {
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
         self.evicted_bytes = 0;
-        // Preallocate: the log will grow to this length again, and each doubling copies it.
+        // Reserve the log's current length, because the log will grow that long again and each
+        // reallocation would copy all entries.
         let mut retained = VecDeque::with_capacity(self.entries.len());
         retained.extend(self.entries.drain(self.count_up_to(index)..));
         let cut = std::mem::replace(&mut self.entries, retained);
@@ -133,8 +137,8 @@ impl MemoryLog {
         (std::mem::replace(&mut self.snapshot, snapshot), cut)
     }
 
-    /// Evicts applied entries up to and including `index` without a snapshot, at most
-    /// [`EVICTIONS_PER_TURN_MAX`].
+    /// Drops applied log entries up to and including `index` from memory, even if no snapshot
+    /// covers them yet. Drops at most [`EVICTIONS_PER_TURN_MAX`] entries per call.
     pub(crate) fn evict(&mut self, index: LogIndex) {
         let count = self.count_up_to(index).min(EVICTIONS_PER_TURN_MAX);
         for entry in self.entries.drain(..count) {
@@ -218,8 +222,9 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// Returns the snapshot with its data, so that metadata and data always match. Requests a newer
-    /// one if it predates the recipient's membership or the entries after it were evicted.
+    /// Returns the latest snapshot including its data, so that metadata and data always match.
+    /// Fails and requests a new snapshot if the latest one predates the addition of member `to`, or
+    /// the log entries that follow it were evicted from memory.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let StoredSnapshot { meta, state } = &self.snapshot;
         let configuration = &meta.configuration;
@@ -236,7 +241,7 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Approximate size of an entry, including overhead.
+/// Returns the approximate memory use of a log entry in bytes, including fixed overhead.
 fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len() + 64) as u64
 }

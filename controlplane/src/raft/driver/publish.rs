@@ -103,7 +103,7 @@ impl<O: Outbound> Driver<O> {
             self.metrics.leader_changes.inc();
             match now.leader {
                 Some(leader) => tracing::info!(%term, %leader, "leader elected"),
-                // Already logged as the start of an election.
+                // The loss of the leader was already logged when this member started an election.
                 None if is_candidate => {}
                 None => tracing::info!(%term, "cluster has no leader"),
             }
@@ -121,7 +121,8 @@ impl<O: Outbound> Driver<O> {
     }
 }
 
-/// Selects the progress fields that can trigger a membership change. A voter's match index cannot.
+/// Selects the replication progress fields that membership decisions depend on. The match index is
+/// included only for learners, which are promoted once they catch up.
 fn membership_fields(
     group: &[MemberProgress],
 ) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {

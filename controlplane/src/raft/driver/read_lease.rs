@@ -11,31 +11,35 @@ use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
-/// Share of the lease that a follower advertises. The margin tolerates 10 % clock drift.
+/// Percentage of its read lease duration that a follower reports to the leader. The leader's lease
+/// thus ends before the follower may vote again, even with 10 % clock drift.
 const ADVERTISED_PERCENT: u32 = 90;
 
-/// The read lease promises that one member has given and received.
+/// One member's read lease state: its own promise not to vote and, on the leader, the same promises
+/// from the followers.
 #[derive(Debug)]
 pub(super) struct ReadLease {
     /// How long after a heartbeat this member refuses to vote. Zero disables lease reads.
     length: Duration,
     started: Instant,
     now: Instant,
-    /// Start of this member's promise. `None` until the turn after a heartbeat, because the process
-    /// may have been suspended since `now` was read.
+    /// Start of the period in which this member refuses to vote. A heartbeat resets this to `None`
+    /// until the next driver iteration supplies a fresh time, because the process may have been
+    /// suspended since `now` was read.
     heartbeat_at: Option<Instant>,
-    /// Term and leader clock of the latest heartbeat.
+    /// Term and leader's timestamp (microseconds) of the latest heartbeat received.
     last_heartbeat: (u64, u64),
-    /// Term and expiry of each follower's promise.
+    /// For each follower, the term and expiry of its promise not to vote. The expiry is in
+    /// microseconds on the leader's clock.
     promises: BTreeMap<u64, (u64, u64)>,
-    /// The term in which a leadership transfer was started. The lease is void for that term,
-    /// because the target may campaign at any time regardless of promises.
+    /// The term in which a leadership transfer was started. The read lease is void for that term,
+    /// because followers vote for the transfer target even if they have promised not to vote.
     transfer_term: u64,
 }
 
 impl ReadLease {
-    /// Starts with an active promise, because the member may have given one just before it
-    /// restarted.
+    /// Creates the read lease state. The member refuses to vote for the first `length`, because it
+    /// may have promised a leader not to vote just before restarting.
     pub(super) fn new(now: Instant, length: Duration) -> Self {
         Self {
             length,
@@ -48,14 +52,14 @@ impl ReadLease {
         }
     }
 
-    /// Advances the clock at the start of a turn.
+    /// Updates the current time at the start of each Raft driver iteration.
     pub(super) fn handle_now(&mut self, now: Instant) {
         self.now = now;
         self.heartbeat_at.get_or_insert(now);
     }
 
-    /// Returns whether Raft, currently in `term`, may process `message`. Filters out messages that
-    /// could cause a vote during a promise.
+    /// Returns whether raft-rs, currently in `term`, may process `message`. Rejects election
+    /// messages while this member has promised the leader not to vote.
     pub(super) fn admit(&mut self, term: u64, message: &Message) -> bool {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
@@ -68,7 +72,8 @@ impl ReadLease {
                 self.promises.insert(message.from, (term, message.index));
             }
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {}
-            // A pre-vote response could make this member vote for itself.
+            // Block pre-vote responses as well: winning a pre-vote would make this member vote for
+            // itself during the leader's read lease.
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse => {
@@ -79,7 +84,8 @@ impl ReadLease {
         true
     }
 
-    /// Adds the lease timestamp to an outgoing message.
+    /// Adds the leader's time to an outgoing heartbeat, or the read lease expiry to an outgoing
+    /// heartbeat response.
     pub(super) fn stamp(&mut self, message: &mut Message) {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
@@ -93,8 +99,8 @@ impl ReadLease {
         }
     }
 
-    /// Returns the followers whose promise to the leader of `term` was valid at the start of this
-    /// turn.
+    /// Returns the followers whose promise not to vote, given to the leader of `term`, had not
+    /// expired at the start of this driver iteration.
     pub(super) fn grantors(&self, term: u64) -> impl Iterator<Item = u64> {
         let clock = self.clock();
         let holds =
@@ -102,7 +108,8 @@ impl ReadLease {
         self.promises.iter().filter(move |(_, promise)| holds(**promise)).map(|(from, _)| *from)
     }
 
-    /// Microseconds since the driver started. A restart cannot confuse it, because a restarted
+    /// Returns the microseconds since the Raft driver started. Values from before a restart are
+    /// never compared with later ones, because a read lease is limited to one term and a restarted
     /// leader needs a new term.
     fn clock(&self) -> u64 {
         self.now.duration_since(self.started).as_micros() as u64

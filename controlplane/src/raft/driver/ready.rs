@@ -40,7 +40,8 @@ impl<O: Outbound> Driver<O> {
             }
             self.apply(committed)?;
             self.node.advance_apply();
-            // A batch that needs no fsync completes immediately if no earlier write is in flight.
+            // A `Ready` that needs no fsync is complete already, unless an earlier WAL write is
+            // still in progress.
             self.handle_persisted()?;
         }
         if self.is_leader() {
@@ -74,7 +75,8 @@ impl<O: Outbound> Driver<O> {
         (state.term, state.vote) != (before.term, before.vote)
     }
 
-    /// Reports finished fsyncs to raft-rs and sends the messages held for them.
+    /// Reports finished WAL fsyncs to raft-rs and sends the messages that were waiting for those
+    /// fsyncs.
     pub(super) fn handle_persisted(&mut self) -> Result<(), DriverError> {
         let persisted = self.log.progress()?;
         while let Some(done) = self.in_flight.pop_done(persisted) {
@@ -118,9 +120,10 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Sends heartbeat responses immediately and returns the other messages. They depend only on
-    /// the term, which is already durable. Holding them would cost the leader its leadership when
-    /// two followers' disks stall.
+    /// Sends the heartbeat responses in `messages` immediately and returns the other messages. A
+    /// heartbeat response depends only on the term, which is already durable. If the responses
+    /// waited for the fsync, stalled follower disks could make the leader lose its quorum and step
+    /// down.
     fn send_heartbeat_responses(
         &mut self,
         messages: Vec<eraftpb::Message>,
@@ -141,8 +144,8 @@ impl<O: Outbound> Driver<O> {
         };
         let hard_state = ready.hs().unwrap_or(self.node.store().hard_state());
         let mut hard_state = convert::hard_state_to_wire(hard_state);
-        // Later entries are written by the next fsync, so the durable commit index must not cover
-        // them yet.
+        // Cap the stored commit index at the snapshot's index, because the log entries after the
+        // snapshot become durable only with the next fsync.
         hard_state.commit = snapshot.meta.index;
         self.log.wait_for(WriteJob::Install { snapshot: snapshot.clone(), hard_state })?;
         let arrived =
@@ -255,7 +258,8 @@ impl<O: Outbound> Driver<O> {
         let to = message.to.0;
         match self.deliveries.begin(self.now, message, state) {
             Some(delivery) => self.outbound.send_snapshot(delivery),
-            // Raft retries after that member's next response.
+            // A snapshot transfer to this follower is running or has only just ended. Report a
+            // failure, so that raft-rs retries after the follower's next response.
             None => self.node.report_snapshot(to, SnapshotStatus::Failure),
         }
     }

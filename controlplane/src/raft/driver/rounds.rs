@@ -1,4 +1,5 @@
-//! Starts Raft rounds: one append for all queued commands and one `ReadIndex` for all queued reads.
+//! Passes queued requests to raft-rs in batches: one log append for all commands and one
+//! `ReadIndex` for all reads.
 
 use novacron_controlplane_core::Envelope;
 use novacron_protocol::{LogIndex, Term};
@@ -22,8 +23,9 @@ impl<O: Outbound> Driver<O> {
             && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
         let replies = reads.into_iter().map(|read| read.reply).collect();
         if may_lease && self.has_lease() {
-            // Check the lease again next turn: if the process was suspended, these reads may be
-            // much newer than `self.now`.
+            // Serve the reads in the next driver iteration, after checking the read lease against a
+            // fresh time. If the process was suspended since `self.now` was read, the lease may
+            // have expired before the reads arrived.
             self.leased = replies;
             let _ = self.inbox_tx.try_send(DriverInput::Wake);
         } else {
@@ -41,8 +43,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Returns whether this member held a valid read lease at the start of the turn and knows the
-    /// latest commit index.
+    /// Returns whether this member is the leader, knows the latest commit index and held a valid
+    /// read lease at the start of this driver iteration.
     fn has_lease(&self) -> bool {
         let raft = &self.node.raft;
         let mut grantors = self.lease.grantors(raft.term).peekable();
@@ -62,7 +64,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Proposes a batch, so that each follower gets one message for all commands.
+    /// Appends the commands of all `proposals` to the Raft log together, so that each follower gets
+    /// them in one message.
     fn propose(&mut self, proposals: Vec<Proposal>) {
         let mut entries = Vec::with_capacity(proposals.iter().map(|it| it.commands.len()).sum());
         let admit = |Proposal { commands, reply }| {
@@ -81,7 +84,7 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Validates a command and adds its entry to `round`.
+    /// Validates a command and adds it to `round`, the log entries that will be appended together.
     fn admit(
         &self,
         command: Vec<u8>,
@@ -107,15 +110,18 @@ impl<O: Outbound> Driver<O> {
         } else if self.node.raft.lead_transferee.is_some() {
             Err(ProposeRejection::TransferringLeadership)
         } else {
-            // `UNCOMMITTED_BYTES_MAX` is exceeded.
+            // raft-rs dropped the proposal because the uncommitted entries would exceed
+            // `UNCOMMITTED_BYTES_MAX`.
             self.metrics.rejected.inc();
             Err(ProposeRejection::Busy)
         }
     }
 
-    /// Checks that one more command can be accepted after the `admitted` ones of this round.
+    /// Checks that this member is the leader and has room for another pending command. `admitted`
+    /// counts the commands that are accepted but not yet appended to the log.
     fn check_capacity(&self, admitted: usize) -> Result<(), ProposeRejection> {
-        // Reject here, because a follower's raft-rs would forward the proposal itself.
+        // Reject proposals on a follower before they reach raft-rs, which would forward them to the
+        // leader itself.
         if !self.is_leader() {
             Err(ProposeRejection::NotLeader { leader: self.leader() })
         } else if self.waiters.commands() + admitted >= WAITERS_MAX {
@@ -142,7 +148,8 @@ impl<O: Outbound> Driver<O> {
             version if self.node.raft.apply_to_current_term() => {
                 Err(ProposeRejection::TooNew(version))
             }
-            // This new leader may not have applied the version upgrade yet.
+            // A newly elected leader may not have applied a committed cluster version upgrade yet,
+            // so return an error that the caller retries.
             _ => Err(ProposeRejection::NotLeader { leader: None }),
         }
     }

@@ -22,9 +22,11 @@ use crate::raft::store::{LoadedLog, SnapshotStore, StoredSnapshot};
 /// The log must be this many times larger than the last (compressed) snapshot before the next one.
 /// This keeps snapshot cost a fraction of write cost for any state size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 5;
-/// Log size at which a snapshot is due regardless of the ratio, to bound memory use.
+/// Log size in bytes that justifies a snapshot regardless of [`LOG_TO_SNAPSHOT_RATIO`], to bound
+/// memory use.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// WAL size at which a snapshot is no longer deferred, to bound the replay time at startup.
+/// WAL size in bytes at which the minimum interval between snapshots is ignored, to bound the
+/// replay time at startup.
 const LOG_BYTES_ON_DISK_MAX: u64 = 96 << 20;
 
 /// Maximum log size retained for lagging followers. Beyond it they are sent a snapshot.
@@ -37,12 +39,13 @@ type SnapshotJob = Box<dyn FnOnce() + Send>;
 pub(super) struct SnapshotMaker {
     store: Arc<dyn SnapshotStore>,
     mode: ExecutionMode,
-    /// The job queued in inline mode.
+    /// Pending snapshot creation, which the simulator runs explicitly instead of on a background
+    /// thread.
     waiting: Option<SnapshotJob>,
     is_running: bool,
     /// Log index of the latest snapshot attempt.
     last_attempted: LogIndex,
-    /// Size of the last snapshot.
+    /// Size of the last Raft snapshot in bytes.
     last_bytes: u64,
     /// When this process last started a snapshot.
     last_started: Option<Instant>,
@@ -102,15 +105,17 @@ impl<O: Outbound> Driver<O> {
         if memory.take_snapshot_wanted() || (is_due && !is_deferred) {
             self.begin_snapshot(self.snapshot_meta());
         } else if is_due {
-            // Retain as many entries for lagging followers as they would have on average between
-            // two snapshots.
+            // The snapshot is rate limited, so free memory by evicting old log entries instead.
+            // Keep half of `snapshot_every` entries for lagging followers, the average log length
+            // between two snapshots.
             let cut = self.compaction_index(LogIndex(applied.0 - self.options.snapshot_every / 2));
             self.node.mut_store().evict(cut);
         }
     }
 
-    /// Starts a deferred snapshot before a membership change. No snapshot is possible in a joint
-    /// configuration, and leaving it may require the vote of a member that needs one.
+    /// Before a membership change, starts the snapshot that rate limiting has postponed, if any.
+    /// Snapshots are not taken in a joint configuration, and leaving that configuration may require
+    /// a follower that can only catch up from a snapshot.
     pub(super) fn make_deferred_snapshot(&mut self) {
         if !self.node.store().follows_snapshot() && !self.snapshots.is_running {
             self.begin_snapshot(self.snapshot_meta());
@@ -134,8 +139,8 @@ impl<O: Outbound> Driver<O> {
         let (store, metrics) = (Arc::clone(&self.snapshots.store), Arc::clone(&self.metrics));
         let make = move || {
             let started_at = Instant::now();
-            // Yield regularly. Otherwise, with few CPUs, every step of a write waits for this
-            // thread's time slice to end.
+            // Yield the CPU regularly while encoding the snapshot. Otherwise, on a machine with few
+            // CPUs, each stage of a client's write would wait for this thread's time slice to end.
             let encoded = state.to_snapshot_with_pauses(std::thread::yield_now);
             let made = encoded.map_err(SnapshotJobError::State).and_then(|state| {
                 let snapshot = StoredSnapshot { meta, state: state.into() };
@@ -168,8 +173,9 @@ impl<O: Outbound> Driver<O> {
         self.run_in_background(move || _ = reply.send(copy()));
     }
 
-    /// Compacts the log after a snapshot job. A disk error is fatal. An oversized state is not: the
-    /// log stays complete and eviction stops.
+    /// Compacts the log once a snapshot has been saved. A disk error is fatal. If the cluster state
+    /// was too large to encode, the driver keeps running without compacting the log or evicting
+    /// entries from memory.
     pub(super) fn finish_snapshot(
         &mut self,
         made: Result<StoredSnapshot, SnapshotJobError>,
@@ -204,7 +210,8 @@ impl<O: Outbound> Driver<O> {
     /// Retains the entries needed by lagging followers and running snapshot transfers, which would
     /// otherwise need one snapshot after another.
     fn compaction_index(&self, index: LogIndex) -> LogIndex {
-        // raft-rs still has to read the entries that were applied ahead of the fsync.
+        // The leader applies entries before its own fsync, but raft-rs reads them only afterwards.
+        // Never compact beyond the index that raft-rs considers applied.
         let read = self.node.raft.raft_log.applied;
         let cut = LogIndex(index.0.saturating_sub(self.options.keep_entries).min(read));
         if !self.is_leader() || self.node.store().bytes() >= LOG_BYTES_RETAINED_MAX {

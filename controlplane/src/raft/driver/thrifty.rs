@@ -1,9 +1,11 @@
-//! Thrifty replication: sends each round immediately to a quorum only (Moraru, Andersen and
-//! Kaminsky, "There is more consensus in egalitarian parliaments", SOSP 2013).
+//! Thrifty replication: the leader sends appends and heartbeats immediately only to the fastest
+//! quorum (Moraru, Andersen and Kaminsky, "There is more consensus in egalitarian parliaments",
+//! SOSP 2013).
 //!
-//! Under load, *spare* members, those outside the fastest quorum, receive several rounds merged
-//! into one message, which costs one fsync and one response. The first round after an idle period
-//! goes to all. To Raft this looks like network delay, so safety does not depend on it.
+//! Under load, *spare* members, those outside the fastest quorum, receive several appends merged
+//! into one message, which costs one fsync and one response. The first append after an idle period
+//! goes to all members immediately. To Raft the merging looks like network delay, so safety is
+//! unaffected.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,11 +14,11 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::APPEND_BYTES_MAX;
 
-/// Interval between messages to a spare member. It bounds that member's lag, and the extra latency
-/// when a quorum member stalls.
+/// Interval between messages to a follower outside the fastest quorum. Bounds that follower's lag,
+/// and the extra commit latency when a member of the quorum stalls.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Delays and merges the leader's messages to spare members.
+/// Delays and merges the leader's messages to followers outside the fastest quorum.
 #[derive(Debug, Default)]
 pub(super) struct ThriftySender {
     /// Members whose responses counted toward a quorum, most recent first. Appends and heartbeats
@@ -26,7 +28,8 @@ pub(super) struct ThriftySender {
     buffers: BTreeMap<u64, HeldMessages>,
 }
 
-/// Messages held for one member until its send interval ends.
+/// Raft messages to one follower that are delayed for up to [`SEND_INTERVAL`] so that they can be
+/// merged.
 #[derive(Debug)]
 struct HeldMessages {
     until: Instant,
@@ -35,7 +38,8 @@ struct HeldMessages {
 }
 
 impl ThriftySender {
-    /// Records a response that arrived before its round reached a quorum.
+    /// Ranks the sender of `response` as the fastest follower. Call this for append and heartbeat
+    /// responses that arrive early enough to count toward a quorum.
     pub(super) fn handle_timely_response(&mut self, response: &Message) {
         let fastest = match response.get_msg_type() {
             MessageType::MsgAppendResponse => &mut self.append_ranking,
@@ -45,8 +49,8 @@ impl ThriftySender {
         fastest.insert(0, response.from);
     }
 
-    /// Returns whether the members ranked ahead of the recipient of `message` form a quorum with
-    /// the leader.
+    /// Returns whether `message` may be delayed because the leader and the followers that respond
+    /// faster than its recipient already form a quorum.
     pub(super) fn is_spare(
         &self,
         message: &Message,
@@ -61,7 +65,8 @@ impl ThriftySender {
         is_quorum(&fastest[..rank.unwrap_or(fastest.len())])
     }
 
-    /// Submits `message` and returns the messages to send now, in order. Empty if it is held.
+    /// Queues `message` and returns the messages to send to its recipient now, in order. The result
+    /// is empty if `message` is delayed for merging.
     pub(super) fn submit(
         &mut self,
         now: Instant,
@@ -74,7 +79,7 @@ impl ThriftySender {
         (!waits).then(|| buffer.flush(now)).into_iter().flatten().chain(unmerged)
     }
 
-    /// Returns the held messages whose send interval has ended.
+    /// Returns the delayed Raft messages that are now due to be sent.
     pub(super) fn poll_due(&mut self, now: Instant) -> Vec<Message> {
         let due =
             self.buffers.values_mut().filter(|buffer| buffer.has_messages() && buffer.until <= now);
@@ -99,7 +104,8 @@ impl HeldMessages {
         self.append.is_some() || self.heartbeat.is_some()
     }
 
-    /// Merges `message` into the held ones, or returns it if it cannot be merged.
+    /// Merges `message` into the delayed messages for the same follower, or returns it if it cannot
+    /// be merged.
     fn merge(&mut self, mut message: Message) -> Option<Message> {
         match (message.get_msg_type(), &mut self.append) {
             // The response to the latest heartbeat also acknowledges all earlier ones.
@@ -114,7 +120,7 @@ impl HeldMessages {
         None
     }
 
-    /// Takes the held messages and starts the next send interval.
+    /// Takes the follower's delayed messages for sending and restarts its [`SEND_INTERVAL`] timer.
     fn flush(&mut self, now: Instant) -> impl Iterator<Item = Message> + use<> {
         let Self { append, heartbeat, .. } =
             std::mem::replace(self, Self::until(now + SEND_INTERVAL));
@@ -156,7 +162,8 @@ mod tests {
         Message { context: context.into(), ..message(MessageType::MsgHeartbeat) }
     }
 
-    /// Returns a sender that has just sent the first entry to a spare member.
+    /// Returns a `ThriftySender` that has just sent log entry 1 to a follower outside the fastest
+    /// quorum, and so delays further appends to that follower.
     fn busy(now: Instant) -> ThriftySender {
         let mut sender = ThriftySender::default();
         assert_eq!(sender.submit(now, append(1, 9), true).count(), 1, "first message is not held");

@@ -14,13 +14,14 @@ use novacron_protocol::{MemberId, Term};
 use rand::{Rng as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 
-/// Maximum ticks per round trip. With the default of 15 election ticks, a round trip takes at most
-/// a fifth of the timeout.
+/// The Raft tick is lengthened so that a network round trip lasts at most this many ticks. With the
+/// default of 15 election ticks, a round trip takes at most a fifth of the election timeout.
 const TICKS_PER_ROUND_TRIP: u32 = 3;
 /// Upper limit of the adaptive tick interval.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Highest voter rank, allowing for extra members during a replacement.
+/// Upper limit on a voter's position in ID order, which selects its election timeout range. Allows
+/// for the extra voters present while members are replaced.
 const RANK_MAX: usize = 2 * MEMBERS_MAX;
 
 /// A range of election timeouts, `min_ticks..max_ticks`.
@@ -31,8 +32,8 @@ pub(crate) struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// Returns the timeout range of member `own`. Each range spans a third of `election_ticks`,
-    /// which is longer than an election takes.
+    /// Returns the election timeout range of member `own`. The voters get consecutive ranges in ID
+    /// order, each a third of `election_ticks` wide, which is longer than an election takes.
     pub(crate) fn of(own: MemberId, voters: &[u64], election_ticks: usize) -> Self {
         let rank = voters.iter().filter(|voter| **voter < own.0).count().min(RANK_MAX);
         let width = (election_ticks / 3).max(2);
@@ -40,15 +41,15 @@ impl ElectionTimeout {
         Self { min_ticks, max_ticks: min_ticks + width }
     }
 
-    /// Returns the range that covers all members' timeouts.
+    /// Returns the range that covers the election timeouts of all members.
     pub(crate) fn full_range(election_ticks: usize) -> Self {
         let before_all = vec![0; RANK_MAX];
         let last = Self::of(MemberId(1), &before_all, election_ticks);
         Self { min_ticks: election_ticks, ..last }
     }
 
-    /// Picks the timeout for `term`. Unlike raft-rs's thread-local RNG, it is deterministic for a
-    /// given `nonce`.
+    /// Picks a pseudo-random election timeout in ticks for `term`. The result is deterministic for
+    /// a given `nonce`, whereas raft-rs would use a thread-local RNG.
     pub(crate) fn ticks_in(self, term: Term, nonce: u64) -> usize {
         SplitMix64::seed_from_u64(nonce ^ term.0).random_range(self.min_ticks..self.max_ticks)
     }

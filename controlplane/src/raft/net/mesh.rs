@@ -1,8 +1,8 @@
-//! Sends Raft messages to other members on the `lease` stream. Snapshots use separate bulk
+//! Sends Raft messages to other members in the `lease` traffic class. Snapshots use separate bulk
 //! transfers.
 //!
-//! Each pair of members has two sessions. Both prefer the one dialled by the lower id, so that QUIC
-//! ACKs piggyback on Raft responses.
+//! Each pair of members has two QUIC sessions, one dialled by each side. Both members prefer the
+//! session dialled by the member with the lower id, so that QUIC ACKs piggyback on Raft responses.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ pub struct RaftMesh {
 }
 
 impl RaftMesh {
-    /// Must be called inside a tokio runtime.
+    /// Creates the Raft message sender for member `own`. Must be called inside the tokio runtime
+    /// that is to run snapshot transfers.
     pub fn new(own: MemberId, dialled: PeerSessions) -> Self {
         Self { own, dialled, accepted: PeerSessions::default(), runtime: Runtime::current() }
     }

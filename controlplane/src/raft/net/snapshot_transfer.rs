@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! leader ──InstallSnapshot, from 0──> link breaks        member keeps the prefix
-//!        ──SnapshotPart─────────────> prefix length
+//!        ──SnapshotOffset───────────> prefix length
 //!        ──InstallSnapshot, from there──> verified ──> Raft
 //! ```
 
@@ -25,17 +25,20 @@ use tokio::time::{Instant, sleep};
 use crate::peers::PeerSessions;
 use crate::raft::SnapshotDelivery;
 
-/// Timeout of one transfer attempt. The next attempt resumes where it stopped.
+/// Timeout of one snapshot transfer attempt. The next attempt resumes after the bytes already
+/// received.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A transfer is abandoned if the member is unreachable for this long. Raft later sends a newer
 /// snapshot.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks for a new session to the member.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum consecutive attempts without progress.
+/// Number of consecutive attempts that deliver no new bytes before a snapshot transfer is
+/// abandoned.
 const STALLED_ATTEMPTS_MAX: u32 = 3;
 
-/// Receives snapshots, keeping the prefix of the last interrupted transfer.
+/// Receives Raft snapshots, and keeps the bytes of the last interrupted transfer so that it can be
+/// resumed.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotReceiver(Arc<Mutex<Option<PartialSnapshot>>>);
 
@@ -47,7 +50,8 @@ struct PartialSnapshot {
     stopped_at: Instant,
 }
 
-/// A transfer in progress. Dropping it saves the prefix for the next attempt.
+/// An incoming snapshot transfer. Dropping it saves the bytes received so far, so that the next
+/// attempt can resume.
 struct InboundTransfer {
     receiver: SnapshotReceiver,
     part: Option<PartialSnapshot>,
@@ -108,7 +112,8 @@ async fn send_rest(
     sent.map(|(response, _)| response)
 }
 
-/// How long a partial snapshot is kept: longer than the sender retries.
+/// How long a partly received snapshot is kept. Longer than the leader waits to reconnect and
+/// resume the transfer.
 const PARTIAL_TTL: Duration = Duration::from_secs(600);
 
 impl SnapshotReceiver {
@@ -137,7 +142,8 @@ impl SnapshotReceiver {
         transfer.finish(len)
     }
 
-    /// Resumes the transfer of `digest` at `from`, discarding the prefix of any other snapshot.
+    /// Starts or resumes receiving the snapshot with `digest` at byte offset `from`. Discards any
+    /// other partly received snapshot.
     fn begin(&self, digest: Digest, from: u64) -> Result<InboundTransfer, SessionError> {
         let part = self.part().take().filter(|part| part.digest == digest);
         let mut state = part.map_or_else(BytesMut::new, |part| part.state);

@@ -22,7 +22,8 @@ pub(crate) const NAME: &str = "mark";
 #[derive(Debug)]
 pub(crate) struct HardStateBackup {
     disk: Arc<dyn Disk>,
-    /// The value on disk, or the default before the first read or write.
+    /// The hard state stored in the backup file, or the default until the file is first read or
+    /// written.
     saved: HardState,
 }
 
@@ -63,7 +64,8 @@ impl HardStateBackup {
         self.save(HardState { commit: commit.max(self.saved.commit), ..self.saved })
     }
 
-    /// Describes the data that `loaded` has lost since the backup was saved, if any.
+    /// Compares the loaded WAL with the hard state backup, and describes any vote or committed
+    /// entries that the WAL has lost.
     pub(crate) fn missing(&self, loaded: &LoadedLog) -> Option<String> {
         let (saved, found) = (self.saved, loaded.hard_state);
         let last = loaded.entries.last().map_or(loaded.snapshot.meta.index, |entry| entry.index);

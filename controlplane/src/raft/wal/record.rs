@@ -16,7 +16,8 @@ use crate::raft::store::HardState;
 
 /// Format version of WAL segments.
 pub(super) const FORMAT: u16 = 1;
-/// Maximum record body: an entry with the largest command, plus its context, term and index.
+/// Maximum size in bytes of a WAL record's body: a log entry with the largest command, plus its
+/// context, term and index.
 const BODY_BYTES_MAX: usize = COMMAND_BYTES_MAX + 4096;
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
@@ -53,8 +54,8 @@ pub(super) struct LogPosition {
     pub(super) term: Term,
 }
 
-/// The state of the WAL at one point. Each segment header repeats it, so that earlier segments can
-/// be deleted.
+/// The last log index, hard state and snapshot position at one point in the WAL. Each segment
+/// header stores this summary, so that earlier segments can be deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct WalSummary {
     /// Index of the last entry, or of the snapshot if it replaced all entries.
@@ -63,7 +64,7 @@ pub(super) struct WalSummary {
     pub(super) snapshot: LogPosition,
 }
 
-/// The first sector of a segment.
+/// Header stored in the first sector of a WAL segment file.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SegmentHeader {
     pub(super) format: u16,
@@ -72,7 +73,8 @@ pub(super) struct SegmentHeader {
     pub(super) sequence: u32,
     /// Length of the file in sectors, including the header.
     pub(super) sectors: u32,
-    /// Number of batches in the previous segment, used to detect its truncation.
+    /// Number of write batches (one per fsync) in the previous WAL segment, used to detect that the
+    /// previous segment was truncated.
     pub(super) batches_before: u32,
     pub(super) summary: WalSummary,
 }
@@ -137,7 +139,7 @@ fn push_body<T: Encode>(kind: u8, body: &T, out: &mut Vec<u8>) {
     out[at..at + 4].copy_from_slice(&len.to_le_bytes());
 }
 
-/// Decodes the records of one batch.
+/// Decodes the WAL records that were written together as one batch.
 pub(super) fn parse(mut bytes: &[u8]) -> Result<Vec<WalRecord>, MalformedRecord> {
     let mut records = Vec::new();
     while let [l0, l1, l2, l3, kind, rest @ ..] = bytes {

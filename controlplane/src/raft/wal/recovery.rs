@@ -32,7 +32,7 @@ pub(super) struct RecoveredWal {
 #[derive(Debug)]
 struct WalTail {
     segment: FullSegment,
-    /// First sector of the last complete batch, or 0 if there is none.
+    /// Sector at which the segment's last complete write starts, or 0 if there is none.
     last_batch: u32,
     next_sector: u32,
     next_batch: u32,
@@ -83,7 +83,8 @@ pub(super) fn recover(files: &WalFiles, path: &Path) -> Result<RecoveredWal, Sto
 }
 
 impl RecoveredWal {
-    /// Repairs the tail, and returns a writer positioned there and the recovered entries.
+    /// Zeroes any torn write at the end of the WAL. Returns a writer that appends after the last
+    /// complete write, and the recovered log entries.
     pub(super) fn into_writer(
         self,
         files: &WalFiles,
@@ -91,8 +92,8 @@ impl RecoveredWal {
         let WalTail { segment, last_batch, next_sector, next_batch, torn } = self.end;
         let name = segment_name(segment.sequence);
         let mut file = files.disk.open(&name)?;
-        // Rewrite and fsync the last batch. The previous process may have died before its fsync
-        // succeeded, leaving the batch only in the page cache.
+        // Repeat and fsync the last complete WAL write. The previous process may have died before
+        // its fsync succeeded, leaving the data only in the page cache.
         let bytes = files.disk.read(&name)?;
         let [from, to] = [last_batch, next_sector].map(|sector| sector as usize * SECTOR_BYTES);
         file.write_at(from as u64, &bytes[from..to])?;
@@ -265,24 +266,25 @@ fn read_header(number: u32, bytes: &[u8]) -> Result<SegmentHeader, SegmentError>
     Ok(header)
 }
 
-/// Iterates over the batches of one segment.
+/// Iterates over the batches of one WAL segment. A batch is the group of records written with one
+/// fsync.
 struct SegmentReader<'a> {
     bytes: &'a [u8],
     epoch: u32,
-    /// Sector at which the next batch starts.
+    /// Sector at which the next batch of WAL records starts.
     at: u32,
     batch: u32,
 }
 
-/// A completely written batch.
+/// A batch of WAL records whose sectors all reached the disk.
 struct CompleteBatch {
     records: Vec<u8>,
     sectors: u32,
 }
 
-/// The contents of a sector in which the next batch is expected.
+/// Result of reading a sector that should belong to the next batch of WAL records.
 enum BatchSector<'a> {
-    /// The payload of a sector of that batch.
+    /// The sector belongs to the expected batch of WAL records and has this payload.
     Part(&'a [u8]),
     /// The sector is blank or left over from a recycled segment.
     Unwritten,
@@ -312,7 +314,8 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// Returns the next batch, or `None` if it is absent or incomplete.
+    /// Returns the next batch of WAL records, or `None` if it was never written or only partly
+    /// written.
     fn next_batch(&self) -> Result<Option<CompleteBatch>, SegmentError> {
         if self.at >= self.end() {
             return Ok(None);
@@ -337,8 +340,8 @@ impl<'a> SegmentReader<'a> {
         Ok(Some(CompleteBatch { records, sectors }))
     }
 
-    /// Returns the sectors of an incomplete batch at the end of the segment. Any other data there
-    /// is an error.
+    /// Returns the range of sectors that a torn write left after the WAL segment's last complete
+    /// write. Fails if the rest of the segment has damaged sectors or sectors of a different write.
     fn torn(&self) -> Result<Range<u32>, SegmentError> {
         let mut end = self.at;
         for at in self.at..self.end() {

@@ -4,11 +4,12 @@
 //! 0        4       8        12                                512
 //! | crc32c | epoch | batch  | payload ...                     |
 //! ```
-//! Each sector is self-describing, so recovery can classify it as unwritten (blank, or from an
-//! earlier epoch of a recycled file), written, or damaged.
-//! A torn write leaves only the first two, so damage always means corruption. The checksum
-//! (CRC-32C, RFC 3720 appendix B.4) covers the sector's position in its file as well, which detects
-//! misdirected writes. A synced sector is never modified within its epoch.
+//! `epoch` is the segment's sequence number, and `batch` numbers the writes within the segment.
+//! Recovery can thus classify each sector as unwritten (blank, or left over in a recycled file),
+//! written, or damaged. A torn write leaves only unwritten and written sectors, so damage always
+//! means corruption. The checksum (CRC-32C, RFC 3720 appendix B.4) also covers the sector's
+//! position in its file, which detects misdirected writes. A synced sector is never modified until
+//! its file is recycled.
 
 /// Sector size in bytes: the smallest atomic disk write. Larger physical sectors are multiples of
 /// it.
@@ -22,10 +23,10 @@ const HEADER_BYTES: usize = 12;
 pub(super) enum Sector<'a> {
     Blank,
     Written {
-        /// Sequence number of the segment that wrote the sector. Files are recycled for later
-        /// segments.
+        /// Sequence number of the WAL segment that the sector was written for. Distinguishes
+        /// current data from stale sectors in a recycled segment file.
         epoch: u32,
-        /// Number of the batch, within that segment, that the sector belongs to.
+        /// Sequence number, within the WAL segment, of the write that produced the sector.
         batch: u32,
         payload: &'a [u8],
     },
@@ -39,7 +40,8 @@ pub(super) fn read(position: u32, bytes: &[u8]) -> Sector<'_> {
         return Sector::Damaged;
     }
     if u32::from_le_bytes([*c0, *c1, *c2, *c3]) != checksum(position, rest) {
-        // An all-zero sector has a non-zero checksum, so it cannot be confused with a written one.
+        // A blank sector also fails the checksum test, because the CRC of zeros is not zero.
+        // Distinguish blank sectors from damaged ones here.
         let is_blank = bytes.iter().all(|byte| *byte == 0);
         return if is_blank { Sector::Blank } else { Sector::Damaged };
     }

@@ -59,7 +59,8 @@ impl SnapshotFiles {
             return Err(SnapshotFileError::Mismatch);
         }
         let state = bytes.slice(state_at..);
-        // Verify only the checksum. The state's decoder checks the version.
+        // Verify only the snapshot data's checksum here. Its format version is checked when the
+        // cluster state is decoded.
         record::verify(u16::MAX, &state)?;
         Ok(StoredSnapshot { meta, state })
     }

@@ -16,9 +16,11 @@ use super::writer::{FullSegment, segment_name};
 use crate::raft::wal::disk::Disk;
 
 const PREFIX: &str = "spare-";
-/// Size of one zero-filling write. A concurrent WAL write waits for one chunk at most.
+/// Bytes per write when zero-filling a new segment file. Kept small, because a concurrent WAL write
+/// may have to wait for one such write.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum number of recycled segments: as many as a write burst fills between two snapshots.
+/// Maximum number of obsolete WAL segment files kept for reuse: as many as a write burst fills
+/// between two snapshots.
 const SPARES_MAX: usize = 7;
 
 /// The pool of preallocated segment files of one WAL.
@@ -50,13 +52,14 @@ struct ReadySpares {
     names: Vec<String>,
     /// Counter for unique file names.
     made: u64,
-    /// Set when removing a segment failed. Later segments must then stay until restart, to avoid a
-    /// gap.
+    /// Set when removing an obsolete WAL segment failed. Later segments must then be kept until
+    /// restart, because recovery treats a gap in the segment numbers as corruption.
     is_stuck: bool,
 }
 
 impl SparePool {
-    /// Creates a pool with a background thread, which exits when the pool is dropped.
+    /// Creates a pool that preallocates and recycles segment files on a background thread. The
+    /// thread exits when the pool is dropped.
     pub(super) fn in_background(disk: Arc<dyn Disk>, sectors: u32) -> Self {
         let allocator = SpareAllocator::new(disk, sectors);
         let (jobs, todo) = channel();
@@ -70,34 +73,35 @@ impl SparePool {
         Self { allocator, jobs: started.ok().map(|thread| (jobs, thread)) }
     }
 
-    /// Creates a pool that runs its jobs on the calling thread.
+    /// Creates a pool that preallocates and recycles segment files on the calling thread.
     pub(super) fn inline(disk: Arc<dyn Disk>, sectors: u32) -> Self {
         Self { allocator: SpareAllocator::new(disk, sectors), jobs: None }
     }
 
-    /// Returns the name of a spare file, creating one if none is ready.
+    /// Returns the name of a preallocated segment file, creating one if none is ready.
     pub(super) fn take(&self) -> io::Result<String> {
         let ready = self.allocator.ready().names.pop();
         ready.map_or_else(|| self.allocator.make(), Ok)
     }
 
-    /// Schedules the creation of a spare unless one is ready.
+    /// Schedules the preallocation of a segment file, unless one is ready.
     pub(super) fn prepare(&self) {
         self.submit(SpareJob::Prepare);
     }
 
-    /// Recycles an obsolete segment as a spare, or removes it.
+    /// Schedules an obsolete WAL segment's file for reuse or removal.
     pub(super) fn retire(&self, segment: FullSegment) {
         self.submit(SpareJob::Retire(segment));
     }
 
-    /// Schedules the removal of snapshots older than `position`. Freeing their blocks takes
-    /// milliseconds.
+    /// Schedules the removal of snapshot files older than `position`. Freeing their disk blocks
+    /// takes milliseconds, which should not delay WAL writes.
     pub(super) fn remove_snapshots_before(&self, position: LogPosition) {
         self.submit(SpareJob::RemoveSnapshots(position));
     }
 
-    /// Removes spares left by an earlier process, which may be incomplete.
+    /// Removes the segment files that an earlier process preallocated, because they may be
+    /// incomplete.
     pub(super) fn remove_leftovers(&self) {
         let names = self.allocator.disk.names().unwrap_or_default();
         for name in names.iter().filter(|name| name.starts_with(PREFIX)) {
@@ -128,8 +132,8 @@ impl SpareAllocator {
         Self { disk, sectors, ready: Arc::default() }
     }
 
-    /// Runs a job. Failures are only logged: the writer then allocates the segment itself and
-    /// reports any error.
+    /// Preallocates, recycles or removes files as `job` requests. Failures are only logged: if no
+    /// preallocated file is ready, the WAL writer creates one itself and reports any error.
     fn work(&self, job: SpareJob) {
         let done = match job {
             SpareJob::Prepare if !self.ready().names.is_empty() => Ok(()),

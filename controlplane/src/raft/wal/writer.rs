@@ -20,11 +20,12 @@ pub(super) struct SegmentWriter {
     segment: ActiveSegment,
     /// Full segments, oldest first.
     older: VecDeque<FullSegment>,
-    /// The WAL's state including staged records. `written` excludes them.
+    /// Last log index, hard state and snapshot position, including buffered records. `written`
+    /// holds the same values for the records on disk.
     summary: WalSummary,
     written: WalSummary,
     staged: Vec<StagedBatch>,
-    /// Entries up to this index may be removed once the staged records are durable.
+    /// Log entries up to this index may be removed once the buffered WAL records are durable.
     cut: Option<LogIndex>,
     /// Buffers reused between writes.
     content: Vec<u8>,
@@ -37,7 +38,7 @@ pub(super) struct ActiveSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) sequence: u32,
     pub(super) sectors: u32,
-    /// Sector at which the next batch starts.
+    /// Sector at which the next WAL write starts.
     pub(super) next_sector: u32,
     pub(super) next_batch: u32,
     /// Highest entry index ever written to this segment.
@@ -57,7 +58,7 @@ pub(super) struct FullSegment {
 struct StagedBatch {
     /// The records, after a four-byte length prefix.
     content: Vec<u8>,
-    /// The WAL's state after this batch.
+    /// Last log index, hard state and snapshot position once this batch of records is written.
     summary: WalSummary,
     last: LogIndex,
 }
@@ -92,13 +93,14 @@ impl SegmentWriter {
         }
     }
 
-    /// Returns the WAL's state including staged records.
+    /// Returns the last log index, hard state and snapshot position, including records that are not
+    /// synced yet.
     pub(super) fn summary(&self) -> WalSummary {
         self.summary
     }
 
-    /// Stages the vote, then the entries, then the commit index. That order keeps the WAL
-    /// consistent if a crash splits them.
+    /// Buffers the vote, then the log entries, then the commit index for the next sync. This order
+    /// keeps the WAL consistent if only the first records reach the disk before a crash.
     pub(super) fn stage(&mut self, entries: &[RaftEntry], hard_state: Option<HardState>) {
         if let Some(hard_state) = hard_state {
             self.stage_vote(hard_state);
@@ -118,15 +120,16 @@ impl SegmentWriter {
         }
     }
 
-    /// Stages a reference to a durable local snapshot. Entries up to `cut` may be removed after the
-    /// next sync.
+    /// Buffers a WAL record that makes an already saved local snapshot the current one. Log entries
+    /// up to `cut` may be removed after the next sync.
     pub(super) fn stage_snapshot(&mut self, position: LogPosition, cut: LogIndex) {
         self.summary.snapshot = position;
         self.push(&WalRecord::SnapshotSaved(position));
         self.cut = self.cut.max(Some(cut));
     }
 
-    /// Stages a reference to a durable snapshot from the leader, which replaces all entries.
+    /// Buffers a WAL record that replaces all log entries with an already saved snapshot from the
+    /// leader.
     pub(super) fn stage_installed(&mut self, position: LogPosition, hard_state: HardState) {
         self.stage_vote(hard_state);
         self.summary.last = position.index;
@@ -159,7 +162,8 @@ impl SegmentWriter {
         record::push(record, &mut self.batch().content);
     }
 
-    /// Returns the batch for the next record. `self.summary` must already reflect that record.
+    /// Returns the write buffer for the next WAL record, starting a new buffer if the current one
+    /// is full. The caller must update `self.summary` for the record first.
     fn batch(&mut self) -> &mut StagedBatch {
         if self.staged.last().is_none_or(|batch| batch.content.len() >= self.sizes.batch_bytes) {
             self.staged.push(StagedBatch::new(std::mem::take(&mut self.content)));
@@ -169,8 +173,8 @@ impl SegmentWriter {
         batch
     }
 
-    /// Writes and fsyncs each staged batch. Returns the index up to which entries may now be
-    /// removed, if any.
+    /// Writes and fsyncs the buffered WAL records. If they record a new snapshot, returns the index
+    /// up to which log entries may now be removed.
     pub(super) fn sync(&mut self, files: &WalFiles) -> io::Result<Option<LogIndex>> {
         for batch in std::mem::take(&mut self.staged) {
             self.write(files, batch)?;
@@ -210,8 +214,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Retires segments whose entries are all at or below `cut`, oldest first so that a crash
-    /// leaves no gap.
+    /// Recycles or removes the WAL segments whose entries are all at or below index `cut`. The
+    /// oldest goes first, so that a crash leaves no gap between segments.
     pub(super) fn retire(&mut self, files: &WalFiles, cut: LogIndex) {
         while self.older.front().is_some_and(|oldest| oldest.last <= cut) {
             files.spares.retire(self.older.pop_front().expect("the queue is not empty"));
@@ -220,7 +224,8 @@ impl SegmentWriter {
 }
 
 impl ActiveSegment {
-    /// Turns a spare file into segment `sequence` and makes its name durable.
+    /// Turns a preallocated file into WAL segment number `sequence`: writes the header, then
+    /// renames the file durably.
     fn create(
         files: &WalFiles,
         log: u64,
@@ -245,14 +250,14 @@ impl ActiveSegment {
 }
 
 impl StagedBatch {
-    /// Creates an empty batch that reuses the allocation of `content`.
+    /// Creates an empty batch of WAL records that reuses the allocation of `content`.
     fn new(mut content: Vec<u8>) -> Self {
         content.clear();
         content.resize(4, 0);
         Self { content, summary: WalSummary::default(), last: LogIndex(0) }
     }
 
-    /// Fills in the length prefix.
+    /// Writes the total length of the WAL records into the buffer's four-byte prefix.
     fn finish(mut self) -> Self {
         let len = u32::try_from(self.content.len() - 4).expect("a batch is far below 4 GiB");
         self.content[..4].copy_from_slice(&len.to_le_bytes());

@@ -1,7 +1,7 @@
-//! The API conventions that every resource kind must follow.
+//! Tests the API conventions that every resource kind must follow.
 //!
 //! The kinds come from `GET /kinds` and their sample manifests from the OpenAPI document, so a new
-//! plain kind is covered without a change here.
+//! kind that uses the generic CRUD handlers is covered without a change here.
 
 use novacron_protocol::api::resource::{KindInfo, ResourceMeta, ResourceVerb};
 use serde_json::{Value, json};
@@ -39,7 +39,8 @@ struct KindCheck<'a> {
 }
 
 impl KindCheck<'_> {
-    /// Volumes live in their hosts' inventories. They have no ETag, and writes need an agent.
+    /// Returns whether the resource kind is stored as objects in the cluster state. Volumes are
+    /// not: they exist only in host inventories, have no ETag and need an agent for writes.
     fn is_stored(&self) -> bool {
         self.kind.name != "volume"
     }

@@ -236,7 +236,8 @@ impl TestMember {
         host
     }
 
-    /// Places a VM and reports its state, in place of the leader and the agent.
+    /// Places a VM on `host` and reports it as being in `state`, standing in for the scheduler and
+    /// the agent.
     pub(crate) fn run_vm(&self, vm: VmId, host: HostId, state: VmState) {
         let known = self.state().vm(vm).cloned().unwrap();
         if known.status.host.is_none() {

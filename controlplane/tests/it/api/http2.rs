@@ -179,7 +179,8 @@ fn later_connections_get_fewer_streams() {
 fn unauthenticated_connections_are_closed() {
     let member = TestMember::start();
     let identity = IdentityStore::new(Identity::load(&member.data).unwrap());
-    // Run a server on this runtime, so that the test can advance its clock.
+    // Run a second API server on the test's own tokio runtime, so that the test can advance the
+    // server's timers.
     runtime().block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -28,7 +28,8 @@ fn checked_in_reference_is_up_to_date() {
     assert!(is_current, "{path} is out of date; run this test with UPDATE_DOCS=1");
 }
 
-/// A change to this snapshot changes users' permissions.
+/// Pins the role that each API route requires. Any change to the golden file is a change to users'
+/// permissions.
 #[test]
 fn required_roles() {
     let lines = operations().map(|(method, path, operation)| {

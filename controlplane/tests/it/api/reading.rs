@@ -30,7 +30,7 @@ fn cluster_view_shows_the_leader_and_counts() {
 #[test]
 fn health_needs_no_token_and_metrics_do() {
     let member = TestMember::start();
-    // A linearizable read waits for the election.
+    // Wait until the member has elected itself: a linearizable read blocks until there is a leader.
     member.get("/cluster").expect(200);
     for path in ["/health", "/health/ready"] {
         let reply = member.request("GET", path).header("authorization", "").send(None);
@@ -125,7 +125,8 @@ fn events_are_paged_by_log_index() {
     assert_eq!(kinds.collect::<Vec<_>>(), ["cluster.initialised", "host.cordoned"]);
 }
 
-/// Reads the event stream up to an event of `kind`. Returns its id and all kinds read.
+/// Reads the event stream up to an event of `kind`. Returns the last event id and the kinds of all
+/// events read.
 fn read_until(
     member: &TestMember,
     last_event_id: Option<&str>,

@@ -75,7 +75,8 @@ fn volume_requests_are_idempotent() {
     };
     let size = 60 << 30;
     create(size).expect(503);
-    // Simulate that the host created the volume anyway and has no space for a second one.
+    // Simulate a host that created the volume although the request failed, and has no space for a
+    // second volume of that size.
     let admin = member.state().users().next().unwrap().meta.id;
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();

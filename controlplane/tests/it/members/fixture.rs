@@ -221,14 +221,15 @@ pub(crate) fn name(number: u8) -> String {
     format!("m{number}")
 }
 
-/// A block of ports for a fleet. Members need their addresses before they start.
+/// A range of loopback ports for one test cluster, chosen in advance because members need their
+/// addresses before they start.
 #[derive(Debug, Clone, Copy)]
 struct Ports {
     first: u16,
 }
 
 impl Ports {
-    /// Finds a free block below the kernel's ephemeral port range.
+    /// Finds a range of free ports below the kernel's ephemeral port range.
     fn free() -> Self {
         let is_free = |port| {
             let address = (Ipv4Addr::LOCALHOST, port);
@@ -390,16 +391,19 @@ pub(crate) struct WriteLoad {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AckedWrite {
     pub(crate) number: u64,
-    /// Applied index in the response. The write is at or before it.
+    /// Applied Raft index reported in the write's response: an upper bound for the write's own log
+    /// index.
     pub(crate) index: u64,
-    /// Applied index in the writer's previous response. The write is after it.
+    /// Applied Raft index in the same client's previous response: an exclusive lower bound for this
+    /// write's log index.
     pub(crate) after: u64,
     pub(crate) at: Instant,
 }
 
-/// Enough writers to sustain the load while some wait for a new leader.
+/// Number of client threads, enough to sustain the write rate while some wait for a new leader.
 const WRITERS: u64 = 4;
-/// Base autopilot timeout in seconds, so large that it never triggers.
+/// Autopilot timeout in seconds that the first test write sets; each later write adds one second.
+/// Large enough that autopilot never removes a member.
 const FIRST_SPAN_S: u64 = 10_000_000;
 
 impl WriteLoad {

@@ -185,8 +185,8 @@ async fn snapshot_is_durable_and_self_consistent_when_acknowledged() {
         entries: vec![entry(LogIndex(21), term, &create_user(2))],
         ..build(RaftMessageKind::Append)
     };
-    // Queue both before the driver starts, so that one turn handles them. The store checks its
-    // consistency after each sync.
+    // Queue the snapshot and the following append before the driver starts, so that one driver
+    // iteration handles both. `MemoryStore` checks the log's consistency after each sync.
     let body = Bytes::from(state.to_snapshot().unwrap());
     let mut installed = Box::pin(handle.handle_snapshot(snapshot, body));
     assert!(futures_util::poll!(&mut installed).is_pending());
@@ -397,7 +397,8 @@ impl LogStore for StallingStore {
     }
 }
 
-/// Returns a group of three led by member 1, and a stall switch for each member's disk.
+/// Returns a three-member Raft group led by member 1, and for each member a flag that blocks its
+/// log syncs while set.
 async fn group_with_stalling_disks() -> (RaftGroup, [Arc<AtomicBool>; 3]) {
     let mut group = RaftGroup::of_three().await;
     group.write(1).await;

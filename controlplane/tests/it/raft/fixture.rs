@@ -30,7 +30,8 @@ pub(crate) const FIRST_INDEX: LogIndex = LogIndex(1);
 pub(crate) const FIRST_TERM: Term = Term(1);
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Delivers messages between drivers, except for isolated ones.
+/// In-process network that delivers Raft messages between members, unless either member is
+/// isolated.
 #[derive(Clone, Default)]
 pub(crate) struct TestNetwork {
     pub(crate) inner: Arc<Mutex<NetworkState>>,
@@ -131,7 +132,7 @@ impl Outbound for TestOutbound {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemoryStore(pub(crate) Arc<Mutex<LoadedLog>>, Arc<Mutex<Vec<StagedChange>>>);
 
-/// A change buffered until the next sync.
+/// A change to the in-memory Raft log that is buffered until the next sync.
 #[derive(Debug)]
 enum StagedChange {
     Append(Vec<RaftEntry>, Option<HardState>),
@@ -204,7 +205,7 @@ impl SnapshotStore for MemoryStore {
     }
 }
 
-/// A group of drivers, each with a log in a directory of its own.
+/// A Raft group of in-process members, each with a WAL in its own directory.
 pub(crate) struct RaftGroup {
     pub(crate) net: TestNetwork,
     dir: tempfile::TempDir,
@@ -360,7 +361,7 @@ fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
     DriverOptions {
         member: id,
         tick: Duration::from_millis(10),
-        // One second, so that a busy machine causes no elections.
+        // A one-second election timeout, so that a busy test machine causes no spurious elections.
         election_ticks: 100,
         heartbeat_ticks: 2,
         read_lease: Duration::ZERO,

@@ -18,7 +18,7 @@ pub struct Problem {
     pub title: String,
     /// HTTP status code of the response.
     pub status: u16,
-    /// Human-readable description of this occurrence.
+    /// Human-readable explanation of why this request failed.
     pub detail: String,
     /// Stable, machine-readable problem name; see [`ProblemCode`].
     pub code: String,
@@ -30,13 +30,14 @@ pub struct Problem {
     /// Validation errors of individual request fields.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
-    /// For `events-expired`: the index to resume from after reloading the current state.
+    /// For an `events-expired` error: the log index from which to resume reading events, after
+    /// listing the resources again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<LogIndex>,
     /// With `blobs-missing`: how many blobs are still to be uploaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<u64>,
-    /// For `body-too-large`: the maximum body size.
+    /// For a `body-too-large` error: the maximum request body size in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<ByteCount>,
 }
@@ -111,7 +112,7 @@ codes! {
     /// A host or another member sent an invalid response.
     BadGateway = "bad-gateway", 502, "A host or another member sent an invalid response";
     Unavailable = "unavailable", 503, "The cluster is temporarily unavailable";
-    /// This member has no session with the host or member that is needed.
+    /// The request needs a host or another member that is not connected to the responding member.
     NotConnected = "not-connected", 503, "The required host or member is not connected to this member";
     NotLeader = "not-leader", 503, "This member is not the leader";
     NotReady = "not-ready", 503, "This member is not ready";

@@ -26,7 +26,8 @@ pub struct UtcTime(pub Timestamp);
 #[error("invalid UTC timestamp `{0}`: expected a value such as 2025-03-01T12:30:05Z")]
 pub struct TimeError(String);
 
-/// Times are converted as civil datetimes, because `jiff::Timestamp` ends a day before [`LAST_MS`].
+/// The Unix epoch as a civil datetime. Conversions avoid `jiff::Timestamp`, because its range ends
+/// a day before [`LAST_MS`].
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
 /// 9999-12-31T23:59:59.999Z: the last timestamp in RFC 3339. Later ones are clamped to it.

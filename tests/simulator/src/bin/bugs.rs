@@ -12,7 +12,7 @@ use novacron_simulator::runner::batch::run_seeds;
 const SEEDS_MAX: u64 = 200;
 /// Number of seeds run in parallel before the results are checked.
 const BATCH: u64 = 4;
-/// Virtual time of a run.
+/// Simulated duration of the run for each seed.
 const LENGTH: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {

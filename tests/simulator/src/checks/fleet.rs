@@ -17,7 +17,7 @@ use super::{Invariant, Violation};
 
 #[derive(Debug, Default)]
 pub struct FleetChecks {
-    /// The newest state that any member has applied.
+    /// The newest cluster state that any member has applied.
     latest: State,
     accepted: BTreeSet<OperationId>,
     failovers: u64,
@@ -34,7 +34,8 @@ impl FleetChecks {
         self.failovers
     }
 
-    /// Members that became voters between the newest known state and `state`.
+    /// Returns the members that are voters in `state` but were not yet voters in the newest cluster
+    /// state seen before.
     pub(super) fn new_voters(&self, state: &State) -> Vec<MemberId> {
         let is_newer = state.applied() > self.latest.applied();
         let votes = |member: &Member| member.status.role == MemberRole::Voter;

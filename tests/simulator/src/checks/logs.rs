@@ -7,15 +7,17 @@ use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 use super::{Invariant, Violation};
 use crate::checks::recorder::{EntryFingerprint, LogWrite};
 
-/// Maximum lag of a new voter: the promotion threshold plus entries added during the promotion.
+/// Maximum number of log entries by which a newly promoted voter may lag. Covers the lag allowed
+/// for promoting a learner plus the entries appended during the promotion.
 const VOTER_BEHIND_MAX: u64 = 300;
 
 #[derive(Debug)]
 pub(super) struct LogChecks {
     members: Vec<MemberLog>,
-    /// For each index, every entry that any log has held there.
+    /// For each Raft log index, every distinct entry that any member has written at that index.
     seen: Vec<Vec<EntryFingerprint>>,
-    /// For each index, the applied entry. `None` if all members got it from a snapshot.
+    /// For each Raft log index, the entry that members applied. `None` if members reached the index
+    /// only through a snapshot.
     committed: Vec<Option<EntryFingerprint>>,
 }
 
@@ -24,9 +26,10 @@ pub(super) struct LogChecks {
 struct MemberLog {
     base: u64,
     entries: Vec<EntryFingerprint>,
-    /// The last applied entry that is durable on this disk.
+    /// Index of the last applied Raft entry that is durable on this member's disk.
     applied: u64,
-    /// The last entry applied by the current process. The next fsync makes it durable.
+    /// Index of the last Raft entry that the member applied since it started. The entry must be
+    /// durable after the next fsync.
     ahead: u64,
     hard_state: HardState,
     /// The member's in-memory term, which may be ahead of the disk.
@@ -125,7 +128,8 @@ impl LogChecks {
         self.members[node].term = term;
     }
 
-    /// Checks an applied entry of term `entry`, or a snapshot. The entry need not be on the
+    /// Checks that a member applied the same Raft entry at `index` as the other members. `entry` is
+    /// the entry's term, or `None` if the member applied a snapshot. The entry need not be on the
     /// member's own disk yet.
     pub(super) fn observe_applied(
         &mut self,
@@ -144,7 +148,8 @@ impl LogChecks {
             return Err(Invariant::CommittedStays.violated(detail));
         };
         log.ahead = index.0;
-        // A disk that lags by several terms may still overwrite the entry and then restore it.
+        // Count the entry as durable only if the on-disk term is current. Otherwise, queued WAL
+        // writes from older terms may still overwrite the entry before a later write restores it.
         if log.get(index.0) == Some(&fingerprint) && log.hard_state.term == log.term {
             log.applied = log.applied.max(index.0);
         }

@@ -11,7 +11,7 @@ use super::{Invariant, Violation};
 #[derive(Debug, Default)]
 pub struct HostChecks {
     generations: BTreeMap<usize, Generation>,
-    /// Which machine runs a VM.
+    /// The index of the host on which each VM is running.
     running: BTreeMap<VmId, usize>,
     /// Lease expiry for each protected VM and host.
     leases: BTreeMap<(VmId, usize), Duration>,
@@ -20,6 +20,9 @@ pub struct HostChecks {
 
 impl HostChecks {
     /// Checks that the generation of an agent's desired set has not decreased.
+    ///
+    /// # Errors
+    /// If `now` is lower than the generation last seen on the host.
     pub fn observe_generation(&mut self, machine: usize, now: Generation) -> Result<(), Violation> {
         let before = self.generations.insert(machine, now).unwrap_or_default();
         if before <= now {
@@ -30,6 +33,9 @@ impl HostChecks {
     }
 
     /// Records the VMs running on a host, and checks that none runs elsewhere.
+    ///
+    /// # Errors
+    /// If one of `vms` also runs on another host.
     pub fn observe_running(
         &mut self,
         machine: usize,
@@ -46,6 +52,9 @@ impl HostChecks {
     }
 
     /// Records the leases of a host, and checks that none overlaps with another host's.
+    ///
+    /// # Errors
+    /// If another host holds an unexpired lease for one of the VMs.
     pub fn observe_leases(
         &mut self,
         machine: usize,
@@ -73,7 +82,10 @@ impl HostChecks {
         self.may_halt.insert(vm);
     }
 
-    /// Checks that a VM being stopped had a matching request.
+    /// Checks that a host stops `vm` only after a client asked for it.
+    ///
+    /// # Errors
+    /// If no client has sent a request that may stop `vm`.
     pub fn observe_halt(&self, machine: usize, vm: VmId) -> Result<(), Violation> {
         if self.may_halt.contains(&vm) {
             return Ok(());

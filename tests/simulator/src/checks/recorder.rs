@@ -48,7 +48,7 @@ pub fn hash(bytes: &[u8]) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes)
 }
 
-/// Recorded writes that have not been checked yet. Clones share them.
+/// Raft log writes that the invariant checks have not processed yet. Clones share the same list.
 #[derive(Debug, Clone, Default)]
 pub struct LogWrites(Arc<Mutex<Vec<LogWrite>>>);
 

@@ -11,12 +11,12 @@ use novacron_protocol::UserId;
 
 use super::{Invariant, Violation};
 
-/// An operation on a name.
+/// A client operation on a user name, which the linearizability checker models as a register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisterOp {
-    /// Assigns the name to this user if it is free.
+    /// Assigns the user name to the given user id, unless the name is already taken.
     Take(UserId),
-    /// Frees the name if this user owns it.
+    /// Releases the user name if the given user id owns it.
     Free(UserId),
     Read,
 }
@@ -25,7 +25,8 @@ pub enum RegisterOp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisterResult {
     Done,
-    /// The name was taken, or not owned by the user.
+    /// A `Take` found the user name already taken, or a `Free` named a user that does not own the
+    /// name.
     Rejected,
     Seen(Option<UserId>),
 }
@@ -36,11 +37,12 @@ pub struct RequestRecord {
     pub client: usize,
     pub started: Duration,
     pub op: RegisterOp,
-    /// `None` if the client gave up. The request may still take effect at any time.
+    /// Time and result of the response. `None` if the client gave up, in which case the request may
+    /// still take effect at any later time.
     pub end: Option<(Duration, RegisterResult)>,
 }
 
-/// All client requests, by name.
+/// Client requests for the linearizability check, grouped by the user name that they access.
 #[derive(Debug, Default)]
 pub struct History {
     names: BTreeMap<String, Vec<RequestRecord>>,
@@ -48,7 +50,8 @@ pub struct History {
 
 impl History {
     pub fn add(&mut self, name: &str, record: RequestRecord) {
-        // A read without a response constrains no ordering.
+        // Skip unanswered reads: they have no effect and no result, so they cannot violate
+        // linearizability.
         if record.op != RegisterOp::Read || record.end.is_some() {
             self.names.entry(name.to_owned()).or_default().push(record);
         }
@@ -58,18 +61,24 @@ impl History {
         self.names.values().map(Vec::len).sum()
     }
 
+    /// Checks the requests on each user name for linearizability.
+    ///
+    /// # Errors
+    /// If no sequential order of the requests explains their responses.
     pub fn check(&self) -> Result<(), Violation> {
         self.names.iter().try_for_each(|(name, records)| check(name, records))
     }
 }
 
-/// A possible state: the name's owner, and the open requests that have already taken effect.
+/// One candidate linearization: the resulting owner of the user name, and the in-flight requests
+/// assumed to have taken effect already.
 type Linearization = (Option<UserId>, BTreeSet<usize>);
 
 fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
     let mut timeline: Vec<(Duration, bool, usize)> = Vec::new();
     for (number, record) in records.iter().enumerate() {
-        // Invocations sort before simultaneous responses, so those requests count as concurrent.
+        // At equal times, request starts sort before responses, so a request that starts just as
+        // another ends counts as concurrent with it.
         timeline.push((record.started, false, number));
         timeline.extend(record.end.map(|(at, _)| (at, true, number)));
     }
@@ -93,7 +102,8 @@ fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// All possible states in which request `ended` has taken effect.
+/// Extends the candidate linearizations with in-flight requests in every valid order, and returns
+/// those in which the request with index `ended` has taken effect.
 fn done_by_now(
     candidates: BTreeSet<Linearization>,
     records: &[RequestRecord],
@@ -121,7 +131,8 @@ fn done_by_now(
     after
 }
 
-/// The owner after `record` takes effect, or `None` if that contradicts its response.
+/// Returns the owner of the user name after the request `record` takes effect, or `None` if the
+/// recorded response is impossible with the current `owner`.
 fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId>> {
     let (next, result) = match record.op {
         RegisterOp::Take(user) if owner.is_none() => (Some(user), RegisterResult::Done),

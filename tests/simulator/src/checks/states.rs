@@ -1,7 +1,7 @@
-//! Checks that all members have the same state at the same index.
+//! Checks that all members have the same cluster state at the same Raft log index.
 //!
-//! Full comparisons are slow, so they are periodic. In between, only the events of each entry are
-//! compared.
+//! Comparing whole states is slow, so it is done only periodically. At other indexes, the check
+//! compares the events that applying the entry emitted.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use novacron_protocol::LogIndex;
 use super::{Invariant, Violation};
 use crate::checks::recorder::hash;
 
-/// Number of entries between full comparisons.
+/// Number of Raft entries between comparisons of the members' complete cluster states.
 const FULL_COMPARISON_INTERVAL: u64 = 64;
 
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl StateChecks {
     }
 }
 
-/// A hash of the events of the last applied entry.
+/// Hashes the cluster events emitted by the last applied Raft entry.
 fn trace(state: &State) -> u64 {
     let before = LogIndex(state.applied().0.saturating_sub(1));
     let events = state.events().after(EventScope::Everything, before).into_iter().flatten();

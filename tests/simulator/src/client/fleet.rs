@@ -101,7 +101,8 @@ impl FleetWorkload {
             spec.ha = HaPolicy::Restart;
         }
         if self.created.is_multiple_of(3) {
-            // Older members cannot decode this spec.
+            // The simulator treats `OnDrift::Adopt` as a new feature that members of the previous
+            // release cannot decode.
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };

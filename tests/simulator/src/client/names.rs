@@ -13,13 +13,14 @@ use super::{ClientIntent, ClientReply};
 use crate::checks::{RegisterOp, RegisterResult};
 use crate::env::rng::SimRng;
 
-/// Number of names in use at a time. Names rotate, which keeps each history short.
+/// Number of user names that clients compete for at a time. The names change periodically, which
+/// keeps the history to check for each name short.
 const NAMES: u64 = 3;
 const NAME_ROTATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Default)]
 pub(super) struct NameWorkload {
-    /// The last name used and its owner, if known.
+    /// The user name in this client's last request and the id of the user that owns it, if known.
     known: Option<(String, UserId)>,
 }
 

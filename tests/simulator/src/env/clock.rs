@@ -12,7 +12,7 @@ const START_TIME: Timestamp = Timestamp(1_800_000_000_000);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
-    /// Simulation time of the last rate change.
+    /// Simulation time at which the clock's drift rate last changed.
     since: Duration,
     reading: Duration,
     rate_permille: u32,

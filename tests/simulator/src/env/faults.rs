@@ -1,4 +1,5 @@
-//! Fault plans. All faults are generated from the seed in advance, so that shrinking can omit some.
+//! Plans the faults of a simulation run. All faults are generated from the seed in advance, so that
+//! a failing run can be minimized by omitting some without changing the others.
 
 use std::fmt;
 use std::ops::Range;
@@ -42,8 +43,9 @@ pub enum FaultKind {
     Late {
         ms: u64,
     },
-    /// The leader is partitioned just before the quiet period. Its successor must finish open
-    /// operations without any new request to trigger it.
+    /// The leader is partitioned just before the run's final period without faults or client
+    /// requests. The new leader must finish the open operations without being prompted by a
+    /// request.
     FinalLeaderPartition,
     /// A member loses power.
     Crash(FaultTarget, SurvivingWrites),
@@ -61,28 +63,29 @@ pub enum FaultKind {
         ms: u64,
     },
     FullDisk(FaultTarget),
-    /// A clock goes too fast or too slowly.
+    /// A member's clock runs at `permille` thousandths of the true rate.
     ClockRate {
         target: FaultTarget,
         permille: u32,
     },
-    /// A wall clock is wrong.
+    /// A member's wall clock is `ahead_s` seconds ahead of the true time, or behind if negative.
     WallClock {
         target: FaultTarget,
         ahead_s: i64,
     },
     /// A member runs the previous release from the start, and is upgraded when the fault ends.
     OlderRelease(FaultTarget),
-    /// A host reaches no member.
+    /// A host is partitioned from all members.
     HostPartition {
         host: usize,
     },
-    /// A host does not reach one member.
+    /// A host is partitioned from a single member.
     HostPartitionFrom {
         host: usize,
         target: FaultTarget,
     },
-    /// Messages from a member to hosts are delayed by `ms`, possibly past a leader change.
+    /// Messages from a member to hosts are delayed by `ms` milliseconds, so they may arrive after
+    /// the leader has changed.
     LateToHosts {
         target: FaultTarget,
         ms: u64,
@@ -91,7 +94,7 @@ pub enum FaultKind {
     AgentStops {
         host: usize,
     },
-    /// A host loses its power, and its VMs with it.
+    /// A host loses power, which stops its agent and all its VMs.
     HostPowerCut {
         host: usize,
     },
@@ -122,13 +125,14 @@ impl FaultKind {
 
 /// Number of fault kinds that [`draw`] generates.
 const KINDS: u64 = 20;
-/// Duration of long host outages, which usually exceeds the lease.
+/// Range of durations for long host outages. Most are long enough for the host's lease to expire.
 const LONG: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(180);
-/// Permanent host losses and upgrades happen within this time, so that short runs include them.
+/// Permanent host failures and member upgrades are scheduled within this time from the start, so
+/// that short simulation runs include them.
 const ONCE_WITHIN: Duration = Duration::from_secs(300);
 
-/// Plans faults within `span`. Each seed has its own mix and rate: rare faults let slow operations
-/// finish, and frequent ones overlap.
+/// Generates random faults for the time range `span`. The kinds and frequency of faults vary by
+/// seed: infrequent faults let slow operations finish, and frequent faults overlap each other.
 pub fn plan(rng: &mut SimRng, span: Range<Duration>, members: usize, hosts: usize) -> Vec<Fault> {
     let sorts: Vec<u64> = (0..KINDS).filter(|_| rng.chance(400)).collect();
     let pace = [2, 6, 20, 60][rng.index(4)];

@@ -28,7 +28,8 @@ pub struct NetworkConditions {
     /// Members whose messages to other members are dropped.
     pub outbound_blocked: Vec<usize>,
     pub inbound_blocked: Vec<usize>,
-    /// Hosts partitioned from one member, or from all if it is `None`.
+    /// Active partitions as (host index, member index). A member index of `None` partitions the
+    /// host from all members.
     pub partitioned_hosts: Vec<(usize, Option<usize>)>,
     pub lost_permille: u64,
     pub doubled_permille: u64,
@@ -39,7 +40,8 @@ pub struct NetworkConditions {
 
 impl Network {
     pub fn new(mut rng: SimRng) -> Self {
-        // Latencies range from a single rack to several cities.
+        // Pick the maximum one-way latency in microseconds, from typical values within a rack to
+        // values between cities.
         let reach = [300, 2_000, 2_000, 15_000][rng.index(4)];
         let latency = Duration::from_micros(reach / 3)..Duration::from_micros(reach);
         Self { rng, latency, conditions: NetworkConditions::default() }
@@ -49,7 +51,8 @@ impl Network {
         self.conditions = conditions;
     }
 
-    /// A round trip, as members measure it.
+    /// Returns the RTT estimate given to members: twice the maximum latency plus the delay added by
+    /// faults.
     pub fn round_trip(&self) -> Duration {
         self.latency.end * 2 + self.conditions.late
     }
@@ -71,7 +74,8 @@ impl Network {
         }
     }
 
-    /// Returns the delay of each delivered copy of a message: zero, one or two.
+    /// Returns the delivery delays of a message: none if it is dropped, one normally, and two if it
+    /// is duplicated.
     pub fn send(&mut self, from: Node, to: Node) -> [Option<Duration>; 2] {
         if !self.is_open(from, to) || self.rng.chance(self.conditions.lost_permille) {
             return [None, None];

@@ -12,7 +12,8 @@ use novacron_protocol::vm::OnDrift;
 /// The newest version that a member supports before its upgrade.
 pub const PREVIOUS: Version = Version(SUPPORTED.newest.0 - 1);
 
-/// Wraps `command` in an envelope with its simulated version.
+/// Wraps `command` in an [`Envelope`] marked with the protocol version that the command needs in
+/// the simulated upgrade.
 pub fn envelope(at: Timestamp, command: Command) -> Envelope {
     let version = match &command {
         Command::Vm(VmCommand::Create(new)) if new.spec.on_drift == OnDrift::Adopt => {

@@ -25,7 +25,7 @@ impl SimRng {
         self.0.next_u64()
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }

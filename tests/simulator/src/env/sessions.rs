@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 
-/// Idle timeout of a blocked session, as in QUIC.
+/// Time after which a session closes if a partition blocks its messages, like QUIC's idle timeout.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// Retransmission interval of a blocked session.
+/// Interval at which a session retries delivery during a network partition.
 const RESEND_EVERY: Duration = Duration::from_millis(200);
 
-/// The indexes of a host and a member.
+/// Identifies an agent's session with a member as (host index, member index).
 pub type SessionKey = (usize, usize);
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub struct Sessions {
     opened: u64,
 }
 
-/// A session with a unique number.
+/// A simulated connection between an agent and a member. Each reconnect gets a new `number`.
 #[derive(Debug)]
 pub struct Session {
     pub number: u64,
@@ -63,7 +63,7 @@ impl Sessions {
         self.live.get_mut(&pair)
     }
 
-    /// Machines with a session to `member`, each with its number.
+    /// Returns the host index and session number of each agent connected to `member`.
     pub fn with_member(&self, member: usize) -> impl Iterator<Item = (usize, u64)> {
         let own = self.live.iter().filter(move |((_, other), _)| *other == member);
         own.map(|((machine, _), session)| (*machine, session.number))
@@ -75,8 +75,8 @@ impl<T> Channel<T> {
         Self { waiting: VecDeque::new(), blocked_since: None }
     }
 
-    /// Queues a message for delivery at `at`, or after all earlier messages. Returns the delivery
-    /// time.
+    /// Queues a message for delivery at time `at`, or later if needed to keep messages in order.
+    /// Returns the delivery time.
     pub fn push(&mut self, at: Duration, message: T) -> Duration {
         let at = self.waiting.back().map_or(at, |(last, _)| at.max(*last));
         self.waiting.push_back((at, message));

@@ -11,7 +11,8 @@ use novacron_protocol::vm::{DesiredVm, TargetState};
 
 #[derive(Debug, Default)]
 pub(super) struct Fencer {
-    /// Send time of the latest heartbeat that a leader answered during this boot.
+    /// Start of the host's lease: the send time of the latest heartbeat that a leader acknowledged
+    /// since the host booted.
     lease_start: Option<Duration>,
     protected: BTreeMap<VmId, ProtectedVm>,
 }
@@ -33,7 +34,7 @@ impl Fencer {
         self.lease_start = self.lease_start.max(Some(sent));
     }
 
-    /// Updates the protected VMs from the agent's desired set.
+    /// Updates the list of VMs that need a lease from the agent's desired set.
     pub(super) fn update(&mut self, core: &HostReconciler) {
         let protected = |(vm, since): (&DesiredVm, _)| {
             (vm.id, ProtectedVm { since, is_leaving: vm.target == TargetState::Absent })

@@ -30,17 +30,18 @@ impl Hypervisor {
         self.is_unreachable = is_unreachable;
     }
 
-    /// The machine loses its power, and its domains with it.
+    /// Turns all domains off, as a power failure of the host does.
     pub fn power_off_all(&mut self) {
         self.domains.values_mut().for_each(|state| *state = DomainState::Off);
     }
 
-    /// How often `vm` has been started.
+    /// Returns the number of times that `vm` has been started.
     pub fn boot(&self, vm: VmId) -> u64 {
         self.boots.get(&vm).copied().unwrap_or(0)
     }
 
-    /// Powers a guest off, unless it has been restarted since `boot`.
+    /// Powers a guest off if its start count still equals `boot`, so that a late shutdown does not
+    /// affect a restarted guest.
     pub fn power_off(&mut self, vm: VmId, boot: u64) {
         if self.boot(vm) == boot
             && let Some(state) = self.domains.get_mut(&vm)

@@ -18,7 +18,8 @@ pub(super) struct Reporter {
     next_heartbeat: Duration,
 }
 
-/// The recipient and version of the last report sent.
+/// The leader's term, the session and the report version of the last VM status report that the
+/// agent sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LastSent {
     term: Term,

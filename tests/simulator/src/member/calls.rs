@@ -38,7 +38,8 @@ pub struct PendingCalls {
     waiting: Vec<PendingCall>,
 }
 
-/// A response from the Raft driver, polled manually.
+/// A possibly pending response from the Raft driver, which the simulator polls without an async
+/// runtime.
 pub(super) enum DriverResponse<T> {
     Ready(T),
     Pending(Pin<Box<dyn Future<Output = T>>>),
@@ -109,7 +110,8 @@ impl PendingCalls {
         self.waiting.push(PendingCall::Snapshot { delivery: Box::new(delivery), response });
     }
 
-    /// Polls all pending calls and adds the completed ones to `turn`.
+    /// Polls the pending client requests and snapshot installs, and adds the results of completed
+    /// ones to the output `turn`.
     pub(super) fn poll(&mut self, now: Duration, handle: &RaftHandle, turn: &mut MemberTurn) {
         if self.waiting.is_empty() {
             return;
@@ -163,7 +165,8 @@ impl PendingCall {
             }
             Self::Snapshot { delivery, response } => match response.poll() {
                 DriverResponse::Ready(Ok(())) => turn.installed.push(*delivery),
-                // Dropping a delivery reports it as failed.
+                // Dropping the `SnapshotDelivery` tells the sending member that the snapshot
+                // transfer failed.
                 DriverResponse::Ready(Err(_)) => {}
                 response => return Some(Self::Snapshot { delivery, response }),
             },

@@ -18,13 +18,14 @@ use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 use super::calls::DriverResponse;
 use crate::env::release;
 
-/// These timeouts match the production defaults.
+/// Time without contact after which the leader considers a node unreachable. This value and the
+/// timings below match the production defaults.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of one term as leader.
+/// The controllers and pending proposals of a leader, kept for the duration of one Raft term.
 #[derive(Debug)]
 pub(super) struct LeaderTerm {
     term: Term,
@@ -33,25 +34,28 @@ pub(super) struct LeaderTerm {
     /// The session and generation of the last desired set sent to each host.
     sent_sets: BTreeMap<HostId, (u64, Generation)>,
     proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
-    /// Time at which the leader stops waiting for its proposals.
+    /// Time at which the leader stops waiting for its pending Raft proposals and runs the
+    /// controllers again.
     proposal_deadline: Duration,
-    /// The leadership confirmation in progress, with its deadline.
+    /// The pending quorum check that confirms leadership before host leases are renewed, and its
+    /// deadline.
     confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
-    /// Index of the last reconciled state.
+    /// Raft log index of the cluster state on which the controllers last ran.
     acted_on: LogIndex,
     reconcile_at: Duration,
 }
 
-/// The output of one leader step.
+/// The output of one iteration of the leader's control loop.
 #[derive(Debug, Default)]
 pub struct LeaderOutput {
     /// Outgoing messages, each with the index of the receiving host.
     pub messages: Vec<(usize, ToAgent)>,
-    /// Whether the step gave the Raft driver new work.
+    /// Whether the leader's control loop gave the Raft driver new work, so that the driver must run
+    /// again.
     pub wakes_driver: bool,
 }
 
-/// A machine that has a session with the leader.
+/// Identifies a host and its agent's session with a member.
 #[derive(Debug, Clone, Copy)]
 pub struct AgentSession {
     pub machine: usize,
@@ -63,12 +67,13 @@ pub struct AgentSession {
 #[derive(Debug, Clone, Copy)]
 pub struct Peers<'a> {
     pub hosts: &'a [AgentSession],
-    /// The version negotiated with each member, or `None` if it is not running.
+    /// The protocol version negotiated with each member; `None` for a member that is not running.
     pub members: &'a [Option<Version>],
 }
 
 impl LeaderTerm {
-    /// `now` is the member's own clock.
+    /// Creates the controllers for a new term as leader. `now` is the time on the member's
+    /// monotonic clock.
     pub(super) fn new(term: Term, now: Duration) -> Self {
         Self {
             term,
@@ -145,7 +150,8 @@ impl LeaderTerm {
         output.wakes_driver = true;
     }
 
-    /// Answers heartbeats once a quorum has confirmed leadership.
+    /// Renews the leases of hosts that sent a heartbeat, once a quorum has confirmed that this
+    /// member is still leader.
     fn grant_leases(
         &mut self,
         now: Duration,

@@ -1,4 +1,4 @@
-//! Buffers a driver's outgoing messages for the simulated network.
+//! Buffers the Raft driver's outgoing messages for the simulated network.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

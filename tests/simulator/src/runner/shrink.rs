@@ -7,7 +7,8 @@ use crate::checks::Invariant;
 use crate::env::trace::TraceLog;
 use crate::runner::run::{Failure, run};
 
-/// Searches for up to `budget` for a smaller case that violates the same invariant.
+/// Searches for a smaller test case that violates the same invariant as `failure`. The search stops
+/// after the wall-clock time `budget`.
 pub fn shrink(case: &TestCase, failure: &Failure, budget: Duration) -> TestCase {
     let mut search = Search {
         rule: failure.violation.invariant,
@@ -27,7 +28,8 @@ struct Search {
 }
 
 impl Search {
-    /// Keeps `case` as the smallest so far if it violates the same invariant.
+    /// Runs `case`, and keeps it as the smallest failing test case if it violates the same
+    /// invariant as the original failure. Returns whether it was kept.
     fn try_case(&mut self, case: TestCase) -> bool {
         if Instant::now() >= self.until || case == self.best {
             return false;
@@ -41,7 +43,8 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // Every run includes the warm-up and the quiet period.
+        // Even the shortest run includes the fault-free periods at its start and end, so add their
+        // length to the time of the failure.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;
@@ -49,7 +52,8 @@ impl Search {
         while self.try_case(self.best.with_length(self.best.length / 2)) {}
     }
 
-    /// Leaves out half of the faults, then quarters, down to single ones.
+    /// Removes faults that are not needed to reproduce the failure. Tries to omit half of the
+    /// faults at a time, then a quarter, and so on down to single faults.
     fn drop_faults(&mut self) {
         let mut size = self.best.faults.len().div_ceil(2);
         while size > 0 {

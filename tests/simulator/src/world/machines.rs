@@ -90,7 +90,7 @@ impl World {
         self.turn_agent(machine)
     }
 
-    /// Passes a host's running VMs and leases to the checks.
+    /// Passes a host's running VMs and leases to the invariant checks.
     pub(super) fn observe_vms(&mut self, machine: usize) -> Result<(), Violation> {
         let (seen, checks) = (&self.machines[machine], &mut self.checks.machines);
         checks.observe_running(machine, seen.hypervisor.running())?;
@@ -128,7 +128,8 @@ impl World {
         self.turn_agent(machine)
     }
 
-    /// Ends the session of a pair, if it has one; the agent dials again.
+    /// Closes the session between a host and a member, if one is open. A running agent then
+    /// reconnects.
     pub(super) fn disconnect(&mut self, pair: SessionKey) {
         if self.sessions.close(pair) && self.machines[pair.0].runs() {
             self.schedule_dial(pair, 0, Duration::ZERO);

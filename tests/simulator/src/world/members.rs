@@ -22,20 +22,24 @@ use crate::member::{
     Admission, AgentSession, LeaderOutput, Member, MemberProcess, MemberTurn, Peers,
 };
 
-/// Delay between a message's arrival and the next driver iteration, which batches messages.
+/// Delay between a message's arrival and the next iteration of the Raft driver. Messages that
+/// arrive within the delay are processed together.
 const REACTION: Duration = Duration::from_micros(40);
 /// Restart delay after a process exits, as under systemd.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// Member clock rates relative to hosts, in permille. Leases tolerate this much drift.
+/// Range of member clock rates, in thousandths of the hosts' clock rate. The range is within the
+/// drift that host leases tolerate.
 const DRIFT: Range<u64> = 991..1_010;
 
-/// Creates all members, with their disks as after `init` and `join`.
+/// Creates all members. The first member's disk holds a newly initialized cluster; the others have
+/// empty WALs, as if they had just joined.
 pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
     let tick = Duration::from_millis([20, 50, 100][rng.index(3)]);
     let sizes = LogSizes { segment_sectors: 128 << rng.below(3), batch_bytes: 8 << 10 };
     let (snapshot_every, keep_entries) = (rng.within(20..400), rng.within(0..100));
-    // Members may use different read leases, even longer than the election timeout.
+    // Vary the duration of the Raft leader's read lease between members, including one longer than
+    // the election timeout of 10 ticks. Reads must stay linearizable regardless.
     let lease_ticks = |node: usize| match case.has_leases && case.seed.is_multiple_of(2) {
         true => [0, 6, 9, 14][(case.seed / 2 + node as u64) as usize % 4],
         false => 0,
@@ -85,7 +89,8 @@ impl World {
         }
     }
 
-    /// Schedules a driver iteration at `at`, unless an earlier one is pending.
+    /// Schedules a member's Raft driver to run at time `at`, unless it is already scheduled
+    /// earlier.
     pub(super) fn wake(&mut self, node: usize, at: Duration) {
         let at = at.max(self.members[node].paused_until);
         if let Some(process) = &mut self.members[node].process
@@ -117,7 +122,8 @@ impl World {
         }
     }
 
-    /// Passes a member's log writes, status and applied states to the checks.
+    /// Passes a member's log writes, Raft status and applied cluster states to the invariant
+    /// checks.
     fn check_member(&mut self, node: usize) -> Result<(), Violation> {
         let member = &self.members[node];
         self.checks.observe_notes(node, member.take_notes())?;
@@ -133,7 +139,8 @@ impl World {
         Ok(())
     }
 
-    /// Sends the output of a driver iteration and schedules the next one.
+    /// Sends the messages produced by one iteration of the Raft driver, and schedules the next
+    /// iteration.
     fn dispatch(&mut self, node: usize, turn: MemberTurn) -> Result<(), Violation> {
         let own = Node::Member(node);
         for message in turn.sent.messages {
@@ -224,7 +231,9 @@ impl World {
         self.finish_background_work(node, incarnation, again, MemberProcess::make_snapshot)
     }
 
-    /// Runs `work` unless the process has restarted. A suspended process runs it on resuming.
+    /// Completes a member's WAL write or snapshot by calling `work`, unless the member has
+    /// restarted in the meantime. If the member is suspended, schedules the event `again` for when
+    /// it resumes.
     fn finish_background_work(
         &mut self,
         node: usize,
@@ -287,7 +296,8 @@ impl World {
         self.members[node].disk.cut_power(leftover, &mut self.rng);
     }
 
-    /// Handles a process that exited or failed to start. Any cause but a disk fault is a violation.
+    /// Handles a member process that exited or failed to start. Any cause other than an injected
+    /// disk fault violates `invariant`.
     fn handle_exit(
         &mut self,
         node: usize,
@@ -297,7 +307,8 @@ impl World {
         self.trace_log.record(self.now, || format!("member {} ends: {error}", node + 1));
         if self.members[node].disk.is_dead() {
             self.crash(node, SurvivingWrites::Some);
-            // The member restarts when the fault ends.
+            // No restart is scheduled here: `end_fault` restarts the member when the injected power
+            // cut ends.
             return Ok(());
         }
         self.kill_process(node);

@@ -7,7 +7,8 @@ use std::time::Duration;
 /// Pending simulation events.
 #[derive(Debug)]
 pub struct EventQueue<E> {
-    /// Time, sequence number and slot in `events`. Events are too large to move around in the heap.
+    /// Min-heap of (due time, sequence number, index into `events`). The events are stored
+    /// separately because they are too large to move cheaply.
     heap: BinaryHeap<Reverse<(Duration, u64, usize)>>,
     events: Vec<Option<E>>,
     free: Vec<usize>,

@@ -13,8 +13,9 @@ use novacron_tests::wait;
 const VM: &str = "tagged";
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Host N has 10.0.12.N and 10.0.13.N only in VLANs 12 and 13 of `trunk` (libvirt network `lan`).
-/// It has 10.0.14.N on its default bridge, whose name differs per host.
+/// Spec of a VM that pings each host through three NICs. Host N's addresses 10.0.12.N and 10.0.13.N
+/// are reachable only in VLANs 12 and 13 of the bridge `trunk` (libvirt network `lan`). 10.0.14.N
+/// is on the host's default bridge, whose name differs per host.
 const SPEC: &str = r#"
 name = "tagged"
 image = "tiny"
@@ -76,7 +77,8 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
         fleet.cli.run(&["host", "uncordon", "h2"])?;
         fleet.cli.run(&["vm", "migrate", VM])?;
         found("h2", 1)?;
-        // A restart uses the persistent definition, which is migrated separately from the live one.
+        // Also check the VLANs after a restart, which uses libvirt's persistent domain XML.
+        // Migration transfers that XML separately from the live XML.
         fleet.cli.run(&["vm", "restart", VM, "--force"])?;
         found("h2", 2)?;
 

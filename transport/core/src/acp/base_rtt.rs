@@ -10,10 +10,12 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct BaseRtt {
     buckets: [Duration; BUCKETS],
-    /// Index of the bucket receiving samples, counted from time zero.
+    /// Number of the one-second bucket that receives new RTT samples, which is the time in whole
+    /// seconds.
     current: u64,
     min: Option<Duration>,
-    /// Time of the last RTT probe or sample close to the minimum.
+    /// Time at which the minimum RTT was last confirmed, either by an RTT probe or by a sample
+    /// close to the minimum.
     confirmed_at: Duration,
 }
 
@@ -71,7 +73,8 @@ impl BaseRtt {
         }
         self.current = next;
         let min = self.buckets.iter().copied().min().filter(|min| *min != NEVER);
-        // If the window is empty after an idle period or outage, the next sample sets the minimum.
+        // If all RTT samples expired during an idle period or outage, `min` is `None` and the next
+        // sample becomes the minimum.
         self.min = min;
     }
 }
@@ -80,7 +83,8 @@ fn bucket_of(now: Duration) -> u64 {
     now.as_secs()
 }
 
-/// Number of one-second buckets. The effective window is 9 to 10 s.
+/// Number of one-second buckets in the minimum-RTT filter, which therefore covers the last 9 to 10
+/// s.
 const BUCKETS: usize = 10;
 const NEVER: Duration = Duration::MAX;
 /// Samples within this margin of the minimum RTT are attributed to timing noise, not queueing.

@@ -10,17 +10,18 @@ use super::cubic::CubicWindow;
 use super::epoch::EpochSample;
 use super::{Acp, AcpPhase};
 
-/// State of the competing phase.
+/// Congestion controller state while it uses CUBIC to compete with loss-based cross traffic.
 #[derive(Debug, Clone)]
 pub(super) struct CompeteState {
     cubic: CubicWindow,
-    /// Highest RTT since the last probe, with the window and rate at that time.
+    /// Highest RTT since the last probe for cross traffic, with the congestion window and send rate
+    /// at that time.
     peak: RttPeak,
     probe: Option<CrossTrafficProbe>,
     epochs_since_probe: u32,
-    /// Minimum RTT measured by the previous probe.
+    /// Minimum RTT measured during the previous probe for cross traffic.
     last_probe_rtt: Option<Duration>,
-    /// Consecutive epochs with little queueing delay.
+    /// Number of consecutive control intervals with little queueing delay.
     short_queue_epochs: u32,
     was_reduced: bool,
 }
@@ -72,7 +73,8 @@ impl CompeteState {
         }
     }
 
-    /// Processes an epoch's RTT and rate, and decides whether to keep competing.
+    /// Decides from a control interval's RTT and send rate whether cross traffic still fills the
+    /// bottleneck queue, so that the flow must keep using CUBIC.
     fn handle_epoch(&mut self, rtt: Duration, rate: f64, base: Duration) -> CompeteOutcome {
         if let Some(probe) = &mut self.probe {
             probe.epochs += 1;
@@ -135,12 +137,14 @@ enum CompeteOutcome {
     NoCrossTraffic {
         rate: f64,
     },
-    /// The extra delay is independent of the send rate, so the route itself is longer.
+    /// Two probes at a reduced send rate measured the same elevated RTT, so the delay comes from a
+    /// longer route and not from a queue.
     BaseRttIncreased,
 }
 
 impl Acp {
-    /// Enters the competing phase with a congestion window of `window_bytes`.
+    /// Switches to CUBIC to compete with cross traffic, starting with a congestion window of
+    /// `window_bytes`.
     pub(super) fn enter_competing(&mut self, now: Duration, window_bytes: f64) {
         self.phase =
             AcpPhase::Competing { compete: CompeteState::new(now, window_bytes, self.mtu) };
@@ -171,6 +175,7 @@ impl Acp {
 }
 
 const PROBE_EPOCHS: u32 = 4;
-/// Minimum epochs between cross-traffic probes, each of which costs some bandwidth.
+/// Minimum number of control intervals between probes for cross traffic. Each probe lowers the send
+/// rate and so costs throughput.
 const PROBE_INTERVAL_EPOCHS: u32 = 16;
 const SHORT_QUEUE_EPOCHS: u32 = 3;

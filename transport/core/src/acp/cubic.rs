@@ -12,7 +12,8 @@ pub(super) struct CubicWindow {
     /// Reno-friendly window estimate (RFC 9438, section 4.3).
     reno: f64,
     epoch_start: Duration,
-    /// Seconds until the window is back at `window_max`.
+    /// CUBIC's `K`: seconds from the last window reduction until the window is back at
+    /// `window_max`.
     k: f64,
     last_cut: Duration,
     mtu: f64,
@@ -85,7 +86,7 @@ mod tests {
         // A second loss in the same RTT must not reduce the window again.
         cubic.handle_lost(Duration::from_secs(1), Duration::from_millis(950));
         assert_eq!(cubic.bytes().round(), 700_000.0);
-        // K = cbrt(300 / 0.4) = 9.09 s.
+        // The window shrank by 300 packets, so CUBIC regains it after K = cbrt(300 / 0.4) = 9.09 s.
         let mut now = Duration::from_secs(1);
         while now < Duration::from_secs(9) {
             now += rtt;

@@ -2,25 +2,27 @@
 
 use std::time::Duration;
 
-/// Accumulates measurements between two control decisions.
+/// Accumulates the measurements of one control interval (epoch), the time between two rate
+/// decisions.
 ///
-/// An epoch ends with the first ACK of a packet sent after its start, once it has lasted
-/// [`EPOCH_MIN`] and has either [`SAMPLES_ENOUGH`] samples or lasted [`EPOCH_ENOUGH`].
+/// The interval ends when a packet sent after its start is acknowledged. It lasts at least
+/// [`EPOCH_MIN`], and at least [`EPOCH_ENOUGH`] if it has fewer than [`SAMPLES_ENOUGH`] RTT
+/// samples.
 #[derive(Debug, Clone)]
 pub(super) struct Epoch {
     started: Duration,
-    /// Reverse-path queueing delay at the start of the epoch.
+    /// Reverse-path queueing delay at the start of the control interval.
     reverse_delay: Duration,
     delivered: u64,
     lost: u64,
-    /// Minimum RTT in each half of the epoch.
+    /// Minimum RTT in each half of the control interval.
     rtt_min: [Duration; 2],
     samples: [u32; 2],
     app_limited: bool,
     half_at: Duration,
 }
 
-/// Measurements of a finished epoch.
+/// Rate, loss and RTT measurements of a finished control interval.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EpochSample {
     pub(super) elapsed: Duration,
@@ -30,8 +32,8 @@ pub(super) struct EpochSample {
     pub(super) send_rate: f64,
     pub(super) delivered: u64,
     pub(super) lost: u64,
-    /// Minimum RTT in the second half of the epoch, which reflects the current standing queue.
-    /// Taking the minimum filters out delayed ACKs and OS scheduling noise.
+    /// Minimum RTT in the second half of the control interval, which reflects the current standing
+    /// queue. Taking the minimum filters out delayed ACKs and OS scheduling noise.
     pub(super) rtt: Duration,
     /// Whether the sender ran out of data, in which case the rates understate path capacity.
     pub(super) app_limited: bool,
@@ -66,7 +68,8 @@ impl Epoch {
         self.app_limited = true;
     }
 
-    /// Returns the measurements if the ACK of a packet sent at `sent` ends the epoch.
+    /// Returns the control interval's measurements if the latest ACK completes the interval. `sent`
+    /// is the send time of the acknowledged packet.
     pub(super) fn finish(
         &self,
         now: Duration,
@@ -82,7 +85,8 @@ impl Epoch {
         let late =
             if self.samples[1] >= LATE_SAMPLES_MIN { self.rtt_min[1] } else { Duration::MAX };
         let rtt = if late == Duration::MAX { self.rtt_min[0].min(self.rtt_min[1]) } else { late };
-        // Measure the interval as the peer saw it, excluding changes in reverse-path delay.
+        // A change in reverse-path delay stretches or compresses the ACK arrivals. Subtract the
+        // change, so that the rates reflect when data reached the peer.
         let seconds = (elapsed + self.reverse_delay)
             .saturating_sub(reverse_delay)
             .max(elapsed / 2)
@@ -99,11 +103,13 @@ impl Epoch {
     }
 }
 
-/// Minimum epoch length. OS scheduling delays would dominate shorter epochs.
+/// Minimum length of a control interval. OS scheduling delays would dominate shorter measurements.
 pub(super) const EPOCH_MIN: Duration = Duration::from_millis(10);
-/// RTT samples required to use the epoch's second half alone. Fewer could all be delayed ACKs.
+/// Number of RTT samples that the second half of a control interval needs before the first half is
+/// ignored. Fewer samples could all be inflated by delayed ACKs.
 const LATE_SAMPLES_MIN: u32 = 6;
-/// RTT samples needed for the minimum to filter out scheduling delays at both ends.
+/// Number of RTT samples that a control interval needs so that their minimum is unlikely to include
+/// OS scheduling delays on either host.
 const SAMPLES_ENOUGH: u32 = 16;
-/// After this long, an epoch may end with fewer than [`SAMPLES_ENOUGH`] samples.
+/// Duration after which a control interval may end with fewer than [`SAMPLES_ENOUGH`] RTT samples.
 const EPOCH_ENOUGH: Duration = Duration::from_millis(40);

@@ -8,21 +8,23 @@
 /// Estimator of a path's baseline (non-congestion) loss ratio.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LossFloor {
-    /// Baseline fraction of bytes lost. `None` before the first sample.
+    /// Fraction of bytes that the path loses without congestion. `None` before the first
+    /// measurement.
     baseline: Option<f64>,
-    /// Number of packets that the baseline was estimated from.
+    /// Number of packets from which the baseline loss ratio was estimated.
     baseline_packets: f64,
     delivered: u64,
     lost: u64,
-    /// Consecutive samples above the baseline. `excess_least` is their lowest loss ratio.
+    /// Number of consecutive loss measurements significantly above the path's baseline loss ratio.
+    /// `excess_least` is the lowest loss ratio among them.
     excess_run: u32,
     excess_least: f64,
 }
 
-/// Loss ratio of a packet sample compared with the baseline.
+/// How recent packet loss compares with the path's baseline (non-congestion) loss ratio.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum LossLevel {
-    /// The sample has too few packets to classify.
+    /// Too few packets have been counted to judge the loss ratio.
     Undecided,
     Baseline,
     /// Loss exceeded the baseline in one sample, possibly a burst.
@@ -32,7 +34,8 @@ pub(super) enum LossLevel {
 }
 
 impl LossFloor {
-    /// Adds an epoch's delivered and lost bytes and classifies the loss.
+    /// Adds a control interval's delivered and lost bytes, and returns how the loss ratio compares
+    /// with the path's baseline.
     pub(super) fn handle_epoch(&mut self, delivered: u64, lost: u64, mtu: u64) -> LossLevel {
         self.delivered += delivered;
         self.lost += lost;
@@ -43,7 +46,8 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
-        // For loss too high to be random, ignore the uncertainty of the baseline.
+        // If the loss ratio is too high to be random, treat the baseline as exact (an infinite
+        // sample), so that an uncertain baseline cannot mask congestion.
         let baseline_packets =
             if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
         let weight = packets / (packets + baseline_packets);
@@ -55,7 +59,8 @@ impl LossFloor {
                 if self.excess_run == 0 { share } else { share.min(self.excess_least) };
             self.excess_run += 1;
             if self.excess_run >= EXCESS_RUN_MAX {
-                // Repeated rate reductions did not reduce the loss, so it is the new baseline.
+                // Repeated rate reductions did not reduce the packet loss, so congestion is not the
+                // cause. Adopt the loss ratio as the new baseline.
                 self.baseline = Some(self.excess_least.min(SHARE_MAX));
                 self.excess_run = 0;
                 return LossLevel::Baseline;
@@ -63,8 +68,8 @@ impl LossFloor {
             return if self.excess_run >= 2 { LossLevel::Excess } else { LossLevel::Suspect };
         }
         self.excess_run = 0;
-        // The baseline falls quickly but rises slowly, so that loss caused by probing does not
-        // raise it.
+        // The baseline loss ratio falls quickly but rises slowly, so that loss from probing for
+        // bandwidth is not mistaken for random loss.
         let gain = if share < *baseline { 1.0 / 4.0 } else { 1.0 / 16.0 };
         *baseline = (*baseline + weight.max(gain) * (share - *baseline)).min(SHARE_MAX);
         self.baseline_packets += packets;
@@ -81,19 +86,21 @@ impl LossFloor {
     }
 }
 
-/// Minimum sample size, enough to distinguish 5 % loss from 15 %.
+/// Minimum number of packets per loss measurement, enough to distinguish 5 % loss from 15 %.
 const SAMPLE_PACKETS_MIN: f64 = 100.0;
 /// Upper limit of the baseline loss ratio. The sender backs off on paths that lose more.
 const SHARE_MAX: f64 = 0.2;
 /// Loss ratios above this usually indicate buffer overflow rather than random loss.
 pub(super) const SHARE_RANDOM_MAX: f64 = 0.08;
-/// Lower limit of the loss ratio in the variance, which keeps it nonzero on lossless paths.
+/// Smallest loss ratio used when computing the variance of packet loss, so that the variance is
+/// nonzero on lossless paths.
 const SHARE_MIN: f64 = 0.001;
-/// Loss above the baseline that is always tolerated. Matches BBRv3's `BBRLossThresh`.
+/// Amount by which the loss ratio may always exceed the path's baseline without signalling
+/// congestion. Matches BBRv3's `BBRLossThresh`.
 const EXCESS_MIN: f64 = 0.02;
 
-/// Consecutive high-loss samples before the baseline is raised. Congestion loss would have fallen
-/// by then.
+/// Number of consecutive high-loss measurements after which the loss becomes the path's new
+/// baseline. If congestion were the cause, the rate reductions would have lowered the loss by then.
 const EXCESS_RUN_MAX: u32 = 8;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Delivery rate over a trailing time window, computed from a ring of checkpoints.
+//! Measures the delivery rate over a trailing time window, from a ring buffer of (time, total
+//! delivered bytes) checkpoints.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct DeliveryMeter {
     ring: [(Duration, u64); CHECKPOINTS],
-    /// Index of the newest checkpoint.
+    /// Index of the newest (time, delivered bytes) pair in `ring`.
     newest: usize,
     delivered: u64,
 }
@@ -16,8 +17,8 @@ impl DeliveryMeter {
         Self { ring: [(now, 0); CHECKPOINTS], newest: 0, delivered: 0 }
     }
 
-    /// Records `bytes` as acknowledged. With a checkpoint `spacing` of RTT/16, the ring covers two
-    /// RTTs.
+    /// Records `bytes` as acknowledged. The running total is saved at most once per `spacing`; a
+    /// spacing of RTT/16 keeps two RTTs of history.
     pub(super) fn handle_delivered(&mut self, now: Duration, bytes: u64, spacing: Duration) {
         self.delivered += bytes;
         if now.saturating_sub(self.ring[self.newest].0) >= spacing {
@@ -26,8 +27,8 @@ impl DeliveryMeter {
         }
     }
 
-    /// Returns bytes per second over at least the last `span`, or over the whole history if that is
-    /// shorter.
+    /// Returns the delivery rate in bytes per second, averaged over at least the last `span`, or
+    /// over the whole history if the history is shorter.
     pub(super) fn rate(&self, now: Duration, span: Duration) -> f64 {
         let start = now.saturating_sub(span);
         let (at, delivered) = self.checkpoint_before(start);
@@ -43,7 +44,8 @@ impl DeliveryMeter {
         rate_between(self.checkpoint_before(from), to)
     }
 
-    /// Returns the newest checkpoint at or before `at`, falling back to the oldest.
+    /// Returns the newest recorded (time, total delivered bytes) pair at or before `at`, or the
+    /// oldest pair if all are later.
     fn checkpoint_before(&self, at: Duration) -> (Duration, u64) {
         let newest_first = (0..CHECKPOINTS)
             .map(|back| self.ring[(self.newest + CHECKPOINTS - back) % CHECKPOINTS]);

@@ -17,9 +17,11 @@ pub(super) struct Pacer {
     /// Bytes that may be sent now. Negative after a probe packet bypassed the pacer.
     tokens: f64,
     filled_at: Duration,
-    /// Timer delay that the pacer always compensates for, even if delays are rare.
+    /// Minimum timer lateness that the pacer can make up for with a larger burst, even if timers
+    /// have recently been punctual.
     catch_up_min: Duration,
-    /// Longest timer delay in this epoch. `late_average` is its moving average over earlier epochs.
+    /// Longest time by which the pacing timer fired late in this control interval. `late_average`
+    /// is the moving average of this value over earlier intervals.
     late: Duration,
     late_average: Duration,
     waits_for: WaitReason,
@@ -54,7 +56,8 @@ impl Pacer {
         self.tokens = self.tokens.min(self.burst());
     }
 
-    /// Scales the compensated timer delay with the base RTT.
+    /// Sets how much timer lateness the pacer can always make up for with a burst: an eighth of the
+    /// base RTT, clamped to 3 to 10 ms.
     pub(super) fn set_round_trip(&mut self, base: Duration) {
         self.catch_up_min = (base / 8).clamp(CATCH_UP, CATCH_UP_FAR);
     }
@@ -88,7 +91,8 @@ impl Pacer {
         }
     }
 
-    /// Returns the bytes that may be sent at `now`: either zero or at least one quantum.
+    /// Returns the bytes that the pacer allows at `now`. Returns zero until a full batch of packets
+    /// ([`Self::quantum`]) may be sent.
     pub(super) fn budget(&mut self, now: Duration) -> u64 {
         if self.rate.is_infinite() {
             return u64::MAX;
@@ -98,7 +102,8 @@ impl Pacer {
             self.waits_for = WaitReason::Timer;
             self.tokens = self.tokens.min(self.quantum());
         }
-        // Tolerate one missing token so that timer rounding does not cause an extra wakeup.
+        // Allow sending when the token bucket is one byte short, so that timer rounding does not
+        // cause an extra wakeup.
         if self.tokens + 1.0 < self.quantum() { 0 } else { self.tokens.ceil() as u64 }
     }
 
@@ -110,13 +115,15 @@ impl Pacer {
         self.waits_for = WaitReason::Window;
     }
 
-    /// Returns when the next quantum may be sent, or `None` if it may be sent now.
+    /// Returns when the pacer allows the next batch of packets, or `None` if the batch may be sent
+    /// now.
     pub(super) fn ready_at(&self) -> Option<Duration> {
         let is_missing = self.rate.is_finite() && self.quantum() - self.tokens > 1.0;
         is_missing.then(|| self.filled_at + self.due_in().max(SPAN_MIN))
     }
 
-    /// Returns the time from the last refill until the bucket holds one quantum.
+    /// Returns the time from the token bucket's last refill until it has enough tokens for one
+    /// batch of packets.
     fn due_in(&self) -> Duration {
         Duration::from_secs_f64(((self.quantum() - self.tokens) / self.rate).clamp(0.0, 1.0))
     }
@@ -150,14 +157,14 @@ const QUANTUM: Duration = Duration::from_millis(1);
 const SPAN_MIN: Duration = Duration::from_micros(1);
 /// Size of one GSO batch.
 const QUANTUM_BYTES_MAX: f64 = 65_536.0;
-/// Timer delay compensated on short paths. Busy hosts wake up 2 ms late, and longer bursts build a
-/// queue.
+/// Timer lateness that the pacer makes up for with a burst on low-RTT paths. Covers busy hosts,
+/// which wake up 2 ms late; larger bursts would build a queue.
 const CATCH_UP: Duration = Duration::from_millis(3);
-/// Timer delay compensated on long paths, whose buffers can absorb the bursts of an overloaded
-/// host.
+/// Timer lateness that the pacer makes up for with a burst on high-RTT paths, whose buffers can
+/// absorb the larger bursts of an overloaded host.
 const CATCH_UP_FAR: Duration = Duration::from_millis(10);
-/// Limit on the measured timer delay. It bounds bursts, and thus the latency that bulk data adds to
-/// commands.
+/// Upper limit on the measured lateness of the pacing timer. It bounds catch-up bursts, and thus
+/// the latency that bulk data adds to `command` traffic.
 const LATE_MAX: Duration = Duration::from_millis(16);
 
 #[cfg(test)]

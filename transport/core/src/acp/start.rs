@@ -9,7 +9,7 @@ use super::epoch::{Epoch, EpochSample};
 use super::loss::LossLevel;
 use super::{Acp, AcpPhase, steady};
 
-/// State of the startup phase.
+/// Congestion controller state during startup (slow start).
 #[derive(Debug, Clone)]
 pub(super) struct StartupState {
     window: f64,
@@ -17,7 +17,8 @@ pub(super) struct StartupState {
     late_run: u32,
     /// Time at which sustained queueing delay was first detected.
     late_since: Option<Duration>,
-    /// Start of the current run of ACKs that all show at least a short queue.
+    /// Time since which every ACK has shown at least a small queueing delay; `None` if the latest
+    /// ACK did not.
     queued_since: Option<Duration>,
     best: f64,
     stalled: u32,
@@ -61,8 +62,9 @@ impl Acp {
         }
     }
 
-    /// Returns whether the delivery rate still grows despite a queue. If so, other flows own the
-    /// queue and are yielding, and ending startup now would leave this flow a tiny share.
+    /// Returns whether the delivery rate is still growing despite queueing delay. If so, other
+    /// flows caused the queue and are giving up bandwidth, and ending startup now would leave this
+    /// flow a tiny share.
     fn is_gaining(&self, now: Duration) -> bool {
         let (span, gain) = match self.is_shared(now) {
             true => (self.base(), GAINING_SHARED),
@@ -71,8 +73,8 @@ impl Acp {
         self.meter.rate(now, span) > gain * self.meter.rate_ago(now, span, span)
     }
 
-    /// Returns whether a queue has lasted a full RTT. On an unshared path, startup would have ended
-    /// by then.
+    /// Returns whether other flows appear to share the bottleneck, because queueing delay has
+    /// lasted a full RTT. A flow alone on the path would have left startup sooner.
     fn is_shared(&self, now: Duration) -> bool {
         let lasted = self.start.queued_since.map(|since| now.saturating_sub(since));
         self.base() >= steady::SHORT_RTT && lasted > Some(self.base())
@@ -105,16 +107,18 @@ impl Acp {
         let base = self.base();
         let spans = [base / 4, base / 2, base];
         let rates = spans.map(|span| self.meter.rate(now, span.max(RATE_SPAN_MIN)));
-        // ACKs queued behind the peer's bulk data arrive with gaps, so use the rate of a whole
-        // epoch as a lower bound.
+        // ACKs queued behind the peer's bulk data arrive with gaps, so short measurements can
+        // understate the delivery rate. Use the rate of the last full control interval as a lower
+        // bound.
         let least = if self.transit.reverse_delay() > base { self.rate } else { 0.0 };
         let delivered = rates.into_iter().fold(least, f64::max);
         self.rate = delivered / (1.0 - self.loss.baseline());
         self.phase = AcpPhase::Draining { until: now + base * 4 };
     }
 
-    /// Ends startup on a shared path without draining, so that the other flows yield. Bytes in
-    /// flight per RTT predict this flow's share, capped in case a full buffer dropped many of them.
+    /// Ends startup on a bottleneck shared with other flows. The queue is not drained, so that its
+    /// delay makes the other flows slow down. The new rate is the bytes in flight divided by the
+    /// RTT, capped because a full buffer may have dropped many of those bytes.
     fn join_shared_path(&mut self, now: Duration, rtt: Duration) {
         let most = JOINING_MAX * self.meter.rate(now, self.base() / 2);
         self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
@@ -129,23 +133,26 @@ impl Acp {
     }
 }
 
-/// Delayed ACK frames that signal a queue. HyStart++ uses 8 samples, but each frame covers two or
-/// more packets.
+/// Number of consecutive ACK frames with an elevated RTT that indicate a queue during startup.
+/// Fewer than the 8 samples of HyStart++, because each frame covers two or more packets.
 const LATE_ACKS: u32 = 6;
-/// Minimum delay treated as a queue in startup. Busy hosts can add nearly this much for a whole
-/// RTT.
+/// Minimum RTT increase that counts as a lasting queue during startup. OS scheduling on busy hosts
+/// can add nearly this much delay for a whole RTT.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
 /// Window growth per acknowledged byte while there is no queue, which triples the window each RTT.
 /// Overshooting by one RTT queues 0.8 BDP, compared with 0.4 BDP for doubling.
 const GROWTH_FREE: f64 = 2.0;
-/// Delivery rate growth per half RTT needed to stay in startup. A doubling window yields 1.4 with
-/// spare capacity, 1.2 while taking share from other flows, and 1 on a saturated unshared path.
+/// Factor by which the delivery rate must grow per half RTT for startup to continue despite a
+/// queue. With the window doubling each RTT, the factor is 1.4 on a path with spare capacity, 1.2
+/// while taking bandwidth from other flows, and 1 once this flow alone saturates the path.
 const GAINING: f64 = 1.08;
-/// Delivery rate growth per RTT needed to stay in startup on a shared path, reached at about half
-/// its capacity. Delivery is bursty there, so measuring half an RTT would end startup too early.
+/// Factor by which the delivery rate must grow per RTT for startup to continue on a path shared
+/// with other flows. Growth falls to this value when the flow has about half the capacity. A full
+/// RTT is measured because bursty delivery on shared paths would otherwise end startup too early.
 const GAINING_SHARED: f64 = 1.25;
-/// Limit of the initial rate on a shared path, as a multiple of the delivery rate in the last half
-/// RTT. A doubling window grows by 1.4 in that time.
+/// Maximum send rate when leaving startup on a path shared with other flows, as a multiple of the
+/// delivery rate over the last half RTT. Slightly above 1.4, the growth in half an RTT of a window
+/// that doubles each RTT.
 const JOINING_MAX: f64 = 1.5;
 /// Minimum interval for measuring the delivery rate. ACK aggregation dominates shorter ones.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

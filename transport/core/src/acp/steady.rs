@@ -9,42 +9,48 @@ use super::epoch::EpochSample;
 use super::loss::{LossLevel, SHARE_RANDOM_MAX};
 use super::{Acp, AcpPhase};
 
-/// State of the steady phase.
+/// Congestion controller state during normal, delay-based operation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SteadyState {
-    /// Pacing is `rate * (1 + trim)`.
+    /// Relative correction that steers the queueing delay to its target: the pacing rate is `rate *
+    /// (1 + trim)`.
     trim: f64,
-    /// Consecutive epochs without queueing delay.
+    /// Number of consecutive control intervals without queueing delay.
     idle_run: u32,
-    /// Epochs to ignore because their packets were sent before the last rate change.
+    /// Number of upcoming control intervals to ignore, because they measure packets sent before the
+    /// last rate change.
     skip: u32,
-    /// Epochs during which the rate must not rise after excess loss. Cleared when a queue appears.
+    /// Number of control intervals for which rate increases remain suspended after congestion loss.
+    /// Cleared when the queueing delay reaches its target.
     hold: u32,
     hold_next: u32,
-    /// Earliest time at which the base RTT is verified again.
+    /// Earliest time at which packet loss may trigger a new measurement of the base RTT.
     trusted_until: Duration,
     cross_traffic: Option<CrossTraffic>,
-    /// Queueing delay of the last two epochs. `deviation` estimates jitter as the average distance
-    /// of a sample from the mean of its neighbours.
+    /// Queueing delays of the last two control intervals. `deviation` estimates jitter as the
+    /// average distance of a delay sample from the mean of the samples before and after it.
     last_queues: [Option<Duration>; 2],
     deviation: Duration,
     /// Decaying maximum of the rate, in bytes per second.
     peak: f64,
-    /// Remaining epochs with a raised queue target, which makes competing flows converge faster.
+    /// Number of control intervals for which the target queueing delay stays raised, so that flows
+    /// sharing the bottleneck reach equal rates faster.
     rebalance_epochs: u32,
     was_rebalancing: bool,
-    /// Epochs until a long queue may trigger rebalancing. `cooldown_low_share` does the same for a
-    /// low share.
+    /// Number of control intervals until high queueing delay may trigger [`Self::start_rebalance`]
+    /// again. `cooldown_low_share` is the same countdown for the other trigger, a rate far below
+    /// its recent peak.
     cooldown: u32,
     cooldown_low_share: u32,
-    /// End time and final window of the last competing phase.
+    /// Time at which the flow last stopped competing with cross traffic, and its CUBIC window in
+    /// bytes at that time.
     competed: Option<(Duration, f64)>,
 }
 
-/// Evidence of cross traffic: a queue that persists although this flow yields.
+/// Evidence of cross traffic: queueing delay stays high although this flow has lowered its rate.
 #[derive(Debug, Clone, Copy)]
 struct CrossTraffic {
-    /// Number of epochs with a long queue minus the number without.
+    /// Number of control intervals with high queueing delay minus the number without.
     epochs: u32,
 }
 
@@ -63,17 +69,21 @@ impl SteadyState {
 
     pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
         let Self { competed, peak, .. } = *self;
-        // Losses from the previous phase are still being detected.
+        // Packets lost in the previous controller phase are detected only later, so do not let loss
+        // trigger a base RTT measurement for a few RTTs.
         let trusted_until = now + base * LOSS_DETECTION_ROUNDS;
         *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
     }
 
     /// Returns the queueing delay with jitter removed, and the jitter estimate.
     fn filter(&mut self, queue: Duration) -> (Duration, Duration) {
-        // Rate corrections change the delay smoothly, whereas jitter changes it abruptly.
+        // Rate corrections change the queueing delay smoothly and jitter changes it abruptly, so
+        // estimate jitter from how far the middle of three samples is from the mean of the other
+        // two.
         if let [Some(first), Some(second)] = self.last_queues {
-            // Limit each sample, or one capacity drop would inflate the jitter estimate and hide
-            // queues for seconds.
+            // Limit each sample's contribution to the jitter estimate. Otherwise one drop in path
+            // capacity would inflate the estimate, and real queueing delay would be dismissed as
+            // jitter for seconds.
             let residual =
                 second.abs_diff((first + queue) / 2).min(self.deviation * 2 + JITTER_USUAL);
             self.deviation = (self.deviation * 7 + residual) / 8;
@@ -97,12 +107,14 @@ impl SteadyState {
 
     pub(super) fn handle_competed(&mut self, now: Duration, window: f64) {
         self.competed = Some((now, window));
-        // Reset the peak rate: the remaining flows did not cause the current low share.
+        // Reset the peak rate. Cross traffic that has now ended pushed the rate below its peak, so
+        // the gap must not be taken for unfair sharing with the remaining flows.
         self.peak = 0.0;
         (self.cooldown, self.cooldown_low_share) = (COOLDOWN_EPOCHS, COOLDOWN_EPOCHS_LOW_SHARE);
     }
 
-    /// Returns [`queue_target`], raised while rebalancing.
+    /// Returns the target queueing delay: [`queue_target`], temporarily raised after
+    /// [`Self::start_rebalance`] so that flows reach fair shares faster.
     pub(super) fn target(&self, rate: f64, base: Duration) -> Duration {
         let factor = match self.rebalance_epochs {
             0 => 1.0,
@@ -131,9 +143,10 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
 
 /// Returns the queueing delay below which the path is considered to have spare capacity.
 ///
-/// Host processing adds up to 0.7 ms at high rates, which is most of a fast flow's target. Long
-/// paths can ignore that much, because the smallest rate increase would queue twice as much. Slow
-/// flows see the delayed-ACK timer on every packet, so they ignore up to two packet intervals.
+/// The threshold must exceed delay that no queue causes. At high rates, host processing adds up to
+/// 0.7 ms, which is most of the target delay. A high-RTT path can afford such a threshold, because
+/// even the smallest rate increase adds twice as much delay. At low rates, the peer's delayed-ACK
+/// timer affects every packet, so the threshold covers up to two packet intervals.
 fn queue_threshold(target: Duration, round: Duration, packet: Duration) -> Duration {
     round.mul_f64(RISE_MIN / 2.0).max(packet * 2).clamp(target / 4, target * 3 / 4)
 }
@@ -172,11 +185,12 @@ impl Acp {
         }
         let (queue, jitter) = self.steady.filter(self.queue);
         let target = self.steady.target(self.rate, self.base());
-        // On a short path an epoch spans many RTTs, and a correction stays in effect for all of
-        // them.
+        // On a low-RTT path a control interval spans many RTTs, and a rate correction lasts for the
+        // whole interval. Size the correction for whichever is longer.
         let round = (self.base() + target).max(sample.elapsed);
-        // A brief pause between writes is not application-limited. A standing queue needs a
-        // response in either case.
+        // Treat the flow as application-limited only if it sent well below its allowed rate, not
+        // after a brief pause between writes. Even an application-limited flow must react to high
+        // queueing delay.
         let is_app_limited = sample.app_limited && sample.send_rate < APP_LIMITED_SHARE * self.rate;
         if is_app_limited && queue <= target * 2 {
             self.steady.idle_run = 0;
@@ -199,8 +213,8 @@ impl Acp {
             self.steady.start_rebalance();
         }
         if queue >= target {
-            // Delay signals congestion before loss on this path, so the post-loss hold is
-            // unnecessary.
+            // The path's buffer is deep enough for delay to signal congestion before loss does, so
+            // rate increases need not stay suspended after a loss.
             (self.steady.hold, self.steady.hold_next) = (0, 0);
         }
         if loss == LossLevel::Excess {
@@ -220,8 +234,9 @@ impl Acp {
             if queue >= queue_threshold(target, round, self.packet_time()) {
                 self.steady.idle_run = 0;
                 let gain = if self.steady.rebalance_epochs > 0 { 1.0 } else { FOLLOW_GAIN };
-                // Clamp the sample: a much higher rate means another flow paused, and a much lower
-                // one without a long queue is jitter.
+                // Limit how far one measurement moves the rate estimate: a much higher rate means
+                // that another flow paused, and a much lower rate without high queueing delay is
+                // jitter.
                 let send_rate =
                     sample.send_rate.clamp(self.rate / FOLLOW_MAX, self.rate * FOLLOW_MAX);
                 self.rate += gain * (send_rate - self.rate);
@@ -231,8 +246,8 @@ impl Acp {
         }
         self.rate = self.rate.max(self.mtu as f64);
         self.steady.handle_rate(self.rate, sample.elapsed);
-        // After rebalancing, all flows probe at the same time, so the queue empties and exposes the
-        // base RTT.
+        // Probe the base RTT as soon as the temporarily raised delay target returns to normal. The
+        // other ACP flows slow down at the same time, so the bottleneck queue empties.
         let is_over =
             std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
                 && self.steady.rebalance_epochs == 0;
@@ -248,7 +263,7 @@ impl Acp {
         Duration::from_secs_f64(self.mtu as f64 / self.rate.max(1.0))
     }
 
-    /// Increases the rate after an epoch without queueing delay.
+    /// Increases the send rate after a control interval without queueing delay.
     fn rise(&mut self, sample: &EpochSample, target: Duration, round: Duration) {
         if self.steady.hold > 0 {
             self.steady.hold -= 1;
@@ -263,12 +278,14 @@ impl Acp {
             // again.
             let is_recovering = self.rate < RECOVERY_SHARE * self.steady.peak;
             self.rate *= if is_recovering { 2.0 } else { 1.0 + step };
-            // The queue caused by this increase must not trigger rebalancing.
+            // This rate increase may build a queue. Extend the cooldown so that the queue is not
+            // mistaken for unfair sharing with another flow.
             self.steady.cooldown = self.steady.cooldown.max(COOLDOWN_EPOCHS_AFTER_RISE);
         }
     }
 
-    /// Lowers the rate to the measured share, and starts competing if the long queue persists.
+    /// Responds to high queueing delay by lowering the rate estimate to the measured rate. If the
+    /// delay persists, switches to CUBIC to compete with the cross traffic.
     fn yield_bandwidth(&mut self, now: Duration, sample: &EpochSample) {
         self.steady.idle_run = 0;
         let queue = self.queue;
@@ -297,9 +314,9 @@ impl Acp {
         self.steady.hold = self.steady.hold_next;
     }
 
-    /// Re-measures the base RTT after loss without queueing delay. Either the buffer is shallow, or
-    /// it has been full since the connection started and inflates the base RTT, which would starve
-    /// other flows.
+    /// Re-measures the base RTT after packet loss without apparent queueing delay. The bottleneck
+    /// buffer may just be shallow. It may also have been full since the connection started, in
+    /// which case the base RTT is overestimated and this flow would starve others.
     fn verify_base_rtt(&mut self, now: Duration, round: Duration) {
         if now >= self.steady.trusted_until {
             self.steady.trusted_until = now + round * VERIFY_INTERVAL_ROUNDS;
@@ -317,56 +334,68 @@ impl Acp {
     }
 }
 
-/// Fraction of the queue error corrected per epoch. Only half, because feedback lags by one RTT.
+/// Fraction of the gap between measured and target queueing delay that is corrected per control
+/// interval. Only half, because feedback lags by one RTT.
 const TRIM_GAIN: f64 = 0.5;
 const FOLLOW_GAIN: f64 = 0.5;
 const FOLLOW_MAX: f64 = 1.05;
-/// Epochs without a queue before the rate starts to increase in growing steps.
+/// Number of control intervals without queueing delay before the send rate starts to increase in
+/// growing steps.
 const RISE_AFTER: u32 = 2;
 const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
-/// Below this fraction of the peak rate, each increase doubles the rate. At 0.4, a flow mistakes
-/// seven new competitors for an outage.
+/// Below this fraction of its recent peak rate, a flow assumes that it is recovering from an outage
+/// and doubles its rate at each increase. The value must be low: with 0.4, sharing the path with
+/// seven new flows is mistaken for an outage.
 const RECOVERY_SHARE: f64 = 0.08;
 /// A flow that sends less than this fraction of its allowed rate is application-limited.
 const APP_LIMITED_SHARE: f64 = 0.9;
 /// Typical delay variation caused by OS scheduling.
 const JITTER_USUAL: Duration = Duration::from_millis(1);
-/// Worst-case delay that OS scheduling at both ends adds to all packets of half an epoch.
+/// Queueing delay above the target that is always tolerated as noise. OS scheduling on the two
+/// hosts can add this much to every packet for half a control interval.
 const QUEUE_NOISE: Duration = Duration::from_millis(2);
-/// Fraction of the peak rate claimed when competing starts. Slightly over half, because CUBIC
-/// shrinks an oversized window faster than it grows an undersized one.
+/// Fraction of its recent peak rate at which a flow starts when it switches to CUBIC to compete
+/// with cross traffic. Slightly over half, because CUBIC shrinks an oversized window faster than it
+/// grows an undersized one.
 const PEAK_SHARE: f64 = 0.6;
-/// Time constant for the decay of the peak rate.
+/// Time constant, in seconds, with which the recorded peak send rate decays.
 const PEAK_DECAY_S: f64 = 30.0;
-/// Paths with a base RTT below this use a lower queue target.
+/// Paths with a base RTT below this value use a lower target queueing delay.
 pub(super) const SHORT_RTT: Duration = Duration::from_millis(20);
 const TARGET_LAN: Duration = Duration::from_micros(2_500);
-/// Epochs with a persistent queue before competing. ACP flows that start together need several to
-/// drain theirs.
+/// Number of control intervals with high queueing delay before the flow assumes cross traffic and
+/// switches to CUBIC. Long enough for ACP flows that started together to drain the queue that they
+/// built.
 const COMPETE_AFTER_EPOCHS: u32 = 10;
-/// Epochs with a persistent queue before competing again shortly after a competing phase.
+/// Number of control intervals with high queueing delay before a flow that recently left CUBIC mode
+/// returns to it.
 const COMPETE_AGAIN_AFTER_EPOCHS: u32 = 6;
-/// Time after a competing phase during which [`COMPETE_AGAIN_AFTER_EPOCHS`] applies.
+/// Time after leaving CUBIC mode during which a flow returns to it sooner, after only
+/// [`COMPETE_AGAIN_AFTER_EPOCHS`] control intervals of high queueing delay.
 const COMPETE_AGAIN_WINDOW: Duration = Duration::from_secs(10);
 const REBALANCE_EPOCHS: u32 = 12;
 const COOLDOWN_EPOCHS: u32 = 24;
 const COOLDOWN_EPOCHS_AFTER_RISE: u32 = 8;
 const COOLDOWN_EPOCHS_LOW_SHARE: u32 = 100;
-/// While rebalancing, the queue target is multiplied by the base RTT divided by this value.
+/// While flows converge to fair shares, the target queueing delay is multiplied by `base RTT /
+/// REBALANCE_RTT_UNIT_S`, both in seconds.
 const REBALANCE_RTT_UNIT_S: f64 = 12.5e-3;
 const REBALANCE_FACTOR_MIN: f64 = 3.0;
-/// Below this RTT, flows converge quickly enough without rebalancing.
+/// Below this base RTT, flows reach fair shares quickly enough without temporarily raising their
+/// target queueing delay.
 const REBALANCE_RTT_MIN: Duration = Duration::from_millis(10);
-/// A flow below this fraction of its peak rate starts rebalancing, which makes ACP flows yield and
-/// reveals loss-based cross traffic.
+/// A flow that falls below this fraction of its peak rate temporarily raises its target queueing
+/// delay. Other ACP flows then give up bandwidth, whereas loss-based cross traffic does not and is
+/// thereby detected.
 const LOW_SHARE: f64 = 0.6;
-/// Interval between RTT probes. Two probes fit in the base RTT filter's window.
+/// Interval between probes of the base RTT, chosen so that two probes fall within the 10 s window
+/// of the minimum-RTT filter.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const PROBE_ROUNDS_AFTER_REBALANCE: u32 = 2;
 const PROBE_MARGIN: Duration = Duration::from_millis(1);
-/// Pacing gain while verifying the base RTT. On a shallow buffer this costs up to two RTTs in
-/// fifty.
+/// Pacing gain while re-measuring the base RTT after packet loss. On a path with a shallow buffer,
+/// these measurements slow the sender for up to two of every fifty RTTs.
 const VERIFY_GAIN: f64 = 0.2;
 const VERIFY_INTERVAL_ROUNDS: u32 = 50;
 const LOSS_DETECTION_ROUNDS: u32 = 5;

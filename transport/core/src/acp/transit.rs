@@ -16,17 +16,19 @@ use super::base_rtt::BaseRtt;
 /// Estimates reverse-path queueing delay from peer timestamps.
 #[derive(Debug, Clone)]
 pub(super) struct OneWayDelay {
-    /// Local send time and peer timestamp of the first sample, the reference for all later ones.
+    /// Local send time and peer timestamp from the first timestamped ACK. Later one-way delays are
+    /// measured relative to this pair.
     first: Option<(Duration, Duration)>,
     forward_min: BaseRtt,
     /// Reverse-path queueing delay of the latest timestamped ACK.
     reverse_delay: Duration,
     /// Decaying maximum of the reverse-path delay.
     reverse_delay_max: Duration,
-    /// Minimum reverse-path delay in this epoch.
+    /// Minimum reverse-path queueing delay in the current control interval.
     reverse_delay_min: Duration,
-    /// Standing reverse-path queue: the decaying maximum of the per-epoch minimums, which excludes
-    /// brief scheduling delays.
+    /// Persistent queueing delay on the reverse path. Each control interval contributes its minimum
+    /// delay, which excludes brief OS scheduling delays; this is the decaying maximum of those
+    /// values.
     queue: Duration,
 }
 
@@ -100,8 +102,8 @@ impl OneWayDelay {
 
     pub(super) fn handle_epoch(&mut self) {
         let reverse_delay_min = std::mem::replace(&mut self.reverse_delay_min, Duration::MAX);
-        // The peer sends timestamps only while it sends heavily, so an epoch without any implies no
-        // queue.
+        // The peer adds timestamps to ACKs only while it sends a lot of data, so a control interval
+        // without timestamps implies that the reverse path has no queue.
         let queue =
             if reverse_delay_min == Duration::MAX { Duration::ZERO } else { reverse_delay_min };
         if reverse_delay_min == Duration::MAX {
@@ -116,9 +118,11 @@ impl OneWayDelay {
 const DELAY_OFFSET: Duration = Duration::from_secs(24 * 3_600);
 /// Assumed clock drift between two hosts: one part in 20,000, or 50 us/s.
 const DRIFT: u32 = 20_000;
-/// Per-epoch decay of the delay maximums, giving a memory of about ten epochs.
+/// Factor by which the recorded peaks of reverse-path delay decay in each control interval, so that
+/// a peak fades after about ten intervals.
 const DECAY: f64 = 0.9;
-/// Smallest delay that counts as a reverse-path queue: one burst at 1 Gbit/s.
+/// Smallest delay that counts as a reverse-path queue: about the time to transmit one packet burst
+/// at 1 Gbit/s.
 const QUEUE_MIN: Duration = Duration::from_micros(300);
 
 #[cfg(test)]

@@ -19,26 +19,30 @@ use super::nanos;
 
 /// Preferred minimum burst: one full packet, to avoid fragmenting messages.
 const PACKET_BYTES: u64 = 1_500;
-/// Caps below this many bytes per second block all traffic, as the burst would be under two bytes.
+/// Smallest usable rate cap, in bytes per second. Lower caps block all traffic, because the token
+/// bucket would hold less than two bytes.
 const FILL_MIN: u64 = 8;
-/// Times are fixed-point in units of 2^-24 ns, which gives six digits for one byte at 100 Gbit/s.
+/// Number of fractional bits in the token bucket's fixed-point times. A unit of 2^-24 ns represents
+/// the transmission time of one byte at 100 Gbit/s to six significant digits.
 const FRACTION_BITS: u32 = 24;
 
 /// Token bucket for one rate cap.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TokenBucket {
     cap: Bitrate,
-    /// Time to earn one byte at the fill rate. `None` if the cap blocks all traffic.
+    /// Time in which the token bucket gains one byte, in units of 2^-24 ns. `None` if the rate cap
+    /// blocks all traffic.
     byte_time: Option<u64>,
-    /// Time to fill an empty bucket.
+    /// Time to fill the empty token bucket, in units of 2^-24 ns.
     fill_time: u64,
     burst_bytes: u64,
-    /// Time at which the token count is zero. It is in the future while the bucket is in debt.
+    /// Time at which the token balance is zero, in units of 2^-24 ns. A time in the future means
+    /// that the balance is negative.
     empty_at: i128,
 }
 
 impl TokenBucket {
-    /// Creates a full bucket.
+    /// Creates a full token bucket for the rate `cap`.
     pub(super) fn new(now: Duration, cap: Bitrate) -> Self {
         let mut bucket = Self { cap, byte_time: None, fill_time: 0, burst_bytes: 0, empty_at: 0 };
         bucket.fill_at(cap);
@@ -46,7 +50,8 @@ impl TokenBucket {
         bucket
     }
 
-    /// Changes the cap, preserving tokens (up to the new burst size) and debt in bytes.
+    /// Changes the rate cap. The token balance in bytes carries over, even if negative, but is
+    /// limited to the new burst size.
     pub(super) fn set_cap(&mut self, now: Duration, cap: Bitrate) {
         if cap == self.cap {
             return;
@@ -70,7 +75,8 @@ impl TokenBucket {
         self.fill_time = self.byte_time.unwrap_or(0).saturating_mul(self.burst_bytes);
     }
 
-    /// Returns the smallest partial grant worth sending: half the burst size.
+    /// Returns the tokens, in bytes, to accumulate before sending part of a backlog: half the burst
+    /// size, which avoids many tiny writes.
     pub(super) const fn min_grant_bytes(&self) -> u64 {
         let half = self.burst_bytes.div_ceil(2);
         if half == 0 { 1 } else { half }
@@ -83,8 +89,8 @@ impl TokenBucket {
         saved as u64 / byte_time
     }
 
-    /// Returns when `bytes` (at most [`Self::min_grant_bytes`]) become available, or `None` if
-    /// never.
+    /// Returns when the token bucket will hold `bytes` or [`Self::min_grant_bytes`], whichever is
+    /// less. Returns `None` if the rate cap blocks all traffic.
     pub(super) fn ready_at(&self, bytes: u64) -> Option<Duration> {
         let bytes = bytes.min(self.min_grant_bytes());
         let at = self.empty_at + i128::from(bytes) * i128::from(self.byte_time?);

@@ -11,22 +11,28 @@
 //! From then on, the class bypasses fair queueing until the entry is sent. Sending only postpones
 //! the latest start, so an entry needs no check before that time.
 
-/// Maximum tracked deadlines. Further ones merge into the last entry, so they are served early.
+/// Maximum number of deadlines tracked per traffic class. Further messages share the last tracked
+/// deadline, so they may be sent earlier than necessary.
 const ENTRIES_MAX: usize = 32;
-/// Safety factor on the transmission time, because other classes may take half of the link.
+/// Factor applied to a message's estimated transmission time when planning for its deadline,
+/// because other traffic classes may take half of the link.
 const SAFETY_FACTOR: u64 = 2;
-/// Deadline margin for grants in progress and late timers.
+/// Extra lead time with which a message gets priority before its deadline, in nanoseconds. Allows
+/// for another traffic class's send in progress and for timers that fire late.
 const MARGIN_NS: u64 = 5_000_000;
 
-/// Pending deadlines of one class. Offsets count all bytes queued in that class.
+/// Send deadlines of the queued messages of one traffic class. A message is identified by its end
+/// offset in the sequence of all bytes ever queued in the class.
 #[derive(Debug, Clone)]
 pub(super) struct DeadlineQueue {
     entries: [DeadlineEntry; ENTRIES_MAX],
     head: usize,
     len: usize,
-    /// Bytes below this offset bypass fair queueing.
+    /// Queued bytes below this offset are near a deadline and are sent ahead of the fair queueing
+    /// order.
     ahead_to: u64,
-    /// Time at which the next entry needs priority, in nanoseconds.
+    /// Earliest time at which another queued message needs priority to meet its deadline, in
+    /// nanoseconds.
     check_at: u64,
     met: u64,
     missed: u64,
@@ -38,7 +44,7 @@ struct DeadlineEntry {
     due_ns: u64,
 }
 
-/// Expected send rate of a class while it has priority.
+/// Expected send rate of a traffic class while it has priority to meet a deadline.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SendRate {
     pub(super) nanos_per_kib: u64,
@@ -78,7 +84,7 @@ impl DeadlineQueue {
         }
     }
 
-    /// Gives priority to all entries whose latest start time has passed.
+    /// Gives priority to all queued messages that must start sending now to meet their deadlines.
     pub(super) fn check(&mut self, now_ns: u64, sent: u64, pace: SendRate) {
         self.check_at = u64::MAX;
         for index in 0..self.len {
@@ -92,7 +98,8 @@ impl DeadlineQueue {
         }
     }
 
-    /// Retires the deadlines of messages that end at or before offset `sent`.
+    /// Removes the deadlines of messages that end at or before byte offset `sent`, and counts each
+    /// as met or missed.
     pub(super) fn handle_sent(&mut self, now_ns: u64, sent: u64) {
         while self.len > 0 && self.entries[self.head].end <= sent {
             if now_ns <= self.entries[self.head].due_ns {
@@ -105,8 +112,9 @@ impl DeadlineQueue {
         }
     }
 
-    /// Truncates the queue to offset `end`. The position of the dropped bytes is unknown, and
-    /// removing them from the tail never postpones a remaining byte's deadline.
+    /// Updates the deadlines after queued data was discarded, so that the data now ends at offset
+    /// `end`. The scheduler does not know which bytes were discarded. It assumes the newest,
+    /// because that never gives a remaining byte a later deadline.
     pub(super) fn handle_dropped(&mut self, sent: u64, end: u64) {
         while self.len > 0 {
             let before = match self.len {
@@ -123,7 +131,8 @@ impl DeadlineQueue {
         self.ahead_to = self.ahead_to.min(end);
     }
 
-    /// Returns whether the class currently bypasses fair queueing.
+    /// Returns whether the traffic class is sent ahead of the fair queueing order because a message
+    /// is near its deadline.
     pub(super) const fn is_ahead(&self, sent: u64) -> bool {
         sent < self.ahead_to
     }

@@ -18,13 +18,15 @@ use super::QUANTUM_BYTES;
 use super::policy::SchedulerPolicy;
 use super::set::ClassSet;
 
-/// Minimum quantum: about one packet, so that grants do not produce tiny packets.
+/// Lower bound on the bytes that fair queueing lets a traffic class send at a time. About one
+/// packet, so that low-weight classes do not send tiny packets.
 const QUANTUM_MIN_BYTES: u64 = 1_400;
-/// Maximum debt that a class incurs for deadline priority. Without a limit, a busy period would
-/// starve the class afterwards.
+/// Maximum bytes that a traffic class must pay back from its fair share after sending early to meet
+/// deadlines. Without a limit, a burst of such messages would starve the class afterwards.
 const DEBT_MAX_BYTES: u64 = 64 << 10;
 
-/// Fair queueing state of one connection. Tags are bytes / weight with 32 fractional bits.
+/// Fair queueing state of one connection. Each traffic class has a virtual time tag: its sent bytes
+/// divided by its weight, in fixed point with 32 fractional bits.
 #[derive(Debug, Clone)]
 pub(super) struct FairQueue {
     virtual_time: u128,
@@ -62,7 +64,8 @@ impl FairQueue {
         });
     }
 
-    /// Returns the class with the smallest start tag, and the total weight of the `ready` classes.
+    /// Returns the traffic class in `ready` that is furthest behind its fair share, and the total
+    /// weight of the `ready` classes.
     pub(super) fn next(&self, ready: ClassSet) -> Option<(TrafficClass, u32)> {
         let mut total_weight = 0;
         let mut best: Option<(u128, TrafficClass)> = None;
@@ -76,14 +79,16 @@ impl FairQueue {
         best.map(|(_, class)| (class, total_weight))
     }
 
-    /// Charges `class` for a regular grant and advances virtual time.
+    /// Counts `bytes` sent in fair queueing order against the share of `class`, and advances the
+    /// fair queue's virtual time.
     pub(super) fn charge(&mut self, class: TrafficClass, bytes: u64) {
         let start = self.start(class);
         self.virtual_time = self.virtual_time.max(start);
         self.tags[class as usize] = start + self.cost(class, bytes);
     }
 
-    /// Charges `class` for a deadline grant, up to [`DEBT_MAX_BYTES`].
+    /// Counts `bytes` that `class` sent early to meet a deadline against its fair share. The class
+    /// has to pay back at most [`DEBT_MAX_BYTES`].
     pub(super) fn charge_ahead(&mut self, class: TrafficClass, bytes: u64) {
         let most = self.virtual_time + self.cost(class, DEBT_MAX_BYTES);
         let start = self.start(class);

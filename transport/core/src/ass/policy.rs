@@ -8,7 +8,8 @@ use novacron_protocol::wire::TrafficClass;
 /// Weight and rate cap of one traffic class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClassPolicy {
-    /// Relative share of the non-urgent bandwidth. Ignored for `lease` and `command`.
+    /// Relative share of the bandwidth left over by the `lease` and `command` traffic classes.
+    /// Ignored for those two classes.
     pub weight: NonZeroU16,
     /// Maximum send rate, enforced to within 2 % in any second. `None` means unlimited.
     pub cap: Option<Bitrate>,
@@ -63,7 +64,7 @@ impl Default for SchedulerPolicy {
     fn default() -> Self {
         let classes = TrafficClass::ALL.map(|class| {
             let weight = match class {
-                // Urgent classes ignore their weight.
+                // These two traffic classes are scheduled by priority, so their weight is unused.
                 TrafficClass::Lease | TrafficClass::Command => 1,
                 TrafficClass::Event | TrafficClass::Console => 20,
                 TrafficClass::Telemetry | TrafficClass::Bulk => 15,

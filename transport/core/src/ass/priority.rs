@@ -32,18 +32,21 @@ impl PriorityBudget {
         self.bytes_max
     }
 
-    /// Charges priority bytes that were sent while other traffic waited.
+    /// Deducts from the budget the `bytes` that high-priority traffic sent while other traffic
+    /// waited.
     pub(super) fn spend(&mut self, bytes: u64) {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
     }
 
-    /// Refunds budget for `bytes` of lower-priority traffic.
+    /// Replenishes the byte budget of high-priority traffic after lower-priority traffic has sent
+    /// `bytes`.
     pub(super) fn earn(&mut self, bytes: u64) {
         let earned = bytes.saturating_mul(self.earned_per_byte);
         self.remaining_bytes = self.remaining_bytes.saturating_add(earned).min(self.bytes_max);
     }
 
-    /// Restores the full budget when no other traffic is waiting.
+    /// Restores the full byte budget of high-priority traffic. Called when no other traffic is
+    /// waiting.
     pub(super) fn renew(&mut self) {
         self.remaining_bytes = self.bytes_max;
     }

@@ -1,4 +1,5 @@
-//! Per-class byte accounting. The driver holds the data itself.
+//! Counts the queued and sent bytes of each traffic class. The data itself is buffered by the QUIC
+//! driver.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use super::deadline::DeadlineQueue;
 use super::nanos;
 use super::reason::GrantReason;
 
-/// Scheduling state of one class. Offsets count all bytes queued in that class.
+/// Scheduling state of one traffic class. Offsets are positions in the sequence of all bytes ever
+/// queued in the class.
 #[derive(Debug, Clone)]
 pub(super) struct ClassQueue {
     /// Offset after the last queued byte.
@@ -43,7 +45,8 @@ impl ClassQueue {
 
     pub(super) fn handle_sent(&mut self, now: Duration, bytes: u64) {
         self.sent = self.sent.saturating_add(bytes);
-        // Tolerate a driver that sends more than it reported as queued.
+        // Keep the backlog from underflowing if the QUIC driver sends more bytes than it reported
+        // as queued.
         self.end = self.end.max(self.sent);
         self.deadlines.handle_sent(nanos(now), self.sent);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use novacron_protocol::ByteCount;
 use novacron_protocol::wire::TrafficClass;
 
-/// Permission for a class to send up to `bytes`. `Display` explains the decision.
+/// Permission for a traffic class to send up to `bytes`. `Display` explains the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     pub class: TrafficClass,
@@ -14,39 +14,44 @@ pub struct Grant {
     pub reason: GrantReason,
 }
 
-/// Reason why the scheduler selected a class.
+/// Reason why the stream scheduler selected a traffic class to send next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GrantReason {
-    /// `lease` and `command` have priority over all other classes.
+    /// The `lease` and `command` traffic classes have priority over all others.
     Urgent,
-    /// `lease` exhausted its priority budget while `command` was waiting.
+    /// The `command` traffic class sends because `lease` traffic reached the limit on bytes sent
+    /// ahead of it.
     AfterLeases { run: ByteCount },
-    /// The urgent classes exhausted their priority budget while shared classes were waiting.
+    /// A non-urgent traffic class sends because `lease` and `command` traffic reached the limit on
+    /// bytes sent ahead of other classes.
     AfterUrgent { run: ByteCount },
-    /// Deadline traffic exhausted its priority budget while other classes were waiting.
+    /// Another traffic class sends because messages near their deadline reached the limit on bytes
+    /// sent ahead of the fair queueing order.
     AfterDue { run: ByteCount },
     /// A message would miss its deadline under fair queueing.
     Deadline { slack: Duration },
     /// A message has already missed its deadline.
     Overdue { by: Duration },
-    /// The class is furthest behind its fair share, which is `weight / of`.
+    /// The traffic class is furthest behind its fair share. `weight` is its own weight, and `of` is
+    /// the total weight of the classes that are ready to send.
     Share { weight: u32, of: u32 },
-    /// No other class is ready to send.
+    /// No other traffic class is ready to send.
     Alone,
 }
 
-/// Reason why a class is not currently sending.
+/// Reason why a traffic class is not currently sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HoldReason {
-    /// The class has no queued data.
+    /// The traffic class has no queued data.
     Idle,
-    /// The peer's flow control blocks the class.
+    /// The peer's flow control blocks the traffic class.
     FlowControl,
-    /// The class reached its rate cap. `until` is `None` if the cap blocks all traffic.
+    /// The traffic class reached its rate cap and may send again at `until`, which is `None` if the
+    /// cap blocks all traffic.
     Cap { until: Option<Duration> },
-    /// The connection reached the site's rate cap.
+    /// The connection reached the combined rate cap of all traffic classes.
     SiteCap { until: Option<Duration> },
-    /// The class is ready and waiting to be scheduled.
+    /// The traffic class is ready and waiting to be scheduled.
     Turn,
 }
 

@@ -11,7 +11,8 @@ impl ClassSet {
     /// The priority classes, `lease` and `command`.
     pub(super) const URGENT: Self =
         Self::EMPTY.with(TrafficClass::Lease).with(TrafficClass::Command);
-    /// The classes that share the non-urgent bandwidth by weight.
+    /// The traffic classes other than `lease` and `command`, which share the remaining bandwidth by
+    /// weight.
     pub(super) const SHARED: Self = Self(0b111_1111).without(Self::URGENT);
 
     #[must_use]

@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 
 use super::COPY_BYTES_MAX;
 
-/// Size of the reorder window in messages (at most 256 KiB). A sender queues up to 64 copies.
+/// Size of the reorder window for hedged copies, in messages of up to 1 KiB each (256 KiB in
+/// total). This is four times the 64 copies that a sender can queue.
 pub(super) const WINDOW: usize = 256;
 /// Sequence numbers this far ahead are invalid: flow control does not allow that many messages in
 /// flight.
@@ -172,7 +173,8 @@ mod tests {
             let mut arrived = [false; 200];
             let mut delivered = Vec::new();
             for step in 0..200 {
-                // Deliver arbitrary copies before the next stream message.
+                // Deliver a random selection of hedged copies before the next message arrives on
+                // the stream.
                 for (_, seq) in copies.iter().filter(|(at, _)| *at == step) {
                     arrived[*seq as usize] = true;
                     delivered.extend(sequencer.push_copy(*seq, text(*seq)).unwrap());

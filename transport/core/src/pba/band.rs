@@ -12,18 +12,21 @@
 //!
 //! The miss rate of each bound converges to 10 % on any link.
 
-/// Target fraction of outcomes beyond each bound.
+/// Target fraction of bandwidth measurements that fall beyond each bound of the prediction
+/// interval.
 const MISS_RATE: f32 = 0.1;
-/// Learning rate: a miss widens that side of the interval by about 10 %.
+/// Learning rate of the prediction interval: a measurement outside the interval widens the exceeded
+/// side by about 10 %.
 const RATE: f32 = 0.1;
-/// Initial half-width in units of the median error: ln 5 / ln 2, the 80 % interval of a Laplace
-/// distribution.
+/// Initial half-width of the prediction interval, as a multiple of the median forecast error. The
+/// value ln 5 / ln 2 covers 80 % of Laplace-distributed errors.
 const WIDTH_INITIAL: f32 = 2.32;
-/// Minimum half-width. A narrower interval would take minutes to widen again.
+/// Minimum half-width of the prediction interval, as a multiple of the median forecast error. A
+/// narrower interval would take minutes to widen again.
 const WIDTH_MIN: f32 = 0.02;
 const WIDTH_MAX: f32 = 1e4;
 
-/// Prediction interval whose width adapts to its miss rate.
+/// Bandwidth prediction interval whose width adapts to how often measurements fall outside it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct PredictionBand {
     below: f32,
@@ -35,7 +38,8 @@ impl PredictionBand {
         Self { below: WIDTH_INITIAL, above: WIDTH_INITIAL }
     }
 
-    /// Returns the lower and upper bound around `mbps`.
+    /// Returns the lower and upper bound of the prediction interval around the forecast `mbps`, in
+    /// Mbit/s.
     pub(super) fn around(&self, mbps: f32, scale_mbps: f32) -> (f32, f32) {
         let low = (mbps - self.below * scale_mbps).max(0.0).min(mbps);
         (low, mbps + self.above * scale_mbps)

@@ -73,8 +73,9 @@ fn allocate(
     shares
 }
 
-/// Water-filling: each round satisfies the classes that demand less than their share and divides
-/// the rest by weight. Takes at most one round per class.
+/// Divides `remaining` between the non-urgent traffic classes by weighted max-min fairness. Each
+/// iteration fully serves the classes that demand at most their weighted share, and the next
+/// iteration divides the leftover bytes between the other classes.
 fn fill(
     mut remaining: ByteCount,
     wanted: &PerClass,
@@ -183,7 +184,8 @@ mod tests {
                 let total: ByteCount = shares.into_iter().sum();
                 let wanted: ByteCount = demand.into_iter().sum();
                 prop_assert!(total <= rate * span);
-                // Each class's share is rounded down to a byte.
+                // Allow 7 bytes of error, because each of the seven class budgets is rounded down
+                // to whole bytes.
                 prop_assert!(total.0 + 7 >= (rate * span).min(wanted).0);
                 for class in TrafficClass::ALL {
                     prop_assert!(shares[class as usize] <= demand[class as usize]);

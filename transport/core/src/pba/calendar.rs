@@ -21,7 +21,8 @@ impl UtcOffset {
     /// Widest offset in use: +14:00 (Line Islands).
     const MINUTES_MAX: i16 = 14 * 60;
 
-    /// Returns `None` if the offset exceeds 14 hours.
+    /// Creates a UTC offset of `minutes`, or returns `None` if it exceeds 14 hours in either
+    /// direction.
     pub const fn from_minutes(minutes: i16) -> Option<Self> {
         if minutes > Self::MINUTES_MAX || minutes < -Self::MINUTES_MAX {
             return None;

@@ -18,7 +18,7 @@ mod parse;
 
 pub use parse::{CapsError, ClauseError};
 
-/// Rate schedule and volume quotas of a site's link.
+/// Time-of-day rate caps and daily and monthly data transfer quotas of a site's link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BandwidthCaps {
     offset: UtcOffset,
@@ -31,11 +31,11 @@ pub struct BandwidthCaps {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RateRule {
     days: WeekdaySet,
-    /// Start as a minute of the day. `until` is smaller if the range crosses midnight, and 1440 if
-    /// it ends at midnight.
+    /// Start of the rule's time range, in minutes after local midnight. The end, `until`, is less
+    /// than the start if the range crosses midnight, and is 1440 if the range ends at midnight.
     from: u16,
     until: u16,
-    /// `None` means unlimited.
+    /// Rate cap while the rule applies, or `None` for an unlimited rate.
     rate: Option<Bitrate>,
 }
 
@@ -43,7 +43,7 @@ struct RateRule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WeekdaySet(u8);
 
-/// Volume quota per billing month, which starts on `first_day` (1 to 28).
+/// Data transfer quota per billing month. The month starts on `first_day` (1 to 28).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MonthlyVolume {
     pub(super) bytes: ByteCount,
@@ -59,7 +59,8 @@ impl BandwidthCaps {
         self.rules.iter().find(|rule| rule.matches(local)).and_then(|rule| rule.rate)
     }
 
-    /// Returns the volume quota per local day.
+    /// Returns the number of bytes that the site may transfer per local day, or `None` if
+    /// unlimited.
     pub fn per_day(&self) -> Option<ByteCount> {
         self.per_day
     }

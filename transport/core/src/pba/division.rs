@@ -36,7 +36,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Returns the shares after `rounds` of sessions that are either saturated or idle.
+    /// Returns each session's share of `cap` after `rounds` reallocations. Sessions marked in
+    /// `sends` use their whole share, and the others are idle.
     fn after(rounds: usize, cap: Bitrate, sends: &[bool]) -> Vec<Bitrate> {
         let mut usage = vec![Bitrate::ZERO; sends.len()];
         for _ in 0..rounds {

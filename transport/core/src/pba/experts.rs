@@ -1,21 +1,21 @@
-//! The simple bandwidth forecasters ("experts") that the mixture combines.
+//! The simple bandwidth forecasters ("experts") that are combined into one prediction.
 //!
-//! Each suits a different kind of link. All work on one-second samples and ignore the horizon; each
-//! horizon learns its own weights for them.
+//! Each forecaster suits a different kind of link. All work on one-second samples and give the same
+//! forecast for any time ahead; only their weights differ between forecast horizons.
 
 use std::fmt;
 
-/// Number of forecasters in the mixture.
+/// Number of simple forecasters ("experts") that are combined into one bandwidth prediction.
 pub const EXPERTS: usize = 14;
 
 /// Number of one-second samples in the history.
 const WINDOW: usize = 60;
 
-/// One forecast per expert, in Mbit/s.
+/// One bandwidth forecast from each forecaster, in Mbit/s.
 pub(super) type Forecasts = [f32; EXPERTS];
 
-/// Initial loss of each expert at the 1 s and 5 s horizons, measured on the tuning half of the
-/// bandwidth traces in `bench`.
+/// Initial error score (0 to 1) of each forecaster for predictions 1 s and 5 s ahead. Measured on
+/// the half of the bandwidth traces in `bench` that is reserved for tuning.
 pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
     [0.616, 0.62, 0.619, 0.629, 0.65, 0.694, 0.641, 0.673, 0.698, 0.764, 0.686, 0.736, 0.69, 0.622],
     [
@@ -27,7 +27,7 @@ pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
 /// Forecasting method that contributed most to a prediction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForecastMethod {
-    /// The most recent one-second sample.
+    /// The most recent one-second bandwidth sample, used unchanged or slightly smoothed.
     Last,
     /// A moving average of recent samples.
     Mean,
@@ -35,7 +35,7 @@ pub enum ForecastMethod {
     Median,
     /// The most frequent bandwidth level (the mode).
     Level,
-    /// Extrapolation of the latest change.
+    /// Extrapolation of the latest change in bandwidth.
     Trend,
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for ForecastMethod {
     }
 }
 
-/// Method of each expert, in the order of [`Experts::forecasts`].
+/// Forecasting method of each bandwidth forecaster, in the order of [`Experts::forecasts`].
 pub(super) const PATTERNS: [ForecastMethod; EXPERTS] = [
     ForecastMethod::Last,
     ForecastMethod::Last,
@@ -91,7 +91,8 @@ impl Experts {
     /// Adds a one-second sample taken `seconds` after the previous one.
     pub(super) fn handle_second(&mut self, mbps: f32, seconds: u32) {
         if seconds as usize > WINDOW {
-            // History older than the window would be misleading.
+            // Discard the sample history after a gap of over a minute, because it no longer
+            // describes the path.
             self.len = 0;
         }
         let first = self.len == 0;
@@ -104,7 +105,8 @@ impl Experts {
         self.len = (self.len + 1).min(WINDOW as u8);
     }
 
-    /// Returns every expert's forecast. `spread_mbps` is the kernel width for the mode.
+    /// Returns each forecaster's bandwidth forecast in Mbit/s. `spread_mbps` is the kernel
+    /// half-width for the forecasters that estimate the most frequent rate.
     pub(super) fn forecasts(&self, spread_mbps: f32) -> Forecasts {
         let last = self.recent(1)[0];
         let [mean_8, mean_6, mean_4, mean_2] = self.means;
@@ -146,7 +148,7 @@ impl Experts {
         values
     }
 
-    /// The last `count` values in ascending order.
+    /// Returns the last `count` bandwidth samples in ascending order.
     fn sorted<'a>(&self, count: usize, buffer: &'a mut [f32; WINDOW]) -> &'a [f32] {
         *buffer = self.recent(count);
         let values = &mut buffer[..count.min(usize::from(self.len))];

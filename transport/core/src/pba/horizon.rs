@@ -1,10 +1,11 @@
-//! Forecaster for one horizon: an expert mixture and its prediction interval.
+//! Bandwidth prediction for one forecast horizon: a weighted combination of simple forecasters,
+//! with a prediction interval.
 
 use super::band::PredictionBand;
 use super::experts::{ForecastMethod, Forecasts, PATTERNS};
 use super::mixture::ExpertMixture;
 
-/// A prediction for one horizon, in Mbit/s.
+/// Predicted bandwidth and its lower and upper bound for one forecast horizon, in Mbit/s.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct IntervalForecast {
     pub(super) mbps: f32,
@@ -13,7 +14,7 @@ pub(super) struct IntervalForecast {
     pub(super) pattern: ForecastMethod,
 }
 
-/// Predicts one fixed number of seconds ahead.
+/// Bandwidth predictor for one forecast horizon, such as 5 s ahead.
 #[derive(Debug, Clone)]
 pub(super) struct HorizonPredictor {
     mixture: ExpertMixture,
@@ -29,7 +30,9 @@ impl HorizonPredictor {
         self.mixture.handle_first(mbps);
     }
 
-    /// Scores an earlier `forecast` and the expert `forecasts` behind it against `actual_mbps`.
+    /// Updates the forecaster weights and the prediction interval by comparing the measured
+    /// `actual_mbps` with an earlier combined `forecast` and the individual `forecasts` it was
+    /// built from.
     pub(super) fn handle_outcome(
         &mut self,
         forecasts: &Forecasts,

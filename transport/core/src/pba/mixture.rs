@@ -15,39 +15,47 @@
 
 use super::experts::{EXPERTS, Forecasts, kernel};
 
-/// Loss discount `D` per second, a half-life of about six minutes.
+/// Factor `D` applied to each forecaster's accumulated error every second, which gives old errors a
+/// half-life of about six minutes.
 const DISCOUNT: f32 = 0.998;
-/// Learning rate `ETA`: a mean loss higher by 0.1 divides an expert's weight by 20.
+/// Learning rate `ETA` of the forecaster weights: a mean error score that is higher by 0.1 divides
+/// a forecaster's weight by 20.
 const LEARNING_RATE: f32 = 30.0;
-/// Loss width `W`: the error, in typical errors, at which the loss saturates.
+/// Forecast error `W` at which a forecaster gets the worst error score of 1, as a multiple of the
+/// median forecast error.
 const LOSS_WIDTH: f32 = 1.6;
-/// Weight `N` of the prior, in seconds of observations.
+/// Weight `N` of each forecaster's built-in initial error score, as an equivalent number of seconds
+/// of measurements.
 const PRIOR_SECONDS: f32 = 30.0;
-/// Kernel half-width `K`, in typical errors.
+/// Half-width `K` of the kernel that finds the densest cluster of forecasts, as a multiple of the
+/// median forecast error.
 const WINDOW_WIDTH: f32 = 1.25;
-/// Extra weight for the last-sample expert, which the many smoothing experts would otherwise
-/// outvote.
+/// Weight multiplier for the forecaster that repeats the latest sample. Without it, the many
+/// similar averaging forecasters would dominate the combined forecast.
 const LAST_WEIGHT: f32 = 1.5;
-/// Relative step size for tracking the median error.
+/// Fraction by which each measurement raises or lowers the running estimate of the median forecast
+/// error.
 const ERROR_STEP: f32 = 0.03;
 
-/// Expert weights for one forecast horizon.
+/// Combines the bandwidth forecasters for one forecast horizon, weighting each by its recent
+/// accuracy.
 #[derive(Debug, Clone)]
 pub(super) struct ExpertMixture {
     prior: &'static Forecasts,
     loss: Forecasts,
     count: f32,
-    /// Running median of the mixture's absolute error, in Mbit/s.
+    /// Running median of the combined forecast's absolute error, in Mbit/s.
     typical_error: f32,
-    /// Recent peak rate in Mbit/s. It keeps the error estimate from collapsing during an outage.
+    /// Recent peak rate in Mbit/s. It sets a lower limit on `typical_error`, which would otherwise
+    /// fall to zero during an outage.
     peak: f32,
 }
 
-/// Combined forecast of all experts.
+/// Bandwidth forecast that combines the results of all forecasters.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct MixedForecast {
     pub(super) mbps: f32,
-    /// Index of the expert that contributed most.
+    /// Index of the forecaster that contributed most to the combined forecast.
     pub(super) expert: usize,
 }
 
@@ -64,11 +72,13 @@ impl ExpertMixture {
     /// Initializes the error estimate from the path's first sample.
     pub(super) fn handle_first(&mut self, level_mbps: f32) {
         self.peak = level_mbps;
-        // Links in the tuning traces vary by about 10 % within a few seconds.
+        // Assume an initial error of 10 %, because the bandwidth in the traces used for tuning
+        // varies by about that much within a few seconds.
         self.typical_error = (level_mbps / 10.0).max(self.floor());
     }
 
-    /// Scores the experts' `forecasts` and the combined `mixed_mbps` against `actual_mbps`.
+    /// Updates the error statistics by comparing the individual `forecasts` and the combined
+    /// forecast `mixed_mbps` with the measured `actual_mbps`.
     pub(super) fn handle_outcome(
         &mut self,
         forecasts: &Forecasts,
@@ -109,7 +119,8 @@ impl ExpertMixture {
         best
     }
 
-    /// Returns each expert's recent mean loss from 0 to 1, blended with the prior.
+    /// Returns each forecaster's recent mean error, from 0 (exact) to 1 (far off), blended with its
+    /// built-in initial value.
     pub(super) fn losses(&self) -> Forecasts {
         let mut losses = [0.0; EXPERTS];
         for (index, loss) in losses.iter_mut().enumerate() {
@@ -120,14 +131,16 @@ impl ExpertMixture {
     }
 
     fn weights(&self) -> Forecasts {
-        // Losses are at most 1, so no weight underflows.
+        // Error scores are at most 1, so the smallest weight is exp(-30), which does not underflow
+        // an `f32`.
         let mut weights = self.losses().map(|loss| (-LEARNING_RATE * loss).exp());
         weights[0] *= LAST_WEIGHT;
         weights
     }
 
-    /// Returns the minimum error estimate: 0.5 % of the peak, so that it recovers within two
-    /// minutes, and at least 1 bit/s to avoid division by zero.
+    /// Returns the lower limit of the median forecast error, in Mbit/s. The limit is 0.5 % of the
+    /// peak rate, from which the estimate can grow back within two minutes, and at least 1 bit/s to
+    /// avoid division by zero.
     fn floor(&self) -> f32 {
         (self.peak / 200.0).max(1e-6)
     }

@@ -20,15 +20,18 @@ pub struct Prediction {
 /// Data on which a prediction is based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PredictionBasis {
-    /// There are no measurements and no site profile.
+    /// The prediction is a default value, because neither measurements nor the site's bandwidth
+    /// history are available.
     Unknown,
-    /// The typical bandwidth, because there is no recent measurement.
+    /// The prediction is the long-term typical bandwidth, because there is no recent measurement.
     Typical,
-    /// A blend of the typical bandwidth and a measurement that is `age` old at the predicted time.
+    /// The prediction blends the long-term typical bandwidth with the last measurement, which will
+    /// be `age` old at the predicted time.
     Aging { age: Duration },
-    /// Recent measurements of the path.
+    /// The prediction is based on recent bandwidth measurements of the path.
     Measured(ForecastMethod),
-    /// A recent application-limited rate that exceeded the forecast.
+    /// The prediction was raised to a rate that the sender recently achieved without saturating the
+    /// path.
     LowerBound,
 }
 

@@ -20,10 +20,11 @@ pub const SITE_BYTES_MAX: usize = 4 << 10;
 const VERSION: u16 = 1;
 const HOURS: usize = 24;
 const DAYS: usize = 7;
-/// Minimum interval between accepted samples. Closer samples are correlated, and more hosts should
-/// not give an hour more weight.
+/// Minimum interval between samples added to the bandwidth profile. Closer samples are correlated,
+/// and the limit keeps the sample count independent of how many hosts report.
 const SAMPLE_INTERVAL: Millis = Millis(10_000);
-/// Samples (ten minutes' worth) that an hour needs before its own data is used.
+/// Number of samples (ten minutes' worth) required for an hour of the week. With fewer, that hour's
+/// typical bandwidth is averaged with other days or hours.
 const SAMPLES_TRUSTED: u32 = 60;
 
 /// Bandwidth distribution of one site per hour of the week.

@@ -13,16 +13,18 @@ use super::prediction::TypicalBandwidth;
 /// quickly and still follows later changes.
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub(super) struct RateQuantiles {
-    /// Natural logarithms of bits per second, ascending.
+    /// The 10th, 50th and 90th percentile, each as the natural logarithm of a rate in bit/s.
     quantiles: [f32; 3],
     samples: u32,
 }
 
 const QUANTILES: [f32; 3] = [0.1, 0.5, 0.9];
-/// Initial step size: twice the optimum for rates spread over a factor of e, to recover quickly
-/// from an outlying first sample.
+/// Initial step size of a quantile update, on a logarithmic scale. It is twice the optimum for
+/// rates that vary by a factor of e, so that the estimate recovers quickly if the first sample is
+/// an outlier.
 const STEP_FIRST: f32 = 2.0;
-/// Minimum step size, 0.5 % of the rate. It follows a lasting 50 % change within 300 samples.
+/// Minimum step size of a quantile update, 0.5 % of the rate. At this size, the estimate follows a
+/// lasting 50 % rate change within 300 samples.
 const STEP_MIN: f32 = 0.005;
 /// Natural logarithm of the largest representable rate, 2^64 bit/s.
 const LN_MAX: f32 = 44.4;
@@ -41,7 +43,8 @@ impl RateQuantiles {
         let step = (STEP_FIRST / self.samples as f32).max(STEP_MIN);
         for (at, quantile) in self.quantiles.iter_mut().zip(QUANTILES) {
             let pull = if value > *at { quantile } else { quantile - 1.0 };
-            // Never step past the sample, so that the estimate settles on a constant rate.
+            // Do not move the quantile estimate beyond the sample, or the estimate would oscillate
+            // around a constant rate.
             let moved = *at + step * pull;
             *at = if (value > *at) == (value > moved) { moved } else { value };
         }

@@ -1,4 +1,4 @@
-//! Tracks traffic against daily and monthly volume quotas.
+//! Tracks traffic against daily and monthly data transfer quotas.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::encoding::record::{self, RecordError};
@@ -23,7 +23,7 @@ struct PeriodUsage {
     used: ByteCount,
 }
 
-/// Unused part of a volume quota.
+/// Unused part of a daily or monthly data transfer quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemainingQuota {
     /// Bytes available until the quota resets at `renewed_at`.
@@ -86,8 +86,8 @@ impl QuotaMeter {
 
 impl PeriodUsage {
     fn add(&mut self, start: Timestamp, bytes: ByteCount) {
-        // If the clock steps back, stay in the later period: overcounting is safer than overage
-        // charges.
+        // If the clock steps back, keep counting in the later day or month. Resetting the counter
+        // could let traffic exceed the quota and incur charges.
         if start > self.start {
             *self = Self { start, used: ByteCount::ZERO };
         }

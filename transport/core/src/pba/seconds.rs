@@ -7,14 +7,14 @@ use novacron_protocol::Bitrate;
 use super::LimitedBy;
 use super::mixture::MBPS_MAX;
 
-/// Minimum aggregation interval. It is under a second so that slightly early 1 Hz samples still end
-/// it.
+/// Minimum time over which rate samples are aggregated. It is just under a second, so that a
+/// once-per-second sample that arrives slightly early still completes the interval.
 const SECOND_MIN: Duration = Duration::from_millis(900);
 
 /// Aggregate of one second of rate samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct SecondSummary {
-    /// Seconds since the previous summary, at least 1.
+    /// Seconds since the previous summary of rate samples was produced, at least 1.
     pub(super) elapsed: u32,
     /// Time-weighted mean of the network-limited samples in Mbit/s, if there were any.
     pub(super) network: Option<f32>,
@@ -33,7 +33,8 @@ pub(super) struct SampleAggregator {
 }
 
 impl SampleAggregator {
-    /// Adds a sample and returns a summary if it completes a second.
+    /// Adds a delivery rate sample. Returns a summary once about one second of samples has
+    /// accumulated.
     pub(super) fn handle_sample(
         &mut self,
         now: Duration,
@@ -88,7 +89,8 @@ mod tests {
             let now = Duration::from_millis(100 * tenth);
             assert_eq!(seconds.handle_sample(now, Bitrate::mbit(20), LimitedBy::Network), None);
         }
-        // The last sample covers 200 ms.
+        // This sample comes 200 ms after the previous one, so it has twice the weight of each 100
+        // ms sample.
         let now = Duration::from_secs(1);
         let second = seconds.handle_sample(now, Bitrate::mbit(70), LimitedBy::Network).unwrap();
         assert_eq!(second.elapsed, 1);

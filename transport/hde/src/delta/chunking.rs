@@ -22,8 +22,8 @@ pub(super) const CHUNK_BYTES_MAX: u32 = 256 << 10;
 const VIEW_BYTES: usize = 4 << 20;
 
 impl Chunking {
-    /// Returns the smallest fixed chunk size, from 4 KiB up, that keeps the signature of a
-    /// `len`-byte disk within its limit.
+    /// Returns the smallest fixed chunk size, from 4 KiB to 256 KiB, that splits a `len`-byte disk
+    /// into at most `SIGNATURE_HASHES_MAX` chunks.
     pub fn disk(len: u64) -> Self {
         let max = crate::limits::SIGNATURE_HASHES_MAX as u64;
         let mut block = 4 << 10;
@@ -45,12 +45,12 @@ impl Chunking {
     }
 }
 
-/// Incremental chunker.
+/// Splits a byte stream into chunks as the data arrives.
 #[derive(Debug, Clone)]
 pub(super) struct Chunker {
     chunking: Chunking,
     pending: Rope,
-    /// Finished chunks in reverse order.
+    /// Complete chunks in reverse order, so that `pop` returns the earliest one.
     ready: Vec<Bytes>,
 }
 

@@ -20,7 +20,8 @@ use crate::limits::DEDUP_FRAME_BYTES_MAX;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 12;
 pub(super) const ITEM_HEADER_BYTES: usize = 12;
-/// Target content size of a frame. Its last literal may double this.
+/// Decoded size in bytes at which a deduplication frame is closed. The last write may take the
+/// frame to nearly twice this size.
 const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 
 /// Deduplicates the pages of one migration stream.
@@ -28,7 +29,8 @@ const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 pub struct Deduplicator {
     known: Arc<ChunkIndex>,
     pages: PageFinder,
-    /// Expected base offset of the next page, assuming that the peer stores pages in stream order.
+    /// Byte offset in the destination's page cache at which the next page is looked up first. It
+    /// assumes that pages are cached in stream order.
     expected: u64,
 }
 
@@ -60,7 +62,8 @@ impl Deduplicator {
         self.pages.has_buffered()
     }
 
-    /// Emits the buffered bytes as a literal. Call it when the input pauses.
+    /// Returns the buffered incomplete page or header as a frame, without deduplicating it. Call
+    /// this method when the input pauses.
     pub fn flush(&mut self) -> Bytes {
         let mut frames = FrameWriter::default();
         self.pages.flush(|segment| {
@@ -77,7 +80,8 @@ struct FrameWriter {
     frame: Option<OpenFrame>,
 }
 
-/// The frame being written and its current item.
+/// Output offsets and counters of the deduplication frame being written and of its last item
+/// (literal bytes followed by page references).
 #[derive(Debug, Default)]
 struct OpenFrame {
     at: usize,

@@ -31,17 +31,18 @@ struct FrameHeader {
 
 struct DecodedFrame {
     content: Vec<u8>,
-    /// For each item, the range of `content` that came from the base. The item's literal precedes
-    /// it.
+    /// Ranges of `content` that were read from the local page cache. The bytes between these ranges
+    /// were received from the sender.
     cached: Vec<Range<usize>>,
 }
 
-/// Maximum encoded frame size. Each item but one replaces a page, which is larger than an item
-/// header.
+/// Maximum encoded size of a deduplication frame. Encoding adds at most one item header to the
+/// content size, because every other item header replaces at least one 4 KiB page.
 const ENCODED_BYTES_MAX: usize = DEDUP_FRAME_BYTES_MAX + ITEM_HEADER_BYTES;
 
 impl<B: DeltaBase> DedupDecoder<B> {
-    /// Creates a decoder. `pages` must be the base whose signature the sender has.
+    /// Creates a decoder that resolves page references from `pages`, which must be the cached pages
+    /// whose hashes the sender received.
     pub fn new(pages: B) -> Self {
         Self { pages, finder: PageFinder::default(), input: Rope::default(), header: None }
     }

@@ -1,4 +1,4 @@
-//! Looks up chunks in the signature of the peer's base.
+//! Index with which a delta sender finds, by hash, the chunks that the receiver already has.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,11 +18,11 @@ pub struct ChunkIndex {
     extension: Mutex<BaseExtension>,
 }
 
-/// Pages appended to the base after its signature was computed.
+/// Pages that the receiver appended to its cache after it sent the initial list of page hashes.
 #[derive(Debug, Default)]
 struct BaseExtension {
     count: usize,
-    /// Base offset of each page, by hash.
+    /// Byte offset of each appended page in the receiver's page cache, keyed by page hash.
     offsets: HashMap<u64, u64>,
 }
 
@@ -34,10 +34,12 @@ impl ChunkIndex {
         Self { hasher: signature.hasher(), signature, by_hash, extension: Mutex::default() }
     }
 
-    /// Registers pages appended to the base, hashed with [`BaseSignature::hasher`].
+    /// Registers pages that the receiver appended to its cache, hashed with
+    /// [`BaseSignature::hasher`].
     ///
-    /// Pages beyond the limit are ignored. So are all pages if the signature is empty, because it
-    /// may stand in for an unreadable one whose base length is unknown.
+    /// Pages beyond `EXTENSION_PAGES_MAX` are ignored. All pages are ignored if the signature is
+    /// empty: an empty signature may replace an unreadable one, in which case the cache size, and
+    /// thus the offset of new pages, is unknown.
     pub fn extend(&self, hashes: impl IntoIterator<Item = u64>) {
         let mut extension = self.extension();
         for hash in hashes {
@@ -49,7 +51,8 @@ impl ChunkIndex {
         }
     }
 
-    /// Returns the offset of `chunk` in the base, preferring the offset `expected`.
+    /// Returns the offset of `chunk` in the receiver's existing data, or `None` if it is absent. Of
+    /// several matches, the one at offset `expected` is preferred.
     pub(super) fn find(&self, chunk: &[u8], expected: u64) -> Option<u64> {
         let (hash, len) = (self.hasher.hash(chunk), chunk.len() as u64);
         self.find_in_signature(hash, len, expected)

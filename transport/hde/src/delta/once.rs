@@ -16,7 +16,7 @@ use crate::planner::{EncoderOptions, LinkEstimate};
 const COMPRESSOR_BYTES: usize = 16 << 20;
 
 /// Delta-encodes `content` for a link of `bytes_per_s`. Codecs are chosen from built-in estimates,
-/// because the input is too short to learn from.
+/// because the input is too short to measure their speed and ratio.
 pub fn encode_once(signature: BaseSignature, content: &Bytes, bytes_per_s: f64) -> Bytes {
     let link = LinkEstimate { bytes_per_s, queued_bytes: 0 };
     let options =

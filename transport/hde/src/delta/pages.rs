@@ -29,7 +29,7 @@ pub enum StreamSegment<'a> {
 pub struct PageFinder {
     /// Incomplete page or header that is waiting for more input.
     buffered: Vec<u8>,
-    /// Payload bytes remaining after the last header.
+    /// Bytes still to be parsed of the payload that the last QEMU or NBD header announced.
     announced: u64,
 }
 
@@ -42,7 +42,7 @@ const MULTIFD: [u8; 8] = [0x11, 0x22, 0x33, 0x44, 0, 0, 0, 1];
 const MULTIFD_HEAD_BYTES: usize = 20;
 /// Bytes between the page count and the address slots of a multifd packet.
 const MULTIFD_REST_BYTES: u64 = 300;
-/// Address slots per multifd packet: one per page of 512 KiB.
+/// Maximum number of page addresses in a QEMU multifd packet, which holds 512 KiB in 4 KiB pages.
 const MULTIFD_SLOTS_MAX: u64 = 128;
 /// NBD request magic, from NBD's `doc/proto.md`.
 const NBD_REQUEST: [u8; 4] = [0x25, 0x60, 0x95, 0x13];
@@ -80,7 +80,8 @@ impl PageFinder {
     /// Emits the buffered bytes as non-page data.
     pub fn flush(&mut self, mut emit: impl FnMut(StreamSegment<'_>)) {
         let buffered = std::mem::take(&mut self.buffered);
-        // Account for the flushed bytes so that later pages stay aligned.
+        // Subtract the flushed bytes from the remaining payload length, so that later page
+        // boundaries are still found.
         self.announced = self.announced.saturating_sub(buffered.len() as u64);
         if !buffered.is_empty() {
             emit(StreamSegment::Other(&buffered));
@@ -165,7 +166,8 @@ fn header(bytes: &[u8]) -> Option<(usize, u64)> {
         &MULTIFD => {
             let number = |at| Some(u64::from(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?)));
             let (slots, count) = (number(12)?, number(16)?);
-            // The rest of the header is shorter than a page, so `parse` skips it as unaligned data.
+            // Count the rest of the multifd header as payload. It is shorter than a page, so
+            // `parse` emits it as non-page data before the whole pages.
             let announced = MULTIFD_REST_BYTES + 8 * slots + count * PAGE_BYTES as u64;
             // Reject the multifd handshake, which starts with the same magic.
             (count <= slots && slots <= MULTIFD_SLOTS_MAX)

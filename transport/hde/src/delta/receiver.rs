@@ -1,4 +1,4 @@
-//! Rebuilds content from a delta stream and a local base.
+//! Rebuilds content from a delta stream and the data that the receiver already has (the base).
 
 use std::io;
 
@@ -8,7 +8,8 @@ use novacron_protocol::Digest;
 use crate::block::StreamError;
 use crate::decoder::{DecodedPiece, StreamDecoder};
 
-/// Data that the receiver already has and has described in a signature.
+/// Data that the receiver of a delta transfer already has. The sender knows its chunk hashes and
+/// sends references in place of matching chunks.
 pub trait DeltaBase {
     fn len(&self) -> u64;
 
@@ -22,9 +23,9 @@ pub trait DeltaBase {
     /// Any I/O error of the underlying storage.
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()>;
 
-    /// Receives verified new pages from a [`DedupDecoder`](super::DedupDecoder). The base may
-    /// append them and report them to the sender's
-    /// [`ChunkIndex::extend`](super::ChunkIndex::extend).
+    /// Receives verified pages that a [`DedupDecoder`](super::DedupDecoder) got in full from the
+    /// sender. An implementation may append the pages and report their hashes to the sender's
+    /// [`ChunkIndex::extend`](super::ChunkIndex::extend), so that they are not sent again.
     fn offer(&self, _pages: &[u8]) {}
 }
 
@@ -40,14 +41,16 @@ impl DeltaBase for Bytes {
     }
 }
 
-/// Rebuilds content from a delta stream and a base, and verifies its digest.
+/// Rebuilds content from a delta stream and the receiver's existing data, and verifies the digest
+/// of the result.
 #[derive(Debug)]
 pub struct DeltaReceiver<B> {
     receiver: StreamDecoder,
     base: B,
     hasher: blake3::Hasher,
     expected: Digest,
-    /// Unreturned rest of a large fill or copy block.
+    /// Remainder of a large repeated-byte run or copy instruction, to be returned by later `poll`
+    /// calls.
     remainder: Option<DecodedPiece>,
 }
 
@@ -56,14 +59,16 @@ pub struct DeltaReceiver<B> {
 pub enum DeltaError {
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// Caused by corruption, a changed base or a hash collision. Retry without a base.
+    /// The rebuilt content has the wrong digest, because of corruption, a hash collision or a
+    /// change to the receiver's existing data. Retry the transfer without delta encoding.
     #[error("rebuilt content does not match the expected digest")]
     WrongDigest,
     #[error("cannot read the delta base")]
     DeltaBase(#[source] io::Error),
 }
 
-/// Maximum bytes of a fill or copy block returned per call.
+/// Maximum bytes that one `poll` call returns when it expands a repeated byte or copies from the
+/// receiver's existing data.
 const PART_BYTES: usize = 256 << 10;
 
 impl<B: DeltaBase> DeltaReceiver<B> {
@@ -83,10 +88,10 @@ impl<B: DeltaBase> DeltaReceiver<B> {
         self.receiver.push(bytes);
     }
 
-    /// Returns the next content, or `None` if more input is needed.
+    /// Returns the next part of the rebuilt content, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`DeltaError`] if the stream is invalid or the base cannot be read.
+    /// [`DeltaError`] if the stream is invalid or the receiver's existing data cannot be read.
     pub fn poll(&mut self) -> Result<Option<Bytes>, DeltaError> {
         let piece = match self.remainder.take() {
             Some(piece) => piece,

@@ -1,4 +1,5 @@
-//! Delta-encodes content against the signature of the peer's base.
+//! Delta encoder: replaces chunks that the receiver already has with references and compresses the
+//! rest.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::planner::{EncoderOptions, LinkEstimate};
 pub struct DeltaSender {
     chunker: Chunker,
     index: ChunkIndex,
-    /// Content offset of the next chunk.
+    /// Byte offset of the next chunk in the unencoded input.
     position: u64,
     ops: VecDeque<DeltaOp>,
     literal_bytes: usize,
@@ -27,7 +28,7 @@ pub struct DeltaSender {
     inner: StreamEncoder,
 }
 
-/// A delta instruction: send literal bytes or copy from the base.
+/// A delta instruction: send literal bytes, or let the receiver copy a range of its existing data.
 #[derive(Debug)]
 enum DeltaOp {
     Literal(Bytes),
@@ -104,7 +105,8 @@ impl DeltaSender {
                     self.inner.push(literal).expect("the literal fits the encoder's capacity");
                 }
                 Some(DeltaOp::Copy { .. }) if self.inner.is_empty() => {
-                    // Hold back the last copy, because more input may extend it.
+                    // Do not emit the last copy instruction yet, because the next input chunk may
+                    // extend its range.
                     if self.ops.len() == 1 && self.finished == EndOfInput::No {
                         return None;
                     }
@@ -125,7 +127,8 @@ impl DeltaSender {
         }
     }
 
-    /// Processes a finished job. See [`StreamEncoder::handle_encoded`].
+    /// Records a compressed block and returns the bytes to send. See
+    /// [`StreamEncoder::handle_encoded`].
     pub fn handle_encoded(&mut self, coded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
         self.inner.handle_encoded(coded, cpu_time)
     }

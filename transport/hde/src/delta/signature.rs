@@ -1,9 +1,9 @@
-//! The rsync-style signature that describes the receiver's base.
+//! The rsync-style signature that describes the data that the receiver already has.
 //!
 //! ```text
-//! version:u8 cut:u8 piece_bytes:u32 key:u64 base_len:u64 count:u32 entry*     little-endian
-//! cut 0, fixed     entry: hash:u64
-//! cut 1, content   entry: hash:u64 len:u32
+//! version:u8 kind:u8 chunk_bytes:u32 key:u64 base_len:u64 count:u32 entry*     little-endian
+//! kind 0, fixed     entry: hash:u64
+//! kind 1, content   entry: hash:u64 len:u32
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
@@ -12,7 +12,8 @@ use highway::{HighwayHash as _, HighwayHasher, Key};
 use super::chunking::{Chunker, Chunking, EndOfInput};
 use crate::limits::SIGNATURE_HASHES_MAX;
 
-/// Hashes of all chunks of a delta base.
+/// Chunk hashes of the data that a receiver already has, from which the sender determines the
+/// chunks to omit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseSignature {
     pub(super) chunking: Chunking,
@@ -150,7 +151,7 @@ impl BaseSignature {
     }
 }
 
-/// Computes a signature incrementally.
+/// Computes the chunk hashes of a [`BaseSignature`] from data that arrives in parts.
 #[derive(Debug)]
 pub struct SignatureBuilder {
     chunker: Chunker,
@@ -170,8 +171,8 @@ impl SignatureBuilder {
         Self { chunker: Chunker::new(chunking), hasher: ChunkHasher::new(key), signature }
     }
 
-    /// Adds the next part of the base. Chunks beyond the hash limit are omitted and cannot be
-    /// deduplicated.
+    /// Hashes the next part of the receiver's existing data. Chunks beyond [`SIGNATURE_HASHES_MAX`]
+    /// are omitted and cannot be deduplicated.
     pub fn push(&mut self, part: Bytes) {
         self.chunker.push(part);
         self.drain(EndOfInput::No);

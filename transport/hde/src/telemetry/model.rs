@@ -6,7 +6,7 @@
 
 use super::range::{BitCoder, BitModel};
 
-/// Probability model of one column.
+/// Probability model for the deltas of one telemetry metric, such as memory use.
 #[derive(Debug, Clone)]
 pub(super) struct ColumnModel {
     lengths: [[BitModel; LENGTHS]; CONTEXTS],
@@ -15,17 +15,18 @@ pub(super) struct ColumnModel {
     kib: BitModel,
 }
 
-/// Number of bit lengths with their own leaf in the tree. Longer ones share the last leaf.
+/// Number of symbols that encode the bit length of a delta. Lengths 0 to 30 have their own symbol,
+/// and longer ones share the last.
 const LENGTHS: usize = 32;
 const LENGTHS_LOG: u32 = 5;
 const CONTEXTS: usize = 4;
 const KIB_LOG: u32 = 10;
 
-/// A value and the size of its last delta.
+/// Latest value of one telemetry metric, and the bit length of its most recent change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TrackedValue {
     pub(super) value: u64,
-    /// Length in bits of the last difference.
+    /// Length in bits of the encoded difference between the last two samples of this value.
     length: u8,
 }
 

@@ -9,7 +9,8 @@ pub(super) struct BitModel(u16);
 
 const PROBABILITY_BITS: u32 = 12;
 const EVEN: u16 = 1 << (PROBABILITY_BITS - 1);
-/// Slowest adaptation rate, 2^-5 per bit, which gives a memory of about 50 bits.
+/// Slowest adaptation rate of a bit's probability estimate, as a shift. Each coded bit has a weight
+/// of at least 2^-5, so the estimate reflects about the last 50 bits.
 const SHIFT_MAX: u16 = 5;
 const TOP: u32 = 1 << 24;
 

@@ -1,11 +1,13 @@
 //! Coalesces QUIC ACKs on the TCP fast path.
 //!
-//! TCP already acknowledges and paces these packets. A QUIC ACK only lets the sender free them, yet
-//! costs as much CPU as a burst, so one is sent per [`ACK_DELAY`].
+//! TCP already acknowledges and paces the tunnelled packets. A QUIC ACK only lets the sender free
+//! its buffers, yet costs as much CPU time as a burst of data, so only one ACK is sent per
+//! [`ACK_DELAY`].
 
 use std::time::{Duration, Instant};
 
-/// Stays below the peer's `max_ack_delay`, even with a millisecond of timer slack.
+/// Delay of QUIC ACKs on the TCP fast path. It stays below the `max_ack_delay` that the peer
+/// requests, even if the timer fires a millisecond late.
 const ACK_DELAY: Duration = Duration::from_millis(3);
 
 /// The delayed ACK timer.
@@ -28,7 +30,8 @@ impl DelayedAck {
         self.until
     }
 
-    /// Handles the timer's expiry. It restarts as long as packets keep arriving.
+    /// Handles expiry of the delayed ACK timer, and restarts the timer if packets arrived while it
+    /// was running.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.until.is_some_and(|until| until <= now) {
             self.until = std::mem::take(&mut self.has_unacked).then(|| now + ACK_DELAY);

@@ -18,7 +18,7 @@ use crate::driver::tunnel_connector::TunnelConnector;
 pub(in crate::driver) struct TransportSwitch {
     pub(in crate::driver) action: FallbackAction,
     connector: TunnelConnector,
-    /// The tunnel used until now.
+    /// The TCP tunnel that was in use before the switch and must be closed.
     old_tunnel: Option<Arc<Tunnel>>,
 }
 
@@ -97,7 +97,7 @@ impl ConnectionShared {
             FallbackAction::GoDirect => {
                 tracing::info!(to = %connector.addr, "switching from TCP to UDP");
             }
-            // Already handled by `choose_transport`.
+            // `choose_transport` has already queued the UDP probe packet.
             FallbackAction::Probe => {}
         }
     }

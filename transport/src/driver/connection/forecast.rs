@@ -65,7 +65,7 @@ impl PathForecast {
         true
     }
 
-    /// Discards the samples after a path change.
+    /// Discards the bandwidth samples after a network path change.
     pub(crate) fn handle_new_path(&mut self) {
         self.pba = Pba::new();
         self.pba.handle_typical(self.typical);
@@ -81,8 +81,9 @@ impl PathForecast {
         HORIZONS.map(|ahead| self.pba.predict(now, ahead))
     }
 
-    /// Returns each class's expected bandwidth for the next second. Urgent classes demand their
-    /// backlog; other classes with a backlog demand the whole path.
+    /// Returns the bytes that each traffic class can expect to send in the next second. Urgent
+    /// classes are assumed to need only their queued bytes, and other classes with queued data as
+    /// much bandwidth as they can get.
     pub(crate) fn allocation(
         &self,
         now: Duration,

@@ -75,7 +75,8 @@ impl QuicConnection {
     pub(crate) fn hedge(&self, class: TrafficClass, seq: u64, message: Bytes) {
         self.shared().with(|state| {
             let since = state.since(Instant::now());
-            // Update RTT and loss here, because no hedge timer fires on a loss-free path.
+            // Update the RTT and loss count here, because they determine whether and when this
+            // message is duplicated, and no hedging timer runs on a loss-free path.
             state.hedge.handle_srtt(state.quic.rtt());
             let lost_packets = state.quic.stats().path.lost_packets;
             state.hedge.handle_lost_packets(since, lost_packets);

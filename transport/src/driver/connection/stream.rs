@@ -153,7 +153,7 @@ impl SendStream {
     pub(crate) fn set_class(&mut self, class: TrafficClass) {
         let mut state = self.connection.shared().lock();
         state.outgoing.set_class(self.id, class);
-        // Fails only if the stream is closed.
+        // Ignore the error: `set_priority` fails only if the stream is closed.
         let _ = state.quic.send_stream(self.id).set_priority(-(class as i32));
     }
 
@@ -302,7 +302,7 @@ impl Drop for RecvStream {
         self.connection.shared().with(|state| {
             state.inbound.forget(self.id);
             if self.end.is_none() && state.error().is_none() {
-                // Fails only when the stream has ended.
+                // Ignore the error: `stop` fails only if the stream has already ended.
                 let _ = state.quic.recv_stream(self.id).stop(ABORTED);
             }
         });

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The timestamp is a QUIC datagram in the same packet as an ACK, which follows every second
-//! packet. A side that sends little but ACKs omits it: that side builds no return-path queue, and
-//! scheduling delay on a busy machine must not be mistaken for one.
+//! packet. An endpoint that sends almost only ACKs omits timestamps: its traffic builds no queue on
+//! the return path, and the peer could mistake CPU scheduling delay for such a queue.
 
 use std::time::Duration;
 
@@ -16,19 +16,23 @@ use quinn_proto::ConnectionStats;
 
 /// First byte of a timestamp datagram. All other datagrams start with a traffic class.
 const KIND: u8 = 0xc1;
-/// Minimum time between timestamps, which gives ten per ACP epoch.
+/// Minimum time between timestamps, which gives the peer's congestion controller ten per
+/// measurement interval.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// Two packets of QUIC's minimum MTU.
+/// Unacknowledged bytes after which the next outgoing packet is expected to carry an ACK: two
+/// packets of QUIC's minimum MTU.
 const UNACKED_BYTES_MIN: u64 = 2 * 1_200;
 
-/// Pure ACK traffic is less than `1 / ACKS_SHARE` of the data that it acknowledges.
+/// A side is considered to send only ACKs if its sent bytes are at most `1 / ACKS_SHARE` of its
+/// received bytes.
 const ACKS_SHARE: u64 = 32;
 
-/// Decides when to send a timestamp.
+/// Decides when to attach a timestamp to an ACK for the peer's congestion controller.
 #[derive(Debug, Default)]
 pub(crate) struct TimestampSender {
     sent_at: Duration,
-    /// Bytes received as of the last check. `acked_bytes` is the same count as of the last ACK.
+    /// Total UDP bytes received as of the last `is_due` call. `acked_bytes` holds the same total as
+    /// of the last ACK sent.
     received_bytes: u64,
     acked_bytes: u64,
     /// Number of ACK frames sent.

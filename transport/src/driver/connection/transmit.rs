@@ -26,7 +26,7 @@ const HEADER_BYTES_V6: u64 = 48;
 /// The result of a transmit attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransmitOutcome {
-    /// No data is ready, or the budget is used up.
+    /// No data is ready, or congestion control allows no more to be sent.
     Idle,
     /// The burst limit was reached with data remaining.
     More,
@@ -37,10 +37,12 @@ pub(crate) enum TransmitOutcome {
 /// Accounting for data handed to quinn-proto but not yet sent.
 #[derive(Debug, Default)]
 pub(crate) struct UnsentData {
-    /// An estimate, because quinn-proto does not expose it.
+    /// Estimated unsent bytes in quinn-proto's send buffers. quinn-proto does not expose the exact
+    /// number.
     bytes: u64,
     lost_seen: u64,
-    /// Bytes already charged to their class but not yet sent.
+    /// Bytes that the scheduler has counted against the rate caps but that quinn-proto has not sent
+    /// yet.
     counted: u64,
 }
 
@@ -85,14 +87,16 @@ impl ConnectionState {
     ) -> TransmitOutcome {
         self.queue_copies(now);
         self.update_forecast(now);
-        // Run the scheduler's timers here, because it is not polled while the window is full.
+        // Expire the stream scheduler's timer here, because the scheduler is not polled while the
+        // congestion window is full.
         self.ass.handle_timeout(self.since(now));
         // Drop a blocked burst that targets the peer's previous address.
         let remote = self.quic.remote_address();
         self.blocked_transmit.take_if(|blocked| blocked.destination != remote);
         self.path.set_tcp_paced(sink.is_fast_path(remote));
         for _ in 0..bursts_max {
-            // A UDP probe is a single packet, because it is likely to be lost.
+            // Send only one packet to test whether UDP works again, because the packet is likely to
+            // be lost.
             let probes = self.probing && self.blocked_transmit.is_none();
             let packets_max = match (&self.tunnel, self.quic.current_mtu()) {
                 _ if probes => 1,
@@ -117,7 +121,8 @@ impl ConnectionState {
                 Err(error) => tracing::debug!("cannot send packet: {error}"),
             }
         }
-        // Avoid a spurious driver wakeup, which costs as much as a burst.
+        // Return `More` only if data is waiting, because waking the driver task costs as much CPU
+        // time as sending a burst of packets.
         if self.has_more() { TransmitOutcome::More } else { TransmitOutcome::Idle }
     }
 
@@ -131,7 +136,8 @@ impl ConnectionState {
             self.path.open();
             self.poll_packets(now, 1)
         } else if self.silence.handle_timeout(self.since(now)) {
-            // Bypass the window for this probe, because lost packets may fill it.
+            // Ping the unresponsive peer regardless of the congestion window, which may be full of
+            // lost packets.
             self.path.open();
             self.quic.ping();
             self.poll_packets(now, 1)
@@ -152,14 +158,15 @@ impl ConnectionState {
         let packets = usize::try_from(budget.div_ceil(mtu)).unwrap_or(packets_max);
         let capacity = payload(budget, mtu);
         self.count_lost(mtu);
-        // Let quinn-proto drain its buffer first, unless it is nearly empty or urgent data can
-        // overtake it.
+        // Give quinn-proto more data only if its send buffer is nearly empty, or if the data is
+        // urgent and will be sent ahead of the buffered data.
         if self.unsent.bytes <= capacity / 8 || self.has_urgent() {
             self.fill(now, capacity.saturating_sub(self.unsent.bytes));
         }
         let mut transmit = self.poll_packets(now, packets);
         if transmit.is_none() && std::mem::take(&mut self.unsent.bytes) > 0 {
-            // The estimate was too high, for example because a stream with lost packets was reset.
+            // quinn-proto had no data to send, so the estimate of its unsent bytes was too high,
+            // for example because a stream with lost packets was reset. Give it new data and retry.
             self.fill(now, capacity);
             transmit = self.poll_packets(now, packets);
         }
@@ -181,13 +188,15 @@ impl ConnectionState {
         let mut packets = 1;
         let is_urgent = self.has_urgent();
         let credit = if is_urgent || timestamp_due { self.path.overdraft() } else { 0 };
-        // Without credit, a queued timestamp would block the ACK behind the closed window.
+        // Add a timestamp only if the congestion window may be exceeded. Otherwise quinn-proto
+        // would hold back the timestamp datagram and the ACK along with it.
         if timestamp_due && credit > 0 {
             self.queue_timestamp(now);
         }
         if is_urgent {
             let mtu = u64::from(self.quic.current_mtu());
-            // Stream priorities put this data ahead of quinn-proto's backlog.
+            // Urgent streams have a higher priority in quinn-proto, so their data is sent before
+            // any data already buffered there.
             self.fill(now, payload(credit, mtu));
             packets = usize::try_from(credit.div_ceil(mtu)).unwrap_or(packets_max);
         }
@@ -243,7 +252,8 @@ impl ConnectionState {
     /// Queues a timestamp datagram for the next packet.
     fn queue_timestamp(&mut self, now: Instant) {
         let timestamp = self.clock.encode(self.since(now));
-        // Fails only if the peer does not support datagrams or hedged copies fill the buffer.
+        // Ignore the error: queueing the timestamp fails only if the peer does not support
+        // datagrams or the datagram buffer is full of hedged messages.
         let _ = self.quic.datagrams().send(timestamp, false);
     }
 
@@ -300,13 +310,14 @@ fn packets_of(transmit: &Transmit) -> u64 {
     transmit.segment_size.map_or(1, |segment| transmit.size.div_ceil(segment) as u64)
 }
 
-/// Returns a lower bound on the stream data that fits in a burst of `bytes`. Any excess would stay
-/// in quinn-proto and block its ACKs, deadlocking two peers with full windows.
+/// Returns a lower bound on the stream data that fits in a packet burst of `bytes`. An overestimate
+/// would leave data queued in quinn-proto, which then sends no ACKs while the congestion window is
+/// full. Two peers in that condition would deadlock.
 fn payload(bytes: u64, mtu: u64) -> u64 {
     bytes.saturating_sub(bytes.div_ceil(mtu) * OVERHEAD_BYTES_MAX + PIGGYBACK_BYTES)
 }
 
-/// Returns whether any ack-eliciting frame was sent between the two snapshots.
+/// Returns whether any ack-eliciting frame was sent between the frame counts `before` and `after`.
 fn is_ack_eliciting(before: &FrameStats, after: &FrameStats) -> bool {
     let others = |frames: &FrameStats| {
         frames.stream

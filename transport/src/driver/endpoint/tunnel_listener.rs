@@ -1,4 +1,4 @@
-//! Accepts TCP tunnels, with a total limit and one per source network.
+//! Accepts TCP tunnels, limiting both their total number and the number per source network.
 
 use std::collections::HashMap;
 use std::io;
@@ -42,7 +42,8 @@ struct TunnelSlot {
 }
 
 impl TunnelCounts {
-    /// Reserves a slot, or returns `None` if the source network has reached its limit.
+    /// Counts a new TCP tunnel against the limit of its source network, or returns `None` if that
+    /// limit is reached.
     fn admit(&self, from: SocketAddr, permit: OwnedSemaphorePermit) -> Option<TunnelSlot> {
         let network = network(from.ip());
         let mut counts = self.lock();
@@ -81,7 +82,7 @@ fn network(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Accepts tunnels until the endpoint is unused.
+/// Accepts TCP tunnels until all of the endpoint's handles and connections have been dropped.
 pub(super) async fn accept(
     endpoint: Arc<EndpointShared>,
     listener: TcpListener,

@@ -154,8 +154,9 @@ fn run(seed: u64) {
     assert_eq!(harness.held_bytes(), 0);
 }
 
-/// Kills one peer and checks that the other times out. Runs for a while first, because an outage
-/// inflates the RTT estimate and QUIC waits three times that long.
+/// Kills one peer and checks that the other times out. The connection first runs for 10 s so that
+/// its RTT estimate recovers from earlier outages, because QUIC's idle timeout is at least three
+/// probe timeouts.
 fn check_crash_is_detected(mut harness: Harness, killed: usize) {
     harness.run(Duration::from_secs(10));
     harness.ends[killed].kill();
@@ -167,7 +168,8 @@ fn random_faults_lose_no_data() {
     run_seeds(4);
 }
 
-/// Runs `count` seeds, unless the environment selects others.
+/// Runs the fault test with `count` random seeds, unless `NOVACRON_SEED` or `NOVACRON_SEEDS`
+/// overrides the selection.
 fn run_seeds(count: u64) {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number("NOVACRON_SEED") {
@@ -186,7 +188,8 @@ fn transfer_resumes_within_a_second_after_outage() {
         let rate = Rate::mbps(5.0);
         let path = LinkConfig::path(rate, Duration::from_millis(80), Loss::None, 1.0);
         let mut harness = Harness::new(&path, 1);
-        // The client only receives, so it never probes the path itself.
+        // Only the server sends data, so the client has no unacknowledged data that would make it
+        // probe the path during the outage.
         harness.write(SERVER, TrafficClass::Bulk);
         harness.run(second * 3);
         let now = harness.now;
@@ -197,7 +200,8 @@ fn transfer_resumes_within_a_second_after_outage() {
     }
 }
 
-/// QUIC's own retransmission backoff would delay the transfer by seconds.
+/// Checks that switching to TCP resets QUIC's retransmission backoff, which grew while UDP was
+/// blocked and would delay the transfer by seconds.
 #[test]
 fn losses_over_udp_do_not_delay_the_tunnel() {
     let second = Duration::from_secs(1);

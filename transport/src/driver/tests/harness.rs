@@ -40,7 +40,8 @@ const CHUNK_BYTES: usize = 16 << 10;
 const WINDOW_BYTES: u32 = 1 << 30;
 const UNI_STREAMS_MAX: u32 = 16;
 const SERVER_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 2);
-/// This many turns without time advancing indicate a livelock.
+/// Number of simulation steps without virtual time advancing after which the test fails as a
+/// livelock.
 const TURNS_AT_ONCE_MAX: u32 = 10_000;
 /// Times of TCP's SYN transmissions.
 const TCP_TRIES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
@@ -92,7 +93,8 @@ pub(super) struct SimPeer {
     endpoint: quinn_proto::Endpoint,
     pub(super) connection: Option<(ConnectionHandle, ConnectionState)>,
     notifiers: ConnectionNotifiers,
-    /// When a tunnel attempt completes, and the tunnel if it succeeds.
+    /// TCP tunnel being opened: the time at which the attempt completes, and the tunnel if the
+    /// attempt will succeed.
     opening: Option<(Instant, Option<Arc<Tunnel>>)>,
     pub(super) writers: Vec<SimWriter>,
     pub(super) readers: HashMap<StreamId, SimReader>,
@@ -267,7 +269,8 @@ impl Harness {
         }
     }
 
-    /// Bytes that each end has read in `span`.
+    /// Runs the simulation for `span` and returns the bytes that the client and the server read in
+    /// that time.
     pub(super) fn read_in(&mut self, span: Duration) -> [u64; 2] {
         let before = [0, 1].map(|end| self.ends[end].read_bytes());
         self.run(span);
@@ -341,7 +344,7 @@ impl SimNetwork {
         let is_known = |packet: &Packet| {
             from == CLIENT || packet.dialler == dialler || Some(packet.dialler) == tunnel
         };
-        // TCP waits for the end of an outage.
+        // Hold TCP packets until the outage ends, to model TCP retransmission.
         let tcp = self.outage_end(now).is_none().then_some(&mut self.tcp[from]);
         tcp.into_iter().chain([&mut self.udp[from]]).find_map(|link| {
             std::iter::from_fn(|| link.poll_delivery(since)).find(|packet| is_known(packet))
@@ -454,7 +457,8 @@ impl SimPeer {
         }
     }
 
-    /// Runs the application and the driver once.
+    /// Runs one step of the simulated peer: writes to its streams, transmits packets, fires timers
+    /// and reads received data.
     fn turn(&mut self, now: Instant, network: &RefCell<SimNetwork>, at: usize) {
         if self.connection.is_none() {
             return;

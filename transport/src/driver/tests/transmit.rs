@@ -48,13 +48,15 @@ fn bidirectional_bulk_saturates_both_directions() {
     assert_saturated_both_ways([(20, Duration::from_millis(10))]);
 }
 
-/// Checks each of `paths`, given as Mbit/s and one-way delay.
+/// Asserts that bulk traffic uses over 80 % of the capacity in both directions on each of `paths`,
+/// given as (Mbit/s, one-way delay).
 fn assert_saturated_both_ways<const N: usize>(paths: [(u64, Duration); N]) {
     for (rate, delay) in paths.map(|(mbit, delay)| (Bitrate::mbit(mbit), delay)) {
         let mut harness = harness(&path(rate, delay), 2);
         harness.run(Duration::from_millis(700));
         for _ in 0..2 {
-            // Long enough to average out ACP's pauses for measuring the minimum RTT.
+            // Measure over 400 ms to average out the pauses in which the congestion controller
+            // probes the minimum RTT.
             let span = Duration::from_millis(400);
             let shares = harness.read_in(span).map(|read| read as f64 / (rate * span).0 as f64);
             assert!(shares.iter().all(|share| *share > 0.8), "{rate}, {delay:?}: {shares:?}");
@@ -130,7 +132,7 @@ fn bandwidth_cap_is_respected_every_second_and_utilized() {
             sent.push(harness.network.borrow().udp[CLIENT].counters().entered_bytes);
             harness.run(tenth);
         }
-        // Skip the first second, because the handshake preceded the cap.
+        // Skip the first second, because the handshake ran before the bandwidth cap was set.
         let seconds = sent.windows(11).skip(10).map(|second| second[10] - second[0]);
         let most = seconds.max().unwrap() as f64;
         let allowed = (cap * Duration::from_secs(1)).0 as f64;
@@ -150,8 +152,9 @@ fn telemetry_meets_deadlines_at_95_percent_load() {
     let offered = (Bitrate::mbit(20) * step).0 as usize * 95 / 100;
     for at in 0..2_000 {
         let (now, dialler) = (harness.now, &mut harness.ends[CLIENT]);
-        // A third of the load is telemetry, twice its share, with a 100 ms deadline. The rest is
-        // bursty.
+        // A third of the load is telemetry with a 100 ms deadline, twice the share that its
+        // scheduling weight gives it. The other three classes take turns sending the rest in
+        // bursts.
         dialler.put(now, samples, offered / 3, Some(now + Duration::from_millis(100)));
         for (other, writer) in others.into_iter().enumerate() {
             let is_busy = at / 50 % 3 == other;
@@ -165,7 +168,8 @@ fn telemetry_meets_deadlines_at_95_percent_load() {
     assert_eq!(deadlines.missed, 0, "{deadlines:?}");
 }
 
-/// Members build a link's bandwidth profile only from measurements of a saturated path.
+/// The forecast must be labelled `Measured` only on a saturated path, because the control plane
+/// builds a link's bandwidth history from forecasts with that label.
 #[test]
 fn bandwidth_is_measured_only_while_path_is_saturated() {
     let mut harness = Harness::new(&wide_area(), 1);
@@ -191,7 +195,8 @@ mod long {
         assert_saturated_both_ways([(100, far), (500, near)]);
     }
 
-    /// Produces about 1,500 gaps in one stream, above quinn-proto's limit of 1,024.
+    /// Packet loss leaves about 1,500 gaps in the received data of one stream, above quinn-proto's
+    /// limit of 1,024.
     #[test]
     fn stream_survives_more_gaps_than_quinn_allows() {
         assert_progress_with_ten_percent_loss(500);

@@ -8,7 +8,7 @@ use crate::vm::ShutoffReason;
 const OFF: (DomainState, ShutoffReason) = (DomainState::Off, ShutoffReason::ForcedOff);
 const ON: (DomainState, ShutoffReason) = (DomainState::On, ShutoffReason::Unknown);
 
-/// A host with one VM that adopts drift, and a journal that completes writes at once.
+/// Test host with one VM that has `on_drift = "adopt"`. Journal writes complete immediately.
 struct DriftHarness {
     host: HostReconciler,
     now: Duration,

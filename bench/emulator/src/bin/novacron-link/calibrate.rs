@@ -9,16 +9,16 @@ use novacron_emulator::calibration::{CalibrationCase, CalibrationResult, measure
 /// Link parameters to calibrate. Run on an otherwise idle machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CalibrateArguments {
-    /// Rates in 10^6 bit/s
+    /// Calibrate at the given link rates, in Mbit/s
     #[arg(long, value_delimiter = ',', default_values_t = [20.0, 100.0, 500.0])]
     rate: Vec<f64>,
-    /// Round-trip times in milliseconds
+    /// Calibrate at the given round-trip times, in milliseconds
     #[arg(long, value_delimiter = ',', default_values_t = [2, 50, 150, 300])]
     rtt: Vec<u64>,
-    /// Losses in percent
+    /// Calibrate at the given packet loss rates, in percent
     #[arg(long, value_delimiter = ',', default_values_t = [0.0, 0.1, 1.0, 5.0])]
     loss: Vec<f64>,
-    /// Duration of each probe stream in milliseconds
+    /// Set the duration of each rate and loss measurement, in milliseconds
     #[arg(long, default_value_t = 1_500)]
     length: u64,
     /// Skip the long runs that measure the loss rate to within 2 %

@@ -11,13 +11,13 @@ use novacron_emulator::probe::tcp;
 use novacron_emulator::{Direction, Emulator, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
 
-/// Rates and senders to try. Run on an otherwise idle machine.
+/// Arguments of `novacron-link ceiling`, which must run on an otherwise idle machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CeilingArguments {
-    /// Rates in 10^6 bit/s, tried in order until one is not reached
+    /// Try the given link rates in Mbit/s in order, until the machine cannot sustain one
     #[arg(long, value_delimiter = ',', default_values_t = RATES_MBPS)]
     rate: Vec<f64>,
-    /// Use only these senders
+    /// Measure the maximum link rate with only the given traffic generators
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Sender::ALL)]
     only: Vec<Sender>,
 }
@@ -25,11 +25,11 @@ pub(crate) struct CeilingArguments {
 /// Traffic source that saturates the link.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Sender {
-    /// UDP with one datagram per system call
+    /// Send UDP with one datagram per system call
     Udp,
-    /// UDP with 40 datagrams per system call (GSO)
+    /// Send UDP with 40 datagrams per system call (GSO)
     UdpOffload,
-    /// Kernel TCP with CUBIC
+    /// Send over kernel TCP with CUBIC
     Tcp,
 }
 

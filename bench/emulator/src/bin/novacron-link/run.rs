@@ -13,45 +13,46 @@ use novacron_link::{LinkConfig, Loss, Queue, Rate, trace};
 /// Parameters of a symmetric link.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArguments {
-    /// Link rate in 10^6 bit/s, including IP headers [default: no limit]
+    /// Limit the link rate, in Mbit/s including IP headers [default: no limit]
     #[arg(long, value_name = "MBPS", conflicts_with = "trace")]
     rate: Option<f64>,
     /// Replay a bandwidth trace from a CSV file with columns `run,second,mbps`
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// ID of the run to replay from the trace file
+    /// Select the recording to replay by its value in the trace file's `run` column
     #[arg(long, value_name = "RUN", default_value_t = 0, requires = "trace")]
     trace_run: u32,
-    /// Round-trip time in milliseconds, half of it each way
+    /// Set the round-trip time in milliseconds, split equally between both directions
     #[arg(long, value_name = "MS", default_value_t = 0.0)]
     rtt: f64,
-    /// Maximum extra one-way delay in milliseconds
+    /// Set the maximum random extra one-way delay, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 0.0)]
     jitter: f64,
-    /// Packet loss per direction, in percent
+    /// Set the packet loss rate in each direction, in percent
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     loss: f64,
-    /// Lose packets in bursts of this mean length
+    /// Drop packets in bursts of the given mean number of packets
     #[arg(long, value_name = "PACKETS")]
     burst: Option<f64>,
-    /// Queue size as a multiple of the bandwidth-delay product
+    /// Set the link's queue size as a multiple of the bandwidth-delay product
     #[arg(long, value_name = "BDP", default_value_t = 1.0)]
     buffer: f64,
-    /// Keep the queue short with CoDel
+    /// Manage the link's queue with CoDel instead of drop-tail
     #[arg(long)]
     codel: bool,
-    /// Drop all UDP
+    /// Drop all UDP packets on the link
     #[arg(long)]
     block_udp: bool,
-    /// Path MTU in bytes; a value below 1,500 creates an MTU black hole
+    /// Set the path MTU in bytes; a value below 1,500 creates an MTU black hole
     #[arg(long, value_name = "BYTES", default_value_t = 1_500)]
     mtu: usize,
+    /// Set the random seed for packet loss and jitter
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// End of the link at which the command runs
+    /// Select the end of the link in whose network namespace the command runs
     #[arg(long, value_enum, default_value_t = LinkSide::A)]
     at: LinkSide,
-    /// Program and arguments [default: wait for Ctrl-C]
+    /// Run the given program and arguments at one end of the link [default: wait for Ctrl-C]
     #[arg(last = true)]
     command: Vec<String>,
 }

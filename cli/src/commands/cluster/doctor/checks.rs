@@ -34,7 +34,7 @@ enum Severity {
     Fail,
 }
 
-/// All findings, in the order in which the checks ran.
+/// The results of all `novacron doctor` checks, in the order in which they ran.
 #[derive(Debug, Default)]
 pub(super) struct DoctorReport {
     findings: Vec<Finding>,
@@ -42,7 +42,7 @@ pub(super) struct DoctorReport {
 
 /// Clock skew above which `doctor` warns.
 const CLOCK_SKEW_MAX_MS: u64 = 5_000;
-/// Maximum number of names listed in one finding.
+/// Maximum number of resource names listed in one line of `novacron doctor` output.
 const NAMES_MAX: usize = 5;
 
 impl Finding {
@@ -251,7 +251,7 @@ pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
     findings
 }
 
-/// Checks for failed and unplaced VMs.
+/// Checks for VMs that have failed or have not been assigned a host.
 pub(super) fn vms(vms: &[VmView]) -> Finding {
     let in_state = |state: VmStatus| -> Vec<String> {
         vms.iter().filter(|vm| vm.state == state).map(|vm| vm.meta.name.to_string()).collect()

@@ -11,7 +11,8 @@ use novacron_qcow2::{self as qcow2, InvalidDisk};
 use super::{SourceFile, SourceRole};
 use crate::error::{CliError, CliResult};
 
-/// Header length that covers all known magic numbers.
+/// Bytes read from the start of a disk file to detect its format; enough for all known magic
+/// numbers.
 const HEAD_BYTES: usize = 32;
 
 /// Magic number, description and hint for formats that would be mistaken for a raw disk.
@@ -28,7 +29,8 @@ const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 8] = [
 const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 FROM TO`";
 const UNPACK: &str = "unpack it first; the upload is compressed anyway";
 
-/// Returns the file's role and, for qcow2, its virtual size. Rewinds the file.
+/// Classifies the file as a kernel, initrd, raw disk or qcow2 disk, and returns a qcow2 disk's
+/// virtual size. Rewinds the file.
 pub(super) fn inspect(source: &SourceFile, file: &mut File) -> CliResult<(FileRole, ByteCount)> {
     match source.role {
         SourceRole::Kernel => return Ok((FileRole::Kernel, ByteCount::ZERO)),

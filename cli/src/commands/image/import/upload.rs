@@ -1,4 +1,4 @@
-//! Second pass of an image import: uploads the blobs that a member lacks.
+//! Uploads the chunks and manifest of an already hashed image, skipping those that the member has.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,19 +16,19 @@ use super::{PreparedImage, SourceFile, open};
 use crate::client::{Client, ClientError};
 use crate::error::CliError;
 
-/// Concurrent uploads, so that compression overlaps with transfer.
+/// Number of image chunks uploaded concurrently, so that compression overlaps with transfer.
 const UPLOADS_MAX: usize = 2;
 /// zstd level for chunks. On 300 MB of Debian, levels 1, 3, 6 and 9 compress to 41, 37, 35 and 35 %
 /// at 240, 175, 61 and 38 MB/s per core. Above 3, compression becomes the bottleneck for little
 /// gain.
 const ZSTD_LEVEL: i32 = 3;
 
-/// Blob counts of an upload.
+/// Counts of the blobs (chunks and manifest) in an image upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct UploadStats {
     /// Distinct blobs in the image, including the manifest.
     pub(crate) blobs: usize,
-    /// Blobs that the member already had.
+    /// Number of image blobs that the member already had and that need no upload.
     pub(crate) known: usize,
 }
 
@@ -38,7 +38,8 @@ pub(crate) struct UploadStats {
 pub(crate) enum UploadError {
     /// The member was unreachable or rejected a request.
     Member(#[from] ClientError),
-    /// A local error, which failover cannot fix.
+    /// An error on this machine, such as an unreadable file, which trying another member cannot
+    /// fix.
     Local(#[from] CliError),
 }
 
@@ -50,8 +51,8 @@ struct ChunkLocation {
     len: u32,
 }
 
-/// Uploads the missing blobs, the manifest last. `client` must have a single endpoint.
-/// `on_progress` receives the number of blobs that the member has so far.
+/// Uploads the image chunks that the member lacks, then the image manifest. `client` must have a
+/// single endpoint. `on_progress` receives the number of blobs that the member has so far.
 pub(crate) fn upload(
     client: &Client,
     prepared: &PreparedImage,
@@ -76,7 +77,7 @@ pub(crate) fn upload(
     Ok(uploaded)
 }
 
-/// Maps each distinct chunk to one of its locations.
+/// Maps each distinct chunk digest to one file position at which that chunk occurs.
 fn locations(prepared: &PreparedImage) -> BTreeMap<Digest, ChunkLocation> {
     let mut locations = BTreeMap::new();
     for (file, content) in prepared.manifest.files.iter().enumerate() {
@@ -99,7 +100,7 @@ fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, Upload
     Ok(missing)
 }
 
-/// Sends `work` from [`UPLOADS_MAX`] threads, and stops at the first error.
+/// Uploads the image chunks in `work` on [`UPLOADS_MAX`] threads, and stops at the first error.
 fn send_chunks(
     client: &Client,
     sources: &[SourceFile],
@@ -117,7 +118,7 @@ fn send_chunks(
         }
         Ok(())
     };
-    // Empty the queue after an error, so that the other threads stop.
+    // After an error, skip all remaining chunks so that the other upload threads stop.
     let worker = || send().inspect_err(|_| next.store(work.len(), Ordering::Relaxed));
     thread::scope(|scope| {
         let workers = [worker; UPLOADS_MAX].map(|worker| scope.spawn(worker));

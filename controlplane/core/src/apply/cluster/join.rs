@@ -134,7 +134,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(join.host))
     }
 
-    /// Gives a known host a new key. Its VMs stay assigned to it.
+    /// Records the new public key of a rejoining host and revokes its earlier certificates. The
+    /// host keeps its VMs.
     fn rejoin_host(&mut self, join: &Redemption, id: HostId) -> ApplyResult {
         let clock = self.clock;
         let host = self.require_host(id)?;

@@ -16,14 +16,16 @@ use crate::resources::event::EventKind;
 use crate::resources::member::{MemberRole, MemberStatus};
 use crate::resources::restore::RestoreInfo;
 
-/// Member ids resume at the next multiple of this value, which skips ids assigned by lost entries.
+/// After recovery from quorum loss, new member ids start above the next multiple of this value, to
+/// skip ids that lost Raft log entries may have assigned.
 const MEMBER_IDS: u64 = 100;
 
 impl Transaction<'_> {
     pub(crate) fn recover(&mut self, survivor: MemberId, last: LogIndex) -> ApplyResult {
         let name = self.resources.members.require(survivor)?.meta.name.clone();
         let lost = self.revoke_other_members(survivor).join(", ");
-        // Drop member tokens, because a lost entry may have used them up.
+        // Delete all join tokens for control-plane members, because a lost Raft log entry may have
+        // used them up.
         self.resources.tokens.remove_where(|token| token.spec.role == JoinRole::Member);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();
         self.start_resync(RestoreInfo { at: self.clock, from: last, first_member });
@@ -40,7 +42,8 @@ impl Transaction<'_> {
         let others = self.members().filter(|member| member.meta.id != survivor);
         let names = others.map(|member| member.meta.name.to_string()).collect();
         let next = MemberId((self.last_member.0 / MEMBER_IDS + 1) * MEMBER_IDS);
-        // Member ids from before a restore are already rejected.
+        // Member ids from before the last restore from backup are already rejected, so they need no
+        // revocation.
         let first = self.last_restore.map_or(1, |restore| restore.first_member.0.max(1));
         for id in (first..=next.0).map(MemberId).filter(|id| *id != survivor) {
             self.resources.members.remove(id);

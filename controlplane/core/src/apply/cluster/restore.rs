@@ -28,24 +28,25 @@ pub struct RestoreParams {
     pub member: NewMember,
     /// Administrator to create. Replaces any user of the same name.
     pub admin: NewUser,
-    /// Images that the member holds.
+    /// Images whose data the restored control-plane member stores.
     pub images: BTreeSet<ImageId>,
 }
 
-/// The value at which counters resume: microseconds since 1970. Counters grow slower than that, and
-/// the value is exact as a JSON number until the year 2255.
+/// Returns the value at which log indexes and generations resume after a restore at time `at`:
+/// microseconds since 1970. They grow by less than one per microsecond, so the lost cluster cannot
+/// have reached this value. It is exact as a JSON number until the year 2255.
 const fn count_from(at: Timestamp) -> u64 {
     at.0.saturating_mul(1000)
 }
 
 impl State {
-    /// The member id for a restore at time `at`: seconds since 1970, which exceeds any id that the
-    /// lost members assigned.
+    /// Returns the id for the first member of a cluster restored at time `at`. Using seconds since
+    /// 1970 puts it above any id that the lost cluster assigned.
     pub fn first_member_after(&self, at: Timestamp) -> MemberId {
         MemberId((at.0 / 1000).max(self.last_member.0 + 1))
     }
 
-    /// Returns this state with a single new member, at a log index above all lost entries.
+    /// Turns a backup's state into a one-member cluster whose log resumes above all lost entries.
     ///
     /// # Errors
     /// If the clock is behind the backup, or the administrator cannot be created.
@@ -75,7 +76,8 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// Marks all hosts for resync. A host gets no desired set until it has reported its VMs.
+    /// Requires every host to report its VMs after a restore or recovery. Until it does, a host
+    /// receives no desired state, because the restored data may be outdated.
     pub(crate) fn start_resync(&mut self, restore: RestoreInfo) {
         self.last_restore = Some(restore);
         for id in self.resources.vms.ids() {
@@ -87,8 +89,8 @@ impl Transaction<'_> {
                 status.needs_resync = true;
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
-                // The host's old set may list VMs that now run elsewhere, so it gets no lease with
-                // that set.
+                // The desired state stored on the host may list VMs that now run elsewhere, so deny
+                // the host an HA lease until it has received the new generation.
                 status.fence = status.generation;
                 if status.connectivity == Connectivity::Connected {
                     status.connectivity = Connectivity::Disconnected;

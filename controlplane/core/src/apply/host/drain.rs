@@ -36,7 +36,7 @@ impl Transaction<'_> {
         Ok(Outcome::Drain { host: id, operation })
     }
 
-    /// Ends a drain if it is complete or blocked in the current state.
+    /// Ends a host drain if all VMs have left the host or the remaining ones cannot migrate.
     pub(crate) fn end_drain(&mut self, id: HostId) -> ApplyResult {
         let Some(host) = self.host(id) else { return Ok(Outcome::Done) };
         let Some(drain) = &host.status.drain else { return Ok(Outcome::Done) };
@@ -73,8 +73,9 @@ impl Transaction<'_> {
         self.update_host(id, |status| status.drain.take())?
     }
 
-    /// Records a failed migration, so that a drain of the source host starts no more of them. A
-    /// migration that was superseded by another request does not count as failed.
+    /// Records a failed migration in the drain of the VM's source host, if any, so that the drain
+    /// starts no further migrations. A migration superseded by another request does not count as
+    /// failed.
     pub(crate) fn stop_drain_for(&mut self, id: VmId, cause: &str) {
         let Some(vm) = self.vm(id).filter(|vm| vm.is_transferring()) else { return };
         let failure = format!("{vm} {cause}");

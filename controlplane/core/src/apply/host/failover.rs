@@ -19,9 +19,9 @@ use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Applies failover decisions that the leader made at the host's `generation`, and rejects
-    /// stale ones. The generation is incremented even without moves, so a decision applies only
-    /// once.
+    /// Fails VMs over from the lost host `from`. Rejects the command if the host's desired state
+    /// has changed since `generation`, on which the leader based its decision. The generation is
+    /// incremented even if no VM moves, so that the command applies only once.
     pub(crate) fn fail_over(
         &mut self,
         from: HostId,
@@ -41,11 +41,13 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Fails one VM over, unless its target has changed or the destination no longer has capacity.
+    /// Reassigns one VM from a lost host to `to`, unless that is no longer safe or feasible. A VM
+    /// that is being deleted is purged instead.
     fn fail_over_vm(&mut self, id: VmId, from: HostId, to: Option<HostId>) {
         let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
         let to = to.filter(|to| *to != from).and_then(|to| self.host(to));
-        // The replica status may have changed since the leader decided.
+        // Check again whether the lost host has the only copy of the VM's disks, because the
+        // replica may have been lost since the leader proposed the failover.
         let is_only_there = self.host(from).is_some_and(|host| vm.is_only_on(host));
         match (vm.status.target, to) {
             (TargetState::Absent, _) => {
@@ -70,7 +72,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Unassigns a VM from an unreachable host, and records the old copy there as a leftover.
+    /// Unassigns a VM from an unreachable host, and records that the host must stop or remove its
+    /// old copy when it reconnects.
     pub(crate) fn evict(&mut self, id: VmId, from: HostId) {
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
@@ -82,10 +85,12 @@ impl Transaction<'_> {
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
-            // If the replica is lost before placement, the VM must not start with empty disks.
+            // Require the VM to start from its disk replica, so that it cannot start with empty
+            // disks if the replica is lost before a new host is chosen.
             vm.status.origin = DiskOrigin::Replica;
         } else if vm.status.origin == DiskOrigin::Replica {
-            // The replica was lost together with this host.
+            // The VM was being recovered from a disk replica on the lost host and has no other
+            // replica, so fall back to its image.
             vm.status.origin = DiskOrigin::Image;
         }
         let target = match vm.status.origin {
@@ -94,23 +99,25 @@ impl Transaction<'_> {
         };
         self.put(vm);
         self.leave_host(from, usage);
-        // A recreated VM runs with its current spec, which satisfies `LiveUpdate` and `Resume`. The
-        // result of any other one-shot action is unknown.
+        // Failover restarts the VM with its current spec, which fulfils a pending `LiveUpdate` or
+        // `Resume`. Any other pending action, such as a snapshot, has an unknown result, so fail
+        // its operation.
         if !matches!(action, None | Some(OneShotKind::LiveUpdate { .. } | OneShotKind::Resume)) {
             let reason = "the host was lost together with the VM's disks".to_owned();
             let failed = OperationStatus::Failed { reason };
             self.end_operation_on(OperationSubject::Vm(id), failed);
         }
         if leftover.retention == DiskRetention::DetachedOnly {
-            // Attached volumes and detached disks exist only on this host.
+            // Keep attached volumes and detached disks when removing the VM's old copy, because
+            // they exist only on the lost host.
             leftover.retention = DiskRetention::Volumes;
         }
         self.add_leftover(from, leftover, target);
         self.touch_replica_hosts(id);
     }
 
-    /// Ends a migration and records the peer's copy as a leftover. Disks in transfer are kept as
-    /// volumes, because they may be the only surviving copy.
+    /// Ends a VM's migration and tells the other host involved to remove its copy. Disks that were
+    /// being transferred are kept as volumes, because they may be the only surviving copy.
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
@@ -134,7 +141,8 @@ impl Transaction<'_> {
     fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
         (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
-        // A manual start on that host must be reverted, or two copies would run.
+        // If an operator starts the VM's old copy by hand, the agent must stop it again, or the VM
+        // would run on two hosts.
         leftover.spec.on_drift = OnDrift::Reconcile;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);
@@ -145,7 +153,8 @@ impl Transaction<'_> {
         });
     }
 
-    /// Marks all retained old copies of a VM for removal, once it has recovered or been deleted.
+    /// Tells hosts to remove the old copies of a VM that they kept during its failover. Called once
+    /// the VM has recovered or been deleted.
     pub(crate) fn release_leftovers(&mut self, id: VmId) {
         let is_kept =
             |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
@@ -161,7 +170,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns whether `report` concerns a leftover, and drops the leftover if it has been removed.
+    /// Returns whether `report` concerns the old copy of a VM that failed over from this host.
+    /// Stops tracking the copy if the agent has removed it.
     pub(crate) fn observe_leftover(&mut self, id: HostId, report: &ObservedVm) -> bool {
         let Some(host) = self.host(id).filter(|host| host.has_leftover(report.id)) else {
             return false;
@@ -174,7 +184,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Drops the fields that removal does not need, because a desired set must fit in one frame.
+/// Clears the fields that an agent does not need to delete a VM's old copy, because a host's whole
+/// desired state must fit in one protocol frame.
 fn strip_for_removal(leftover: &mut DesiredVm) {
     let disks = std::mem::take(&mut leftover.spec.disks);
     leftover.spec = VmSpec {

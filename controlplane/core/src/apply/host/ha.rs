@@ -135,8 +135,8 @@ impl Transaction<'_> {
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
     }
 
-    /// Whether an unreachable migration destination may have the only current copy of `vm`. A
-    /// connected destination would have reported the VM as running.
+    /// Whether `vm` is migrating to an unreachable host, which may therefore have its only current
+    /// copy. A connected destination would have reported a completed migration.
     fn may_be_elsewhere(&self, vm: &Vm) -> bool {
         vm.receiver().is_some_and(|receiver| !self.is_connected(receiver))
     }
@@ -153,8 +153,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Re-enables failover. A host that has not received the change still runs its VMs without a
-    /// lease, so they do not fail over.
+    /// Re-enables automatic failover. A host that has not yet received this change does not stop
+    /// its VMs when its lease expires, so those VMs do not fail over.
     pub(crate) fn arm(&mut self) -> ApplyResult {
         if self.disarmed.take().is_none() {
             return Ok(Outcome::Done);
@@ -166,8 +166,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Stops relying on lease enforcement by all hosts, or by `only`, until they acknowledge their
-    /// current desired set.
+    /// Stops assuming that a host will stop its HA VMs on lease expiry, until the host acknowledges
+    /// its current desired state. Applies to the host `only`, or to all hosts if `None`.
     pub(crate) fn reset_lease_generations(&mut self, only: Option<HostId>) {
         for host in self.resources.hosts.ids_where(|host| only.is_none_or(|id| id == host.meta.id))
         {

@@ -42,7 +42,8 @@ impl Transaction<'_> {
             connectivity_since: self.clock,
             generation: Generation(self.applied.0),
             fence: Generation(self.applied.0),
-            // The host may be the peer of a migration that has already been resynced.
+            // VMs imported from other hosts may be migrating to this host, so it may already have
+            // resources reserved.
             allocated: self.usage_of(id),
             needs_resync: true,
             ..HostStatus::default()
@@ -55,7 +56,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(id))
     }
 
-    /// Imports the VMs of a host's persisted desired set, given with their current states.
+    /// After a restore, imports VMs from the desired state that a host's agent has on disk. `held`
+    /// pairs each VM with its current power state.
     pub(crate) fn resync_vms(
         &mut self,
         host: HostId,
@@ -70,8 +72,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host))
     }
 
-    /// Imports the replicas that a host stores. Their timestamps arrive with the host's next
-    /// report.
+    /// After a restore, records the disk replicas that a host stores. Their sync times arrive with
+    /// the host's next report.
     pub(crate) fn resync_replicas(&mut self, host_id: HostId, vms: &[VmId]) -> ApplyResult {
         self.check_needs_resync(host_id)?;
         let host = self.host(host_id);
@@ -95,8 +97,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host_id))
     }
 
-    /// Finishes a host's resync. VMs that the host once received but no longer lists in `vms` are
-    /// deleted.
+    /// Finishes importing a host's VMs after a restore. A VM that the agent once received but no
+    /// longer lists in `vms` has left the host since the backup, so its record is deleted.
     pub(crate) fn finish_resync(
         &mut self,
         host_id: HostId,
@@ -137,10 +139,12 @@ impl Transaction<'_> {
         }
     }
 
-    /// Whether `host`'s entry for a VM overrides the state.
+    /// Whether the record of a VM that `host` reports after a restore should replace the control
+    /// plane's record.
     ///
-    /// The VM's recorded host wins if it has resynced, or if `host` has not created the VM. In a
-    /// migration the source wins until the destination runs the VM.
+    /// If the control plane assigns the VM to another host, that assignment stays if the other host
+    /// has already resynced or if `host` has not created the VM. During a migration, the source's
+    /// record applies until the destination runs the VM.
     fn is_newer_on_host(&self, host: HostId, held: &DesiredVm, state: VmState) -> bool {
         if matches!(held.migration_role, MigrationRole::Destination { .. })
             && state != VmState::Running
@@ -183,10 +187,12 @@ impl Transaction<'_> {
         }
         let mut migration = migration_of(held);
         if let Some(migration) = &mut migration {
-            // The peer may already have received a desired set without this VM.
+            // The migration destination may already have received its desired state without this
+            // VM, so send it a new generation.
             migration.revision = self.touch_host(migration.peer);
         }
-        // Counters resume at a value that no agent has seen.
+        // Resume the VM's migration and action counters at a value that no agent has seen, because
+        // agents store results by these numbers.
         let unused = self.last_restore.map_or(0, |restore| restore.attempts());
         let name = self.claim_vm_name(&held.name, held.id);
         let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
@@ -220,11 +226,13 @@ impl Transaction<'_> {
             Some(_) => "updated from its host: it changed",
         };
         let message = format!("VM {name} {change} after the restored backup was taken");
-        // The VM may have returned to this host after the backup.
+        // The VM may have returned to this host after the backup, so cancel any pending removal of
+        // its old copy here.
         self.update_host(host_id, |status| status.leftovers.retain(|it| it.id != held.id));
         vm.hosts().for_each(|host| self.reserve(host, &vm.usage()));
         self.put(vm);
-        // The recorded replicas may predate the VM's move to this host.
+        // The restored replica list may be outdated. Drop a replica on the VM's current host, or
+        // all replicas if replication has since been disabled.
         self.change_replicas(held.id, |replicas| match held.spec.replicate {
             Some(_) => replicas.remove(host_id),
             None => replicas.remove_all(),
@@ -250,7 +258,9 @@ impl Transaction<'_> {
         name.clone()
     }
 
-    /// Resolves a name conflict for a re-registered host. A host that has not resynced is renamed.
+    /// Returns a unique name for a host that re-registers after a restore. On a conflict, the
+    /// existing host gets an id suffix if it is known only from the backup; otherwise the new host
+    /// does.
     fn claim_host_name(&mut self, name: &Name, id: HostId) -> Name {
         let Some(mut host) = self.host_by_name(name).cloned() else { return name.clone() };
         if !host.status.needs_resync {
@@ -262,8 +272,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Rebuilds a migration from the source host's entry. If the switchover has happened, the source's
-/// next report says so.
+/// Rebuilds a migration after a restore from the source host's record of the VM. If the switchover
+/// has already happened, the source's next report completes the migration.
 fn migration_of(held: &DesiredVm) -> Option<Migration> {
     let (phase, to) = match &held.migration_role {
         MigrationRole::Source(to) | MigrationRole::HandedOver(to) => (Phase::Transferring, to),
@@ -273,7 +283,8 @@ fn migration_of(held: &DesiredVm) -> Option<Migration> {
         }
     };
     let (attempt, peer, address) = (to.attempt, to.to, to.address);
-    // Desired sets do not carry `auto_converge`. Allowing it ensures that the migration ends.
+    // Agents do not store the migration's `auto_converge` setting, so it cannot be restored. Enable
+    // it to ensure that the migration finishes.
     Some(Migration { attempt, peer, revision: Generation(0), address, phase, auto_converge: true })
 }
 

@@ -20,7 +20,8 @@ impl Transaction<'_> {
         let boot_media = self.check_spec(&new.spec)?;
         let vm = self.new_vm(new, boot_media)?;
         let host = self.require_host(host)?;
-        // The domain already runs here, so the host may be cordoned but must have the capacity.
+        // The adopted domain is already on this host, so check only the host's capacity and ignore
+        // a cordon.
         let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
         check_feasible(host, &reasons)?;
         let message = format!("{vm} adopted on {host}");
@@ -28,7 +29,8 @@ impl Transaction<'_> {
         self.begin_operation(operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;
         self.insert_vm(vm);
         self.assign_host(id, host);
-        // The guest keeps its original hardware definition until its next start.
+        // An adopted guest keeps its original libvirt definition until its next start, so record
+        // the spec as a pending hardware change.
         self.update_vm(id, |status| status.hardware_revision = status.revision);
         self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })

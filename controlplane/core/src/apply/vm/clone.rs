@@ -57,7 +57,7 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Whether the disks of `source` are being copied.
+    /// Whether a clone is still copying the disks of the VM `source`.
     pub(crate) fn is_being_cloned(&self, source: &Vm) -> bool {
         source
             .status
@@ -79,8 +79,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Completes or aborts the creation of a VM's disks from a clone source or a replica, given the
-    /// reported `state`.
+    /// Handles the reported `state` of a VM whose disks are being created by cloning or from a
+    /// replica. Deletes a failed clone, or marks the disks as complete once the VM reaches its
+    /// desired state.
     pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
         let is_open = |vm: &&Vm| {
             vm.status.origin != DiskOrigin::Image && vm.status.target != TargetState::Absent

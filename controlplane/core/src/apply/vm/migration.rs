@@ -39,8 +39,8 @@ impl Transaction<'_> {
         self.update_vm(id, |status| {
             status.attempts = attempt;
             if status.target == TargetState::Stopped {
-                // A stopped VM migrates as a paused guest that never ran and so ignores ACPI
-                // shutdown.
+                // A stopped VM is migrated as a paused guest that never booted. Such a guest
+                // ignores ACPI shutdown, so it must be forced off afterwards.
                 status.stop_mode = StopMode::Force;
             }
         });
@@ -75,7 +75,8 @@ impl Transaction<'_> {
     fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_not_migrating(vm)?;
         let name = &vm.meta.name;
-        // Check the VM's state before its open operation, because it gives the more useful message.
+        // Check the VM's power state before checking for a running operation, because the power
+        // state gives the more useful error message.
         if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) =
             vm.readiness(&self.observed(vm))
         {
@@ -166,15 +167,15 @@ impl Transaction<'_> {
         // Detached disks stay on the source host.
         vm.status.detached.clear();
         std::mem::swap(&mut vm.status.revision, &mut migration.revision);
-        // The destination has not reported yet, so assume the state. It shuts a stopped VM down
-        // before the guest executes.
+        // The migration destination has not reported the VM yet, so record the expected state. A
+        // stopped VM arrives paused, and the destination shuts it down before the guest executes.
         let state = match vm.status.target {
             TargetState::Stopped => VmState::Stopping,
             _ => VmState::Running,
         };
         let none = Generation(0);
-        // Revisions are per host. A pending hardware change must stay newer than the definition on
-        // the destination.
+        // VM revision numbers are not comparable between hosts, so reset them. Use 1 instead of 0
+        // if a hardware change is pending, so that the VM still shows as needing a restart.
         vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
         let (restarts, actions) = (vm.status.restarts, vm.status.actions);
         let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };
@@ -184,17 +185,20 @@ impl Transaction<'_> {
         migration.peer = from;
         migration.phase = Phase::Switchover;
         self.change_migration(id, Some(migration));
-        // A replica on the VM's own host gives no protection.
+        // Drop any disk replica on the migration destination, because a replica on the VM's own
+        // host does not protect against host failure.
         self.change_replicas(id, |replicas| replicas.remove(own));
         self.touch_replica_hosts(id);
-        // Rely on the destination's lease only after it has acknowledged the VM.
+        // Until the destination acknowledges that it owns the VM, do not assume that it will stop
+        // the VM when its HA lease expires.
         self.update_vm(id, |status| status.lease_generation = status.revision);
         let (from, to) = (self.host_name(Some(from)), self.host_name(Some(own)));
         let message = format!("VM {name} migrated from host {from} to host {to}");
         self.emit(EventKind::VmMigrated, ResourceId::Vm(id), message);
     }
 
-    /// Enters the cleanup phase, in which the peer removes its copy of the VM.
+    /// Starts a migration's cleanup phase, in which the host that does not own the VM removes its
+    /// copy.
     pub(crate) fn start_cleanup(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let cleared =
@@ -202,7 +206,7 @@ impl Transaction<'_> {
         self.change_migration(id, cleared);
     }
 
-    /// Ends a migration and releases the VM's resources on the peer.
+    /// Ends a migration and releases the resources reserved on the host that does not own the VM.
     pub(crate) fn finish_migration(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(migration) = &vm.status.migration else { return };
@@ -210,7 +214,8 @@ impl Transaction<'_> {
         self.update_vm(id, |status| status.migration = None);
     }
 
-    /// Updates a migration and the desired sets of both hosts.
+    /// Stores a VM's migration status, and marks the desired state of the source and destination
+    /// hosts as changed.
     fn change_migration(&mut self, id: VmId, migration: Option<Migration>) {
         self.update_vm(id, |status| status.migration = migration);
         self.touch(id);

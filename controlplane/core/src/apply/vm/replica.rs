@@ -16,7 +16,8 @@ use crate::resources::vm::replica::{Replica, ReplicaSet, format_minute};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Directs a VM's disk replication to a host, after validating the leader's choice.
+    /// Makes a host the destination of a VM's disk replication, after checking that the host is
+    /// still suitable.
     pub(crate) fn place_replica(&mut self, id: VmId, host_id: HostId) -> ApplyResult {
         let vm = self.resources.vms.require(id)?;
         if vm.spec.replicate.is_none() || vm.status.host.is_none() || vm.status.migration.is_some()
@@ -71,7 +72,8 @@ impl Transaction<'_> {
         }
         let place = |it: &Replica| (it.host, it.address, it.disk);
         if before.iter().map(place).eq(after.iter().map(place)) {
-            // Only timestamps changed, and desired sets do not contain them.
+            // Replica placement is unchanged. Agents are not sent sync times or errors, so no
+            // host's desired state needs an update.
             return;
         }
         before.iter().for_each(|replica| self.release(replica.host, &replica.usage()));
@@ -83,7 +85,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Updates the desired sets of a VM's replica hosts after the VM changed host.
+    /// Marks the desired state of each host that stores a replica of the VM as changed, so that
+    /// those hosts learn the VM's new host.
     pub(crate) fn touch_replica_hosts(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let replica_hosts: Vec<HostId> =
@@ -93,8 +96,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes the replica on `host`, if complete, the origin of the VM's disks. Returns its
-    /// formatted timestamp.
+    /// Makes a VM start from its disk replica on `host`, if that replica is complete. Returns the
+    /// replica's formatted sync time.
     pub(crate) fn promote_replica(&mut self, id: VmId, host: HostId) -> Option<String> {
         let vm = self.vm(id)?;
         let at = vm.status.replicas.on(host).and_then(|replica| replica.at);

@@ -12,7 +12,8 @@ use crate::resources::vm::migration::Phase;
 use crate::resources::vm::{Vm, VmReport};
 
 impl Transaction<'_> {
-    /// Records an agent's report. Stale entries and VMs placed on other hosts are ignored.
+    /// Records the VM states that an agent reported. Ignores outdated states and VMs that are
+    /// assigned to other hosts.
     pub(crate) fn observe(
         &mut self,
         host_id: HostId,
@@ -72,7 +73,8 @@ impl Transaction<'_> {
         });
     }
 
-    /// Advances the migration, operation, clone or deletion that waited for the latest revision.
+    /// Advances a VM's pending migration, operation, clone or deletion, once its agent has reported
+    /// on the VM's latest desired state.
     fn finish_reported_work(&mut self, report: &ObservedVm) {
         let Some(vm) = self.vm(report.id).filter(|vm| !vm.is_transferring()) else { return };
         let (target, result) = (vm.status.target, operation_result(vm, report));
@@ -90,7 +92,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Releases memory reserved beyond a VM's spec, once the guest no longer uses it.
+    /// Releases the host memory that stayed reserved after a VM's memory size was reduced, once the
+    /// guest no longer uses it.
     fn release_memory(&mut self, id: VmId) {
         let can_release =
             |vm: &&Vm| vm.status.held_memory != ByteCount::ZERO && vm.has_released_memory();

@@ -16,7 +16,8 @@ use crate::resources::vm::{Vm, action};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Validates a spec against the state and resolves its images.
+    /// Validates a VM spec against the cluster's images and storage pools. Returns the VM's boot
+    /// and CD-ROM images.
     pub(crate) fn check_spec(&self, spec: &VmSpec) -> Result<BootMedia, Rejection> {
         if let Some(error) = spec.errors().first() {
             return Err(Rejection::invalid(
@@ -126,14 +127,16 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// The action that applies `spec` to an existing domain, if one is needed.
+    /// Returns the `LiveUpdate` action that makes the agent apply `spec` to the VM's existing
+    /// libvirt domain, if one is needed.
     fn live_update(
         &self,
         vm: &Vm,
         spec: &VmSpec,
         effect: Option<ChangeEffect>,
     ) -> Option<OneShotKind> {
-        // Each edit retries the release of detached disks.
+        // If the guest has not released a previously detached disk, retry the unplug with every
+        // spec edit.
         let is_releasing = !vm.status.detached.is_empty();
         let is_needed = match vm.display_status(&self.observed(vm)) {
             VmStatus::Running | VmStatus::Paused => {
@@ -147,7 +150,8 @@ impl Transaction<'_> {
         is_needed.then_some(OneShotKind::LiveUpdate { complete })
     }
 
-    /// Drops a VM's replicas. A VM that was waiting to start from one gets fresh disks instead.
+    /// Drops a VM's disk replicas. If the VM was waiting to fail over to a replica, it gets new
+    /// disks from its image instead.
     fn stop_replicating(&mut self, id: VmId) {
         self.change_replicas(id, ReplicaSet::remove_all);
         let waits = |vm: &Vm| vm.status.host.is_none() && vm.status.origin == DiskOrigin::Replica;
@@ -157,8 +161,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Checks that attached disks do not reuse the name of an unreleased disk, and that no copy in
-    /// progress needs the detached ones.
+    /// Rejects disk changes that would disturb a clone or a recovery from a replica. Also rejects a
+    /// new disk with the name of a detached disk that the guest has not released yet.
     fn check_disk_changes(
         &self,
         vm: &Vm,
@@ -168,8 +172,8 @@ impl Transaction<'_> {
         if !detached.is_empty() {
             self.check_not_cloned(vm)?;
         }
-        // A disk missing from the replica may be the reason why the VM failed, so allow detaching
-        // it.
+        // A VM may have failed to start from its replica because the replica lacks a disk, so allow
+        // detaching disks in that case.
         let may_detach = vm.status.origin == DiskOrigin::Replica && vm.has_failed();
         let changes = !attached.is_empty() || !(detached.is_empty() || may_detach);
         if vm.status.origin != DiskOrigin::Image && changes {

@@ -1,7 +1,8 @@
-//! Which actions a VM accepts in which state.
+//! Rules for which user actions a VM accepts in each state.
 //!
-//! A change of target is accepted at any time, and the VM converges when it can. A one-shot action
-//! needs a VM that can perform it now, so that a reset never arrives an hour late.
+//! A request such as start or stop only sets the desired power state, which the VM reaches when it
+//! can. A one-shot action, such as a reset, is accepted only if the VM can perform it now, so that
+//! it never runs an hour late.
 
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;
@@ -138,7 +139,7 @@ mod tests {
     use crate::resources::vm::migration::MigrationReadiness;
     use std::fmt::Write as _;
 
-    /// The target that a VM in `status` normally has.
+    /// Returns the desired power state that a VM with this `status` normally has.
     fn usual_target(status: VmStatus) -> TargetState {
         match status {
             VmStatus::Stopped | VmStatus::Stopping => TargetState::Stopped,
@@ -148,7 +149,8 @@ mod tests {
         }
     }
 
-    /// Snapshots the result of every action in every state, so that changes show up in review.
+    /// Checks whether each VM action is accepted in each VM state against a golden table, so that
+    /// rule changes show up in review.
     #[test]
     fn action_table_matches_snapshot() {
         let name = || "s".parse().expect("a name");

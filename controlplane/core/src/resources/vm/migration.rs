@@ -33,9 +33,11 @@ use super::{ObservedState, Vm};
 pub struct Migration {
     /// Sequence number among the VM's migrations.
     pub attempt: u32,
-    /// The destination before the switchover, and the source after it.
+    /// The migration's other host, which does not own the VM: the destination before the
+    /// switchover, and the source after it.
     pub peer: HostId,
-    /// Generation of the peer's desired set at which the VM's entry last changed.
+    /// Version of the VM's desired state on the `peer` host. Each host numbers its versions
+    /// separately.
     pub revision: Generation,
     /// Address of the destination's agent.
     pub address: SocketAddr,
@@ -53,7 +55,7 @@ pub enum Phase {
     Cancelling,
     /// The source has handed the VM over, and the destination has not reported it yet.
     Switchover,
-    /// The peer is removing its copy of the VM.
+    /// The source, or the destination after an abort, is removing its copy of the VM.
     Cleanup,
 }
 
@@ -77,12 +79,13 @@ pub(crate) enum MigrationEvent {
     Aborted {
         reason: String,
     },
-    /// The peer has removed its copy of the VM.
+    /// The migration source, or the destination after an abort, has removed its copy of the VM.
     CleanedUp,
 }
 
 impl MigrationReadiness {
-    /// Derives readiness from a VM's target and status. `reason` is the error of a failed VM.
+    /// Determines whether a VM can migrate from its desired power state and current status.
+    /// `reason` is the error message of a failed VM.
     pub(crate) fn of(target: TargetState, status: VmStatus, reason: &str) -> Self {
         let soon = |reason: &str| Self::NotYet(reason.to_owned());
         match (target, status) {
@@ -107,8 +110,8 @@ impl MigrationReadiness {
 }
 
 impl Vm {
-    /// The VM's entry in the desired set of `host`, which is its assigned host or its migration
-    /// peer.
+    /// Builds the desired state of this VM for the agent on `host`, including the host's role in
+    /// any migration. `host` must own the VM or take part in its migration.
     pub fn desired_on(&self, host: HostId) -> DesiredVm {
         let (own, desired) = (self.status.host, self.desired());
         let Some(migration) = &self.status.migration else { return desired };
@@ -123,7 +126,8 @@ impl Vm {
             };
             return DesiredVm { migration_role, ..desired };
         }
-        // The peer keeps no disks on removal, because the assigned host has them.
+        // The host that does not own the VM deletes the VM's disks along with its copy, because the
+        // owning host has the current disks.
         let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
         let other = DesiredVm { revision, retention, ..desired };
         let own = own.unwrap_or(host);
@@ -141,7 +145,7 @@ impl Vm {
         }
     }
 
-    /// Whether the VM can migrate, given its target and observed state.
+    /// Whether the VM can migrate, given its desired and observed power states.
     pub fn readiness(&self, observed: &ObservedState) -> MigrationReadiness {
         let reason = match observed {
             ObservedState::Known { reason, .. } => reason,
@@ -195,7 +199,8 @@ impl Vm {
         moving.map(|migration| migration.peer).or(self.status.host)
     }
 
-    /// The migration destination before the switchover. It may already have a complete copy.
+    /// Returns the destination host of a migration whose switchover is not recorded yet. That host
+    /// may already have a complete copy of the VM.
     pub(crate) fn receiver(&self) -> Option<HostId> {
         let is_sent = |it: &&Migration| matches!(it.phase, Phase::Transferring | Phase::Cancelling);
         self.status.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
@@ -211,8 +216,8 @@ impl Vm {
             && report.reason.is_empty()
     }
 
-    /// Whether a migration is transferring. A running VM then does not mean that the operation
-    /// succeeded.
+    /// Whether the VM's migration is in the `Transferring` phase. The VM is still on the source
+    /// then, so a report that it is running does not mean that the migration succeeded.
     pub(crate) fn is_transferring(&self) -> bool {
         self.status
             .migration

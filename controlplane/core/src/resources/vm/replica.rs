@@ -18,7 +18,7 @@ use crate::resources::host::{Host, ResourceUsage};
 /// The disk replicas of one VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSet {
-    /// The last replica receives updates.
+    /// The VM's disk replicas, one per host. Only the last in the list receives disk updates.
     all: Vec<Replica>,
     /// Error of the last replication attempt, as reported by the VM's host. Empty after success.
     pub last_error: String,
@@ -36,16 +36,17 @@ pub struct Replica {
     pub disk: ByteCount,
 }
 
-/// Size of a replica's entry in a desired set.
+/// Bytes that one disk replica adds to its host's desired-state message.
 const DESIRED_ENTRY_BYTES: ByteCount = ByteCount(64);
 
 impl ReplicaSet {
-    /// The replica that receives updates.
+    /// Returns the replica to which the VM's host currently sends disk updates.
     pub fn current(&self) -> Option<&Replica> {
         self.all.last()
     }
 
-    /// The complete replica, from which the VM starts after a failover.
+    /// Returns the disk replica that has finished its initial sync, if any. The VM starts from it
+    /// after a failover.
     pub fn complete(&self) -> Option<&Replica> {
         self.all.iter().find(|replica| replica.at.is_some())
     }
@@ -58,7 +59,7 @@ impl ReplicaSet {
         self.all.iter()
     }
 
-    /// Directs future updates to `replica`.
+    /// Makes `replica` the destination of the VM's future disk updates.
     pub(crate) fn direct_to(&mut self, mut replica: Replica) {
         let known = self.all.iter().position(|known| known.host == replica.host);
         replica.at = known.and_then(|at| self.all.remove(at).at);
@@ -67,12 +68,14 @@ impl ReplicaSet {
         self.remove_useless();
     }
 
-    /// Records the timestamp of the replica that `host` reports.
+    /// Records the sync time that `host` reports for its disk replica, and drops replicas that are
+    /// no longer needed.
     pub(crate) fn handle_stored(&mut self, host: HostId, at: Option<Timestamp>) {
         if let Some(replica) = self.all.iter_mut().find(|replica| replica.host == host) {
             replica.at = at;
         }
-        // Keep the replicas of hosts that have not reported yet.
+        // Drop an older replica only if the current one is complete or its own host reports it as
+        // incomplete. A host that has not reported yet may hold a usable replica.
         let is_useless = |it: &Replica, last: &Replica| {
             it.host != last.host && (last.at.is_some() || (it.host == host && at.is_none()))
         };
@@ -81,7 +84,8 @@ impl ReplicaSet {
         }
     }
 
-    /// Adds a replica found during resync, whose timestamp is still unknown.
+    /// Adds a disk replica that a host reported after a control-plane restore. Its sync time is not
+    /// known yet.
     pub(crate) fn resync(&mut self, replica: Replica) {
         self.all.push(replica);
     }
@@ -95,7 +99,8 @@ impl ReplicaSet {
         self.last_error.clear();
     }
 
-    /// Drops previous replicas, except a complete one while the current replica is incomplete.
+    /// Drops disk replicas that no longer receive updates. A complete one is kept until the current
+    /// replica finishes its initial sync.
     fn remove_useless(&mut self) {
         let Some(last) = self.current().cloned() else { return };
         self.all.retain(|it| it.host == last.host || (it.at.is_some() && last.at.is_none()));
@@ -127,15 +132,15 @@ impl Vm {
         Some(DesiredReplica { vm: self.meta.id, side })
     }
 
-    /// Whether this replicated VM has its only disks on the `lost` host, and no operator has
-    /// accepted their loss.
+    /// Whether failover must wait because this VM has replication enabled but no complete replica,
+    /// and no operator has accepted losing its disks on the `lost` host.
     pub(crate) fn is_only_on(&self, lost: &Host) -> bool {
         self.spec.replicate.is_some()
             && self.status.replicas.complete().is_none()
             && !lost.status.given_up
     }
 
-    /// Whether a replica report from `host` differs from the state.
+    /// Whether the disk replica status reported by `host` differs from the recorded status.
     pub(crate) fn is_replica_update(&self, host: HostId, report: &ReplicaStatus) -> bool {
         match report {
             ReplicaStatus::Receiver(at) => {

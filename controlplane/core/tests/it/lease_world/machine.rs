@@ -29,7 +29,8 @@ pub(crate) struct Machine {
     cuts: u32,
     host: Option<HostReconciler>,
     disk: JournalState,
-    /// The lease start recorded in the lease file.
+    /// Start time of the host's HA lease, as stored in the simulated lease file that the fencer
+    /// reads.
     lease_start: Option<Duration>,
     guarded: BTreeMap<VmId, Option<Duration>>,
     domains: BTreeMap<VmId, DomainState>,
@@ -94,7 +95,8 @@ impl Machine {
     pub(crate) fn lease_ends(&self) -> u64 {
         let ends = self.lease_start.map_or(Duration::ZERO, |sent| sent + TTL);
         let left = ends.saturating_sub(self.clock()).as_millis() as u64;
-        // Convert with the slowest possible clock rate.
+        // Convert the remaining lease time from the host's drifting clock to simulation time.
+        // Subtract the maximum drift of 0.45 % to get the earliest possible expiry.
         self.now + left * 99_550 / 100_000
     }
 
@@ -218,7 +220,8 @@ impl Machine {
         }
     }
 
-    /// Runs the fencer, on average every 200 ms.
+    /// Simulates the fencer process, which checks about every 200 ms for HA VMs whose lease is
+    /// about to expire and kills them.
     fn fence(&mut self, rng: &mut SimRng) {
         let (clock, lease_start) = (self.clock(), self.lease_start);
         if !rng.one_in(200 / STEP) {
@@ -277,8 +280,8 @@ impl Machine {
                 HostAction::Observe => self.polling = Some(self.now + rng.below(300)),
                 HostAction::Abandon { .. } => {}
                 HostAction::Perform { vm, task } => {
-                    // Bound the duration of a start. A slower one could finish after the lease
-                    // expires, and the VM would run until the fencer's next poll.
+                    // Limit a simulated VM start to 3.5 s. A slower start could finish after the
+                    // host's lease expires, and the VM would then run until the fencer's next poll.
                     let longest = if task == VmTask::Start { 3_500 } else { 20_000 };
                     self.calls.push((
                         self.now + rng.span(800, longest),

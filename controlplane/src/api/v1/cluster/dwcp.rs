@@ -11,7 +11,8 @@ use novacron_transport::{ClassStats, PacketTransport, Prediction, Session, Sessi
 use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 
-/// Show this member's sessions with members and hosts.
+/// Show transport statistics for this control-plane member's connections to other members and
+/// hosts.
 #[utoipa::path(get, path = "/api/v1/dwcp/status", operation_id = "dwcp_status",
     responses((status = 200, description = "Statistics for each session", body = DwcpStatus)))]
 pub(crate) async fn status(mut ctx: RequestContext) -> ApiResult {

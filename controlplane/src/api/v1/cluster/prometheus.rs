@@ -135,7 +135,7 @@ fn transport_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
     out.family("dwcp_sent_bytes", "Bytes sent, by `peer` and traffic `class`", sent)
 }
 
-/// A label's name and value.
+/// A Prometheus label's name and value.
 type Label = (&'static str, String);
 
 /// Counts `items` by value. Values in `all` are reported even if their count is zero.

@@ -70,7 +70,7 @@ pub(crate) async fn adopt(
         let vm = NewVm { id, name: name.clone(), spec, start, operation };
         Ok::<_, ApiError>(VmCommand::Adopt { host, vm })
     };
-    // Validate with a dry run before the host makes any change.
+    // Validate the adoption with a dry run before asking the host's agent to take over the domain.
     ctx.submit(command(found.clone())?, true).await?;
     let request = CallRequest::Adopt { vm: id, name: name.clone() };
     let domain = match ctx.call_host(host, &request).await? {

@@ -179,7 +179,7 @@ async fn open(
         };
         if let Some(reason) = reason {
             let close = CloseFrame { code: close_code::AWAY, reason: reason.into() };
-            // The client may already have disconnected.
+            // Ignore a failure to send the close frame: the client may already have disconnected.
             let _ = send(&mut socket, Message::Close(Some(close))).await;
         }
         drop(permit);
@@ -193,7 +193,8 @@ async fn wait_for_revocation(mut states: watch::Receiver<Arc<State>>, user: User
         states.wait_for(|state| state.user(user).is_none_or(|it| it.spec.role < required)).await;
 }
 
-/// Returns the VM's host if the host is reachable and the guest can serve `port`.
+/// Returns the VM's host, or an error if the host is unreachable or the console selected by `port`
+/// (serial or VNC) is unavailable.
 fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
     let (name, status) = (&vm.meta.name, vm.display_status(&state.observed(vm)));
     let reject = |code, reason: &str| ApiError::new(code, format!("VM {name} {reason}"));

@@ -57,8 +57,8 @@ pub(crate) async fn start(
     Ok(ApiResponse::ok(&plan(&ctx, &change.state, vm).await?).read_from(&read))
 }
 
-/// Asks the source host for a migration estimate. `state` must already contain the dry-run
-/// migration.
+/// Asks the source host for a migration estimate. `state` must be the cluster state that results
+/// from a dry run of the migrate command, because the destination is read from there.
 async fn plan(ctx: &RequestContext, state: &State, vm: &Vm) -> Result<MigrationPlan, ApiError> {
     let (Some(migration), Some(host)) = (view::migration(state, vm), vm.status.host) else {
         let detail = format!("cannot migrate VM {}: it is not placed on a host yet", vm.meta.name);

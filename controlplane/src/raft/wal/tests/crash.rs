@@ -7,7 +7,8 @@ use super::corruption::{flip_a_bit, live_files};
 use super::faulty_disk::{MemoryDisk, SeededRng, Survival};
 use super::*;
 
-/// Each run has its own seed and disk, which keeps failing histories short.
+/// Number of WAL operations per random seed. Each seed starts on an empty disk, which keeps the
+/// history that leads to a failure short.
 const STEPS_PER_RUN: u64 = 50;
 
 /// The expected contents of the WAL.
@@ -170,7 +171,8 @@ fn do_step(store: &mut SegmentStore, disk: &MemoryDisk, step: &WalStep) {
     }
 }
 
-/// Collects crash images of the disk after each of its operations.
+/// After each operation on `disk`, sends copies of the disk as a power cut at that moment could
+/// leave it.
 fn images_of(disk: &MemoryDisk, seed: u64) -> Receiver<MemoryDisk> {
     let (image_tx, images) = channel();
     let mut rng = SeededRng::new(seed);
@@ -197,8 +199,8 @@ fn recover(image: &MemoryDisk) -> Result<LoadedLog, StoreError> {
     Ok(loaded)
 }
 
-/// Checks that `image` recovers to the state before or after `step`, or to a prefix if the step
-/// takes several writes.
+/// Checks that the crashed disk `image` recovers to the WAL contents before or after `step`. An
+/// append that takes several writes may also be recovered in part.
 fn check(
     image: &MemoryDisk,
     before: &WalModel,
@@ -217,7 +219,8 @@ fn check(
         && found.entries.len() >= acknowledged.min(after.0.entries.len())
         && found.snapshot == before.0.snapshot
         && found.hard_state.commit <= after.0.hard_state.commit;
-    // The second append may truncate the first, so a prefix of the first is valid too.
+    // When two appends are synced together, the second may overwrite entries of the first. A crash
+    // may therefore also leave just a prefix of the first append.
     let is_batch_prefix = match step {
         WalStep::Batched { first, .. } => {
             let mut between = before.clone();
@@ -291,7 +294,8 @@ mod long {
     }
 }
 
-/// Runs `default_steps` steps, unless `NOVACRON_STEPS` gives another number.
+/// Runs the power-cut test for `default_steps` WAL operations, unless `NOVACRON_STEPS` gives
+/// another number.
 fn run_steps(default_steps: u64) {
     let number = |name, default| {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)

@@ -41,7 +41,8 @@ fn unsynced_entries_are_not_persisted() {
 #[test]
 fn compaction_recycles_old_segments() {
     let dir = tempfile::tempdir().unwrap();
-    // `create_on` recycles inline, so the result does not depend on a background thread.
+    // `create_on` recycles segment files on the calling thread, so the segment count does not
+    // depend on a background thread's timing.
     let disk = Arc::new(LockedDirectory::open(dir.path()).unwrap());
     let (empty, hard_state) = Default::default();
     let mut store = SegmentStore::create_on(disk, SIZES, 1, &empty, hard_state).unwrap();

@@ -85,8 +85,9 @@ impl Cubic {
 }
 
 impl HyStart {
-    /// Returns whether to leave slow start: the round's minimum RTT over at least eight samples
-    /// grew by an eighth.
+    /// Returns whether to leave slow start. That is the case once the current round trip has eight
+    /// RTT samples and their minimum exceeds that of the previous round trip by an eighth (clamped
+    /// to 4 to 16 ms).
     fn handle_sample(&mut self, now: Duration, sent: Duration, rtt: Duration) -> bool {
         if sent >= self.round_end {
             (self.last_min, self.min, self.samples) = (self.min, None, 0);

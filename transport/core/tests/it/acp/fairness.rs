@@ -53,7 +53,8 @@ fn eight_acp_flows_share_fairly() {
     }
 }
 
-/// The later flows start with a full buffer, so they overestimate the base RTT.
+/// Later flows start while the bottleneck queue is full, so they overestimate the path's minimum
+/// RTT.
 #[test]
 fn eight_staggered_flows_share_fairly() {
     check_staggered_flows(1);
@@ -80,7 +81,8 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
         network.join_acp(S(0), HostModel::BUSY);
         let late = network.join_acp(S(10), HostModel::BUSY);
         network.run_until(S(13));
-        // Each 100 ms slot is one RTT.
+        // `per_tenth` counts packets per 100 ms, which equals this path's RTT. The late flow starts
+        // at index 100, so index 108 is eight RTTs later.
         let tenths = &network.flows[late].receiver.per_tenth;
         let share = |range: std::ops::Range<usize>| {
             let packets: u64 = tenths[range.clone()].iter().sum();
@@ -117,7 +119,8 @@ fn acp_shares_fairly_with_cubic() {
 
 fn check_against_cubic(cases: &[(f64, u64, u64)], seeds: u64) {
     for &(buffer_bdp, acp_start, cubic_start) in cases {
-        // Startup timing affects the shares for several seconds, so average several seeds.
+        // The flows' bandwidth shares depend on random startup timing for several seconds, so
+        // average over several random seeds.
         let indices: Vec<f64> = (1..=seeds)
             .map(|seed| {
                 let mut network = path(50, buffer_bdp, seed);

@@ -268,12 +268,12 @@ pub(crate) struct Receiver {
     fresh: Vec<u64>,
     /// Packets received in each second.
     pub(crate) per_second: Vec<u64>,
-    /// Packets received in each 100 ms slot.
+    /// Number of packets received in each 100 ms interval of the simulation.
     pub(crate) per_tenth: Vec<u64>,
     pub(crate) received: u64,
     /// Number of ACKs sent.
     pub(crate) acks: u64,
-    /// Earliest time at which an ACK includes a timestamp again.
+    /// Earliest time at which the next ACK may carry a receiver timestamp.
     clock_at: Duration,
     clock_runs_fast: bool,
 }
@@ -349,6 +349,6 @@ impl Receiver {
     }
 }
 
-/// Interval between ACK timestamps, as in the real driver.
+/// Minimum interval between ACKs that carry a receiver timestamp, as in the production QUIC driver.
 const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(1);
 const CLOCK_OFFSET: Duration = Duration::from_millis(777);

@@ -67,7 +67,8 @@ fn check(
 ) {
     let rtt = Duration::from_millis(rtt_ms);
     let config = LinkConfig::path(Rate::mbps(mbps), rtt, Loss::percent(percent), buffer_bdp);
-    // Exclude startup (about ten RTTs) and the following drain from the measurement.
+    // Start measuring after the congestion controller's startup (about ten RTTs) and after the
+    // queue built during startup has drained.
     let warm = Duration::from_secs(2) + rtt * 20;
     let stats = measure_flow(config, mbps, hosts, warm, warm + Duration::from_secs(6), 7);
     println!(
@@ -103,7 +104,8 @@ fn fast_paths_are_filled_with_a_short_queue() {
     }
 }
 
-/// With some seeds, the first hundred packets understate the loss rate.
+/// Covers random seeds for which the first hundred packets see little loss, so that the sender
+/// initially underestimates the path's loss rate.
 #[test]
 fn long_lossy_path_is_saturated_for_any_seed() {
     check_lossy_path(12);
@@ -140,7 +142,8 @@ fn busy_hosts_add_latency_but_keep_goodput() {
     }
 }
 
-/// Both hosts are preempted most of the time, so the queue may grow to the length of their pauses.
+/// Both hosts are preempted most of the time, so allow a queueing delay as long as their combined
+/// time off the CPU.
 #[test]
 fn cpu_contended_hosts_saturate_path() {
     for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {

@@ -52,8 +52,8 @@ fn after_a_blackout_the_path_is_full_again_within_ten_round_trips() {
     network.join_acp(S(0), HostModel::BUSY);
     network.run_until(S(50));
     let tenths = &network.flows[0].receiver.per_tenth;
-    // Measure from the first delivered probe, because probe timing is outside the congestion
-    // controller.
+    // Measure recovery from the first packet delivered after the outage. The wait for that packet
+    // depends on QUIC's probe timeout, not on the congestion controller.
     let first =
         (350..tenths.len()).find(|at| tenths[*at] > 0).expect("traffic resumes after the outage");
     let full = (first..tenths.len()).find(|at| tenths[*at] * 12_000 > 9_000_000);

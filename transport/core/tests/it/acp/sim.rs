@@ -25,7 +25,7 @@ const SLICE: Duration = Duration::from_millis(3);
 /// Timing and ACK behaviour of the two hosts of a flow.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HostModel {
-    /// Maximum wakeup delay, uniformly distributed.
+    /// Upper bound of the uniformly random delay with which a host reacts to a packet or timer.
     pub(crate) noise: Duration,
     /// Maximum time off the CPU after each time slice, uniformly distributed.
     pub(crate) preemption: Duration,
@@ -53,7 +53,7 @@ impl HostModel {
     pub(crate) const SPARSE_ACKS: Self = Self { ack_every: 10, ..Self::BUSY };
 }
 
-/// A packet on the bottleneck.
+/// A simulated data packet, identified by its flow and packet number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Packet {
     pub(crate) flow: usize,

@@ -65,7 +65,8 @@ proptest! {
         assert_caps_hold(&link, caps, site);
     }
 
-    /// Overhead is charged only after it is sent, so the bucket briefly goes into debt.
+    /// Headers and retransmissions count against the site cap only after they are sent, so the
+    /// token bucket's balance is briefly negative.
     #[test]
     fn a_site_cap_holds_for_headers_and_retransmissions_too(
         site_kbit in 4_000_u64..80_000,
@@ -102,7 +103,8 @@ proptest! {
             link.step();
         }
         assert_caps_hold(&link, caps, site);
-        // Model the reduced fill rate of caps below 600 kbit/s (see bucket.rs).
+        // For caps below 600 kbit/s, the token bucket refills more slowly than the cap (see
+        // bucket.rs), so expect that lower rate.
         let most = |cap: Option<u64>| cap.map_or(f64::INFINITY, |kbit| {
             let bytes = kbit as f64 * 125.0;
             bytes.min(1.02 * bytes - (bytes / 100.0).max(1_500_f64.min(bytes / 4.0)))
@@ -125,8 +127,8 @@ proptest! {
     }
 }
 
-/// The driver does not poll for grants while its window is full, so an expired timer that stayed
-/// set would cause a busy loop.
+/// The QUIC driver does not call `poll_grant` while the congestion window is full. `handle_timeout`
+/// must therefore clear the expired timer, or the driver would busy-loop.
 #[test]
 fn expired_resume_timer_is_cleared() {
     let mut ass =

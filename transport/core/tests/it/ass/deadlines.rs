@@ -56,7 +56,8 @@ proptest! {
         let tick = Duration::from_micros(tick_us);
         let mut link = Link::new(SchedulerPolicy::default(), rate, tick);
         let freshness = Duration::from_millis(freshness_ms);
-        // Scale messages to the link rate: 1 ms for telemetry, up to 200 ms for other classes.
+        // Size messages by their transmission time at the link rate: on average 1 ms for telemetry
+        // and up to 200 ms for other classes.
         let ms = (rate * SECOND).0 / 1_000;
         let mut fresh = Source::new(TrafficClass::Telemetry, rate, telemetry, ms);
         let rest = (0.95 - telemetry - 0.05) / 3.0;

@@ -1,10 +1,11 @@
 //! Ideal fluid model of weighted fair sharing, used as the scheduler's reference.
 
-/// Weight and demand of one class.
+/// Scheduling weight and bandwidth demand of one traffic class.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
     pub(crate) weight: f64,
-    /// Maximum amount that the class can use.
+    /// Largest part of the link capacity that the traffic class can use, in the same unit as the
+    /// capacity.
     pub(crate) max: f64,
 }
 

@@ -8,7 +8,7 @@
 //! weight CLASS N                set a weight
 //! bandwidth RATE                set the bandwidth estimate
 //! at MS                         set the time
-//! send SIZE                     print the grants for this budget
+//! send SIZE                     send up to SIZE bytes and print each decision
 //! wait                          advance the time to poll_timeout
 //! hold                          print why each class is waiting
 //! ```

@@ -1,4 +1,4 @@
-//! Simulated paced link whose driver uses every grant.
+//! Simulated fixed-rate link that sends all data that the stream scheduler selects.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use novacron_transport_core::ass::{Ass, HoldReason, SchedulerPolicy};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// Log entry for one used grant.
+/// Record of one transmission that the scheduler allowed: its time, traffic class and size.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentGrant {
     pub(crate) at: Duration,
@@ -46,7 +46,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Creates a link that releases send budget once per `tick`.
+    /// Creates a simulated link that allows `rate * tick` more bytes to be sent every `tick`.
     pub(crate) fn new(policy: SchedulerPolicy, rate: Bitrate, tick: Duration) -> Self {
         let mut ass = Ass::new(policy, Duration::ZERO);
         ass.handle_bandwidth(rate);
@@ -77,10 +77,11 @@ impl Link {
         }
     }
 
-    /// Advances time by one tick and sends all granted data.
+    /// Advances time by one tick and sends as much data as the link rate and the scheduler allow.
     pub(crate) fn step(&mut self) {
         self.now += self.tick;
-        // Like a pacer, carry over at most one tick of unused budget.
+        // Like a packet pacer, limit bursts: unused link capacity carries over for at most one
+        // tick.
         let per_tick = (self.rate * self.tick).0;
         self.budget = (self.budget + per_tick).min(2 * per_tick);
         while let Some(grant) = self.ass.poll_grant(self.now, self.budget) {
@@ -101,7 +102,8 @@ impl Link {
         }
     }
 
-    /// Charges protocol overhead and logs it under the class that sent last.
+    /// Reports `bytes` of protocol overhead to the scheduler and adds them to the latest entry of
+    /// the send log.
     pub(crate) fn overhead(&mut self, bytes: u64) {
         self.ass.handle_overhead(self.now, bytes);
         if let Some(last) = self.log.last_mut() {
@@ -109,7 +111,7 @@ impl Link {
         }
     }
 
-    /// Asserts that budget is left unused only when no class is allowed to send.
+    /// Asserts that link capacity is left unused only when no traffic class is allowed to send.
     fn assert_work_conserving(&mut self) {
         let (now, until) = (self.now, self.ass.poll_timeout());
         let holds = TrafficClass::ALL.map(|class| self.ass.hold(now, class));
@@ -117,8 +119,9 @@ impl Link {
             assert_eq!(until, None);
             return;
         }
-        // A wait for tokens must be short and end in a grant. Each class may add one more wait if
-        // it becomes ready and needs more site tokens.
+        // A rate cap is delaying the data, so the scheduler must allow sending again within 250 ms.
+        // Allow one timer expiry per traffic class, because a class that gets tokens for its own
+        // cap may still have to wait for the site-wide cap.
         let mut ass = self.ass.clone();
         let mut at = now;
         for _ in TrafficClass::ALL {

@@ -1,4 +1,5 @@
-//! Byte counts and grant limits hold for any sequence of driver calls.
+//! Tests that, for any sequence of calls, the stream scheduler counts bytes correctly and never
+//! schedules more than is queued or allowed.
 
 use std::time::Duration;
 

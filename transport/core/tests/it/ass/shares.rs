@@ -1,4 +1,5 @@
-//! Bandwidth shares follow the weights, for both saturated and intermittent classes.
+//! Tests that traffic classes share bandwidth in proportion to their weights, whether they send
+//! continuously or in bursts.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -61,7 +62,8 @@ proptest! {
         }
     }
 
-    /// Compares the scheduler with the fluid model, stepped every 100 us on the same arrivals.
+    /// Feeds the same traffic to the scheduler and to an ideal model of weighted fair sharing, and
+    /// compares the bytes sent every 100 us.
     #[test]
     fn intermittent_classes_track_fluid_model(
         weights in prop::array::uniform5(5_u16..=100),
@@ -78,8 +80,9 @@ proptest! {
         let mut served = [0.0_f64; 5];
         while link.now < 2 * SECOND {
             for (index, class) in SHARED.into_iter().enumerate() {
-                // Bursts average about 60 ticks and each class offers a fifth of the link, so it is
-                // only occasionally idle.
+                // Queue a burst every 300 ticks on average that takes about 60 ticks to send. Each
+                // of the five classes then uses about a fifth of the link, so the link is only
+                // occasionally idle.
                 if rng.fraction() < 1.0 / 300.0 {
                     let bytes = (per_tick * 110.0 * rng.fraction()) as u64 + 1;
                     link.queue(class, bytes, None);
@@ -94,7 +97,8 @@ proptest! {
                 served[index] += given;
             }
             link.step();
-            // A class may lag the fluid model by one quantum per class, plus pacer rounding.
+            // A class may fall behind ideal fair sharing by one `QUANTUM_BYTES` transmission for
+            // each of the five classes, plus two ticks of link capacity for pacing.
             let bound = (5 * QUANTUM_BYTES) as f64 + 2.0 * per_tick;
             for (index, class) in SHARED.into_iter().enumerate() {
                 let behind = served[index] - link.ass.sent(class) as f64;

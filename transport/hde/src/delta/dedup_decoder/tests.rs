@@ -73,7 +73,7 @@ fn restore_all(cache: &Bytes, deduplicated: Bytes) -> Result<Vec<u8>, DeltaError
     Ok(content)
 }
 
-/// A base that appends all offered pages.
+/// In-memory page cache for tests that appends every newly received page.
 impl DeltaBase for &RefCell<Vec<u8>> {
     fn len(&self) -> u64 {
         self.borrow().len() as u64
