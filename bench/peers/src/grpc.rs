@@ -15,12 +15,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{
-    Certificate, Channel, ClientTlsConfig, HttpServer, Identity, ServerTlsConfig,
-};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::AcpController;
+use crate::CongestionAlgorithm;
 use crate::certificate::{self, NAME, Secret};
 use crate::tcp;
 
@@ -30,14 +28,14 @@ const METHOD: &str = "/novacron.Workload/Exchange";
 const WAITING_MAX: usize = 1;
 
 pub(crate) async fn serve(
-    congestion: AcpController,
+    congestion: CongestionAlgorithm,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
     let listener = tcp::listen(congestion, arguments.listen)?;
     let meter = Meter::start();
     let identity = Identity::from_pem(&secret.certificate_pem, &secret.key_pem);
-    let mut server = HttpServer::builder().tls_config(ServerTlsConfig::new().identity(identity))?;
+    let mut server = Server::builder().tls_config(ServerTlsConfig::new().identity(identity))?;
     if let Some(window) = arguments.tuning.window_bytes {
         server = server.initial_stream_window_size(window).initial_connection_window_size(window);
     }
@@ -47,7 +45,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: CongestionAlgorithm, arguments: &SendArguments) -> Result<()> {
     let to = arguments.to;
     let ca = Certificate::from_pem(certificate::load_pem(&arguments.dir)?);
     let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(NAME);

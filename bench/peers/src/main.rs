@@ -53,12 +53,12 @@ enum System {
 
 /// Congestion control algorithm, independent of the transport library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AcpController {
+enum CongestionAlgorithm {
     Cubic,
     Bbr,
 }
 
-impl AcpController {
+impl CongestionAlgorithm {
     /// Algorithm name for the `TCP_CONGESTION` socket option.
     fn as_str(self) -> &'static str {
         match self {
@@ -89,26 +89,26 @@ async fn main() -> ExitCode {
 async fn serve(system: System, arguments: &ServeArguments) -> Result<()> {
     let secret = Arc::new(certificate::make(&arguments.dir)?);
     match system {
-        System::TcpCubic => tcp::serve(AcpController::Cubic, arguments, &secret).await,
-        System::TcpBbr => tcp::serve(AcpController::Bbr, arguments, &secret).await,
-        System::GrpcCubic => grpc::serve(AcpController::Cubic, arguments, &secret).await,
-        System::GrpcBbr => grpc::serve(AcpController::Bbr, arguments, &secret).await,
-        System::QuinnCubic => quic::serve(AcpController::Cubic, arguments, &secret).await,
-        System::QuinnBbr => quic::serve(AcpController::Bbr, arguments, &secret).await,
-        System::S2nCubic => s2n::serve(AcpController::Cubic, arguments, &secret).await,
-        System::S2nBbr => s2n::serve(AcpController::Bbr, arguments, &secret).await,
+        System::TcpCubic => tcp::serve(CongestionAlgorithm::Cubic, arguments, &secret).await,
+        System::TcpBbr => tcp::serve(CongestionAlgorithm::Bbr, arguments, &secret).await,
+        System::GrpcCubic => grpc::serve(CongestionAlgorithm::Cubic, arguments, &secret).await,
+        System::GrpcBbr => grpc::serve(CongestionAlgorithm::Bbr, arguments, &secret).await,
+        System::QuinnCubic => quic::serve(CongestionAlgorithm::Cubic, arguments, &secret).await,
+        System::QuinnBbr => quic::serve(CongestionAlgorithm::Bbr, arguments, &secret).await,
+        System::S2nCubic => s2n::serve(CongestionAlgorithm::Cubic, arguments, &secret).await,
+        System::S2nBbr => s2n::serve(CongestionAlgorithm::Bbr, arguments, &secret).await,
     }
 }
 
 async fn send(system: System, arguments: &SendArguments) -> Result<()> {
     match system {
-        System::TcpCubic => tcp::send(AcpController::Cubic, arguments).await,
-        System::TcpBbr => tcp::send(AcpController::Bbr, arguments).await,
-        System::GrpcCubic => grpc::send(AcpController::Cubic, arguments).await,
-        System::GrpcBbr => grpc::send(AcpController::Bbr, arguments).await,
-        System::QuinnCubic => quic::send(AcpController::Cubic, arguments).await,
-        System::QuinnBbr => quic::send(AcpController::Bbr, arguments).await,
-        System::S2nCubic => s2n::send(AcpController::Cubic, arguments).await,
-        System::S2nBbr => s2n::send(AcpController::Bbr, arguments).await,
+        System::TcpCubic => tcp::send(CongestionAlgorithm::Cubic, arguments).await,
+        System::TcpBbr => tcp::send(CongestionAlgorithm::Bbr, arguments).await,
+        System::GrpcCubic => grpc::send(CongestionAlgorithm::Cubic, arguments).await,
+        System::GrpcBbr => grpc::send(CongestionAlgorithm::Bbr, arguments).await,
+        System::QuinnCubic => quic::send(CongestionAlgorithm::Cubic, arguments).await,
+        System::QuinnBbr => quic::send(CongestionAlgorithm::Bbr, arguments).await,
+        System::S2nCubic => s2n::send(CongestionAlgorithm::Cubic, arguments).await,
+        System::S2nBbr => s2n::send(CongestionAlgorithm::Bbr, arguments).await,
     }
 }

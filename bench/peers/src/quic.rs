@@ -13,7 +13,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, Endpoint, EndpointConfig, TransportConfig, VarInt};
 use socket2::{Domain, Socket, Type};
 
-use crate::AcpController;
+use crate::CongestionAlgorithm;
 use crate::certificate::{self, NAME, Secret};
 
 /// UDP socket buffer size requested for all QUIC baselines. The kernel may clamp it.
@@ -32,7 +32,7 @@ pub(crate) fn socket(address: SocketAddr) -> Result<UdpSocket> {
 pub(crate) const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 pub(crate) async fn serve(
-    congestion: AcpController,
+    congestion: CongestionAlgorithm,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
@@ -54,7 +54,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: CongestionAlgorithm, arguments: &SendArguments) -> Result<()> {
     let crypto = QuicClientConfig::try_from(certificate::client_config(&arguments.dir)?)?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport(congestion, arguments.tuning.window_bytes));
@@ -68,11 +68,11 @@ fn endpoint(server: Option<quinn::ServerConfig>, address: SocketAddr) -> Result<
     Ok(Endpoint::new(EndpointConfig::default(), server, socket(address)?, runtime)?)
 }
 
-fn transport(congestion: AcpController, window_bytes: Option<u32>) -> Arc<TransportConfig> {
+fn transport(congestion: CongestionAlgorithm, window_bytes: Option<u32>) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     let factory: Arc<dyn ControllerFactory + Send + Sync> = match congestion {
-        AcpController::Cubic => Arc::new(CubicConfig::default()),
-        AcpController::Bbr => Arc::new(BbrConfig::default()),
+        CongestionAlgorithm::Cubic => Arc::new(CubicConfig::default()),
+        CongestionAlgorithm::Bbr => Arc::new(BbrConfig::default()),
     };
     config.congestion_controller_factory(factory);
     if let Some(window) = window_bytes {

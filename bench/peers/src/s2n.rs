@@ -7,34 +7,34 @@ use novacron_workload::{Event, Meter, SendArguments, ServeArguments, sender};
 use s2n_quic::client::Connect;
 use s2n_quic::provider::congestion_controller::{Bbr, Cubic};
 use s2n_quic::provider::io::tokio as io;
-use s2n_quic::provider::limits::CaseLimits;
+use s2n_quic::provider::limits::Limits;
 use s2n_quic::provider::tls::rustls as tls;
 use s2n_quic::stream::{ReceiveStream, SendStream};
-use s2n_quic::{Client, Connection, HttpServer, connection};
+use s2n_quic::{Client, Connection, Server, connection};
 
-use crate::AcpController;
+use crate::CongestionAlgorithm;
 use crate::certificate::{self, ALPN, NAME, Secret};
 use crate::quic::{ANY, SOCKET_BUFFER_BYTES};
 
 pub(crate) async fn serve(
-    congestion: AcpController,
+    congestion: CongestionAlgorithm,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
-    let tls = tls::HttpServer::builder()
+    let tls = tls::Server::builder()
         .with_certificate(&secret.certificate_pem, &secret.key_pem)
         .map_err(refused)?
         .with_application_protocols([ALPN].iter())
         .map_err(refused)?
         .build()
         .map_err(refused)?;
-    let builder = HttpServer::builder()
+    let builder = Server::builder()
         .with_tls(tls)?
         .with_io(socket(arguments.listen)?)?
         .with_limits(limits(arguments.tuning.window_bytes)?)?;
     let mut server = match congestion {
-        AcpController::Cubic => builder.with_congestion_controller(Cubic::default())?.start(),
-        AcpController::Bbr => builder.with_congestion_controller(Bbr::default())?.start(),
+        CongestionAlgorithm::Cubic => builder.with_congestion_controller(Cubic::default())?.start(),
+        CongestionAlgorithm::Bbr => builder.with_congestion_controller(Bbr::default())?.start(),
     }
     .map_err(refused)?;
     let meter = Meter::start();
@@ -52,7 +52,7 @@ async fn serve_one(mut connection: Connection, meter: Meter) {
     }
 }
 
-pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: CongestionAlgorithm, arguments: &SendArguments) -> Result<()> {
     let pem = certificate::load_pem(&arguments.dir)?;
     let tls = tls::Client::builder()
         .with_certificate(&pem)
@@ -66,8 +66,8 @@ pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -
         .with_io(socket(ANY)?)?
         .with_limits(limits(arguments.tuning.window_bytes)?)?;
     let client = match congestion {
-        AcpController::Cubic => builder.with_congestion_controller(Cubic::default())?.start(),
-        AcpController::Bbr => builder.with_congestion_controller(Bbr::default())?.start(),
+        CongestionAlgorithm::Cubic => builder.with_congestion_controller(Cubic::default())?.start(),
+        CongestionAlgorithm::Bbr => builder.with_congestion_controller(Bbr::default())?.start(),
     }
     .map_err(refused)?;
     let connection = client.connect(Connect::new(arguments.to).with_server_name(NAME)).await;
@@ -88,8 +88,8 @@ fn socket(address: std::net::SocketAddr) -> Result<io::Provider> {
     Ok(builder.build()?)
 }
 
-fn limits(window_bytes: Option<u32>) -> Result<CaseLimits> {
-    let limits = CaseLimits::new();
+fn limits(window_bytes: Option<u32>) -> Result<Limits> {
+    let limits = Limits::new();
     let Some(window) = window_bytes else { return Ok(limits) };
     Ok(limits
         .with_data_window(window.into())?

@@ -21,11 +21,11 @@ use tokio::io::{
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::AcpController;
+use crate::CongestionAlgorithm;
 use crate::certificate::{self, NAME, Secret};
 
 /// Opens a TCP listener whose connections use the given congestion control algorithm.
-pub(crate) fn listen(congestion: AcpController, address: SocketAddr) -> Result<TcpListener> {
+pub(crate) fn listen(congestion: CongestionAlgorithm, address: SocketAddr) -> Result<TcpListener> {
     let socket = socket(congestion, address)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into()).with_context(|| format!("listen on {address}"))?;
@@ -34,14 +34,17 @@ pub(crate) fn listen(congestion: AcpController, address: SocketAddr) -> Result<T
 }
 
 /// Opens a TCP connection with the given congestion control algorithm.
-pub(crate) async fn connect(congestion: AcpController, to: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect(
+    congestion: CongestionAlgorithm,
+    to: SocketAddr,
+) -> io::Result<TcpStream> {
     let socket = TcpSocket::from_std_stream(socket(congestion, to)?.into());
     let stream = socket.connect(to).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-fn socket(congestion: AcpController, address: SocketAddr) -> io::Result<Socket> {
+fn socket(congestion: CongestionAlgorithm, address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.set_tcp_congestion(congestion.as_str().as_bytes())?;
@@ -49,7 +52,7 @@ fn socket(congestion: AcpController, address: SocketAddr) -> io::Result<Socket> 
 }
 
 pub(crate) async fn serve(
-    congestion: AcpController,
+    congestion: CongestionAlgorithm,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
@@ -75,7 +78,7 @@ async fn serve_one(stream: TcpStream, acceptor: TlsAcceptor, meter: Meter) -> Re
     streams::serve(TcpWriter(writer), TcpReader::new(reader), meter).await
 }
 
-pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: CongestionAlgorithm, arguments: &SendArguments) -> Result<()> {
     let connections = Connections {
         congestion,
         to: arguments.to,
@@ -88,7 +91,7 @@ pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -
 /// Opens a separate TCP and TLS connection for each stream of the benchmark workload.
 #[derive(Clone)]
 struct Connections {
-    congestion: AcpController,
+    congestion: CongestionAlgorithm,
     to: SocketAddr,
     tls: TlsConnector,
     dir: PathBuf,
