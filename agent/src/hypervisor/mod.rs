@@ -126,7 +126,7 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         &self,
         _vm: VmId,
         _disks: &[DiskCopy],
-        _is_vain: &dyn Fn() -> bool,
+        _should_abort: &dyn Fn() -> bool,
     ) -> HypervisorResult<Vec<DiskCopy>> {
         Err(unsupported("disk copies"))
     }

@@ -20,7 +20,7 @@ use crate::env::rng::SimRng;
 
 /// A request to a member.
 #[derive(Debug, Clone)]
-pub enum Send {
+pub enum ClientRequest {
     /// Proposes a command.
     Write(Box<Envelope>),
     /// A linearizable read of the state.
@@ -87,7 +87,7 @@ enum Workload {
 #[derive(Debug)]
 struct PendingRequest {
     intent: ClientIntent,
-    payload: Send,
+    payload: ClientRequest,
     key: RequestId,
     started: Duration,
 }
@@ -96,7 +96,7 @@ struct PendingRequest {
 #[derive(Debug)]
 pub enum ClientStep {
     /// Sends a request to `member`. The client retries if no reply has arrived by the time `until`.
-    Send { member: usize, payload: Send, until: Duration },
+    Send { member: usize, payload: ClientRequest, until: Duration },
     /// The client has finished.
     Stop,
     /// The request timed out.
@@ -210,7 +210,7 @@ impl Client {
             Workload::Fleet(fleet) => fleet.next_request(&mut self.rng),
         };
         let key = RequestId::from_uuid(self.rng.uuid());
-        let payload = command.map_or(Send::Read, |command| write_request(command, key));
+        let payload = command.map_or(ClientRequest::Read, |command| write_request(command, key));
         PendingRequest { intent, payload, key, started: now }
     }
 }
@@ -223,7 +223,9 @@ fn is_name_request(pending: &mut PendingRequest) -> bool {
 
 /// Builds a write request for `command` with the idempotency key `key`. The leader fills in the
 /// timestamp.
-fn write_request(command: Command, key: RequestId) -> Send {
+fn write_request(command: Command, key: RequestId) -> ClientRequest {
     let envelope = release::envelope(Timestamp(0), command);
-    Send::Write(Box::new(envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) })))
+    ClientRequest::Write(Box::new(
+        envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) }),
+    ))
 }

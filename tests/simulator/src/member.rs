@@ -237,6 +237,6 @@ impl MemberProcess {
 
 impl std::fmt::Debug for MemberProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Life").field("due", &self.due).finish_non_exhaustive()
+        f.debug_struct("MemberProcess").field("due", &self.due).finish_non_exhaustive()
     }
 }

@@ -15,7 +15,7 @@ use novacron_protocol::wire::raft::RaftMessage;
 
 use crate::case::TestCase;
 use crate::checks::{Checks, Invariant, Violation};
-use crate::client::{Client, ClientReply, Send};
+use crate::client::{Client, ClientReply, ClientRequest};
 use crate::env::network::{Network, Node};
 use crate::env::rng::SimRng;
 use crate::env::sessions::{SessionKey, Sessions};
@@ -109,7 +109,7 @@ enum Payload {
     Snapshot(SnapshotDelivery),
     /// Tells the member that sent a Raft snapshot that the snapshot was installed.
     Installed(SnapshotDelivery),
-    Request(Caller, Send),
+    Request(Caller, ClientRequest),
     Reply(Caller, ClientReply),
 }
 

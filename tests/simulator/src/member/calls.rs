@@ -13,7 +13,7 @@ use novacron_controlplane_core::State;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
 use super::MemberTurn;
-use crate::client::{ClientReply, Send};
+use crate::client::{ClientReply, ClientRequest};
 
 /// Identifies a client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Caller {
 pub enum Admission {
     Accepted,
     /// The request must be forwarded to the leader.
-    Forward(MemberId, Send),
+    Forward(MemberId, ClientRequest),
     Rejected,
 }
 
@@ -73,12 +73,12 @@ impl PendingCalls {
         at: Timestamp,
         handle: &RaftHandle,
         caller: Caller,
-        payload: Send,
+        payload: ClientRequest,
     ) -> Admission {
         let status = *handle.status().borrow();
         let handle = handle.clone();
         match payload {
-            Send::Read => {
+            ClientRequest::Read => {
                 let response = DriverResponse::of(async move { handle.read_index().await });
                 self.waiting.push(PendingCall::Index {
                     caller,
@@ -86,13 +86,13 @@ impl PendingCalls {
                     response,
                 });
             }
-            Send::Write(envelope) if status.is_leader() => {
+            ClientRequest::Write(envelope) if status.is_leader() => {
                 let envelope = Envelope { at, ..*envelope };
                 let command = envelope.encode().expect("client commands are small");
                 let response = DriverResponse::of(async move { handle.propose(command).await });
                 self.waiting.push(PendingCall::Write { caller, response });
             }
-            payload @ Send::Write(_) => {
+            payload @ ClientRequest::Write(_) => {
                 return match status.leader.filter(|_| caller.forwarded_by.is_none()) {
                     Some(leader) => Admission::Forward(leader, payload),
                     None => Admission::Rejected,

@@ -101,8 +101,8 @@ impl TokenBucket {
     /// Consumes tokens for `bytes`, going into debt if there are too few.
     pub(super) fn spend(&mut self, now: Duration, bytes: u64) {
         let full_since = fixed(now) - i128::from(self.fill_time);
-        let cpu_time = i128::from(bytes).saturating_mul(i128::from(self.byte_time.unwrap_or(0)));
-        self.empty_at = self.empty_at.max(full_since).saturating_add(cpu_time);
+        let cost = i128::from(bytes).saturating_mul(i128::from(self.byte_time.unwrap_or(0)));
+        self.empty_at = self.empty_at.max(full_since).saturating_add(cost);
     }
 }
 
