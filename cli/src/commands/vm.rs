@@ -504,7 +504,7 @@ impl CreateVmArgs {
         if !self.ssh_keys.is_empty() {
             let keys: CliResult<Vec<String>> =
                 self.ssh_keys.iter().map(|path| read_text(path)).collect();
-            let lines = keys?.concat();
+            let lines = keys?.join("\n");
             let lines = lines.lines().map(str::trim).filter(|line| !line.is_empty());
             cloud_init.insert("ssh_keys".to_owned(), lines.collect());
         }
