@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_not_printed_by_debug() {
-        assert!(!format!("{:?}", token()).contains('7'.to_string().repeat(2).as_str()));
+        let text = format!("{:?}", token());
+        assert!(!text.contains("7, 7") && !text.contains("0707"), "{text}");
     }
 
     proptest! {

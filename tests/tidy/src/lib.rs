@@ -237,7 +237,9 @@ pub fn test_modules(path: &str, text: &str) -> Vec<String> {
 
 /// Returns the text before the test module, which by convention ends the file.
 fn without_tests(text: &str) -> &str {
-    text.find("#[cfg(test)]\nmod ").map_or(text, |at| &text[..at])
+    let is_inline = |at: &usize| text[*at..].lines().nth(1).is_some_and(|line| line.ends_with('{'));
+    let mut starts = text.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at);
+    starts.find(is_inline).map_or(text, |at| &text[..at])
 }
 
 /// Returns the Rust source without comments and string or character literals, preserving line

@@ -192,8 +192,6 @@ mod tests {
     #[test]
     fn malformed_profiles_are_rejected() {
         let valid = RateQuantiles::EMPTY;
-        let mut nan = valid;
-        nan.handle_sample(Bitrate(9));
         let broken = StoredProfile { offset_minutes: 0, week: vec![valid; 167] };
         let zone = StoredProfile { offset_minutes: 999, week: vec![valid; 168] };
         for stored in [broken, zone] {
