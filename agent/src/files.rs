@@ -29,8 +29,10 @@ pub fn make_dir(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))
 }
 
-/// Restricts a guest's file to its owner and root. This needs an ACL: libvirt chowns the file to
-/// QEMU's user, and mode 0600 would lock out an agent that runs as root without capabilities.
+/// Makes a guest's file accessible only to its owner and root.
+///
+/// Mode 0600 is not enough, because libvirt makes QEMU's user the owner. The agent may run as root
+/// without `CAP_DAC_OVERRIDE`, so it needs an ACL entry to keep its access.
 pub fn restrict_access(path: &Path) {
     // On a file system without ACLs, the file keeps its original mode.
     let _ =

@@ -1,18 +1,20 @@
-//! `consensus`: compares acknowledged writes and linearizable reads with etcd. Both systems fsync
-//! every commit.
+//! `consensus`: compares NovaCron and etcd on acknowledged writes and linearizable reads. Both
+//! systems fsync every commit.
 //!
-//! Each of 1, 16, 64 and 256 closed-loop clients has one request in flight on a persistent
-//! connection. A write carries 256 bytes and is acknowledged when a quorum has it on disk.
+//! The benchmark runs with 1, 16, 64 and 256 clients. Each client has one request in flight on a
+//! persistent connection. A write carries 256 bytes and is acknowledged when a quorum has it on
+//! disk.
 //!
-//! `http/2` and `http/1.1` use the public API (`POST /hosts/{id}/cordon` and `GET` of that host),
-//! including TLS, authentication, JSON, events and audit logging. `quic` sends the same command
-//! with an idempotency key, as followers forward it to the leader. Like etcd's gRPC, it involves no
-//! JSON.
+//! NovaCron is measured over three protocols. `http/2` and `http/1.1` use the public API (`POST
+//! /hosts/{id}/cordon` and `GET` of that host), including TLS, authentication, JSON, events and
+//! audit logging. `quic` uses the internal protocol by which followers forward commands to the
+//! leader. It sends the same cordon command with an idempotency key. Like etcd's gRPC, it involves
+//! no JSON.
 //!
 //! etcd runs without TLS or authentication. For both systems, up to 64 clients share a connection,
-//! except in the `http/1.1` comparison. Writes go to the leader and reads to all three members.
+//! except in the `http/1.1` comparison. Writes go to the leader, and reads go to all three members.
 //!
-//! The second part measures leader failure and leadership transfer; see [`failover`].
+//! The benchmark also measures leader failure and leadership transfer; see [`failover`].
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;

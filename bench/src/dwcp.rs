@@ -58,9 +58,9 @@ pub(crate) enum Experiment {
     Loopback,
 }
 
-/// Options of the `dwcp` benchmark. To measure one path in 15 seconds, use `--only goodput --rate
-/// 100 --rtt 150 --loss 1 --systems novacron,tcp-bbr --runs 1 --quick`. A path outside the default
-/// grid requires all of --rate, --rtt and --loss.
+/// Options of the transport benchmark, `dwcp`. To measure one emulated link in 15 seconds, use
+/// `--only goodput --rate 100 --rtt 150 --loss 1 --systems novacron,tcp-bbr --runs 1 --quick`. To
+/// measure a link that is not predefined, give all of --rate, --rtt and --loss.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DwcpArguments {
     /// Run a representative subset of the benchmark in under ten minutes
@@ -91,11 +91,11 @@ pub(crate) struct DwcpArguments {
     /// Set the number of runs for transports other than NovaCron [default: same as --runs]
     #[arg(long)]
     peer_runs: Option<usize>,
-    /// Limit the combined rate of the emulated links that run in parallel; 0 runs one link at a
-    /// time
+    /// Run emulated links in parallel as long as their rates add up to at most this value; 0 runs
+    /// one link at a time
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
-    /// Limit the attempts at a measurement disturbed by CPU steal time [default: 3, or 1 with
+    /// Try each measurement up to this many times if CPU steal time is high [default: 3, or 1 with
     /// --quick]
     #[arg(long)]
     attempts: Option<usize>,
@@ -252,8 +252,8 @@ impl TransportBench {
         self.systems.clone()
     }
 
-    /// Returns only NovaCron, if it is selected, for measuring features that the other transports
-    /// lack.
+    /// Returns a list with only NovaCron's transport, or an empty list if `--systems` excludes it.
+    /// Used to measure features that the other transports lack.
     fn only_ours(&self) -> Vec<System> {
         self.systems.iter().copied().filter(|system| *system == System::Novacron).collect()
     }

@@ -1,8 +1,9 @@
-//! `hde`: compares adaptive compression with every fixed codec, and measures delta transfer,
-//! telemetry encoding and the overhead on incompressible data.
+//! `hde`: compares NovaCron's adaptive compression with each codec used on its own. Also measures
+//! delta transfer, telemetry encoding and the overhead on incompressible data.
 //!
-//! Rate-limited links are simulated from measured CPU times (see [`pipeline`]); the loopback case
-//! uses real TCP. The baseline for each case is the fastest fixed codec of the same run.
+//! Transfer times over rate-limited links are computed from the link rate and the measured CPU
+//! times (see [`pipeline`]). Transfers over loopback use real TCP. The baseline for each case is
+//! the single codec that was fastest in the same benchmark run.
 
 use std::path::PathBuf;
 
@@ -73,8 +74,8 @@ const REPEATED_SECONDS_MAX: f64 = 1.5;
 /// Total CPU seconds for which a short compression measurement is repeated, to reduce noise.
 const REPEATED_SECONDS_MIN: f64 = 0.3;
 const ROUNDS_MAX: usize = 30;
-/// Number of fastest fixed codecs that are measured again in alternation with adaptive compression,
-/// until the latter has used about `FINAL_SECONDS` of CPU time.
+/// Number of codecs, fastest first, that enter a final comparison with adaptive compression. That
+/// comparison repeats until adaptive compression has used about `FINAL_SECONDS` of CPU time.
 const FINALISTS: usize = 2;
 const FINAL_SECONDS: f64 = 3.0;
 /// Repetitions of the wall-clock loopback measurement.
@@ -131,9 +132,9 @@ fn over_links(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Result<(
     Ok(())
 }
 
-/// Measures adaptive compression and the best fixed codecs in alternation, and keeps the fastest
-/// result of each. A single measurement would mislead, because machine speed varies more than the
-/// codecs differ.
+/// Repeatedly measures adaptive compression and the codecs in `finalists` in turn, and keeps the
+/// fastest result of each. Repetition is needed because measurement noise exceeds the differences
+/// between the codecs.
 fn compare_finalists(
     content: &Bytes,
     bytes_per_s: f64,
@@ -154,8 +155,8 @@ fn quicker(one: TransferCost, other: TransferCost) -> TransferCost {
     if other.seconds < one.seconds { other } else { one }
 }
 
-/// Compresses `content` repeatedly with the codec `fixed`, and returns the per-block sizes and
-/// times of each repetition.
+/// Compresses `content` several times with the given codec. For each repetition, returns every
+/// block's compressed size and CPU time.
 fn rounds(content: &Bytes, fixed: FixedCodec, at_least: usize) -> Result<Vec<Vec<BlockCost>>> {
     let mut rounds = vec![fixed.measure(content)?];
     let seconds = rounds[0].iter().map(|block| block.compress_seconds + block.decompress_seconds);
@@ -195,7 +196,7 @@ fn over_loopback(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Resul
     Ok(())
 }
 
-/// Chooses the repetition count for a measurement that takes `seconds` of CPU time.
+/// Returns how many times to run a measurement, given that one run takes `seconds` of CPU time.
 fn rounds_of(seconds: f64, rounds: usize) -> usize {
     if seconds > REPEATED_SECONDS_MAX {
         return 1;

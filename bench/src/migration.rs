@@ -1,7 +1,8 @@
 //! `migration`: compares NovaCron's live migration with libvirt's native migration.
 //!
-//! Both migrate identical guests over the same link between the same two libvirt daemons. NovaCron
-//! also migrates its guest back to the source. libvirt uses each [`LibvirtTransport`].
+//! Both migrate identical guests over the same link between the same two libvirt daemons. For
+//! NovaCron, the migration back to the source host is measured too. libvirt is measured separately
+//! for each [`LibvirtTransport`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -56,13 +57,13 @@ const CASES: [(LinkProfile, GuestWorkload, usize, usize); 4] = [
     (LinkProfile::Clean, GuestWorkload::Resting, 15, 3),
     (LinkProfile::Clean, GuestWorkload::Working, 9, 3),
 ];
-/// libvirt's migration is aborted after this multiple of NovaCron's migration time. Otherwise it
-/// would take ten minutes with CUBIC on the lossy WAN link.
+/// Timeout for libvirt's migration, as a multiple of the time that NovaCron's migration took.
+/// Without a timeout, libvirt would take ten minutes with CUBIC on the lossy WAN link.
 const TIMEOUT_FACTOR: u32 = 6;
 const NOVACRON: &str = "novacron";
 const NOVACRON_BACK: &str = "novacron, back";
-/// Target maximum for the bytes sent when a VM migrates back to its previous host, as a percentage
-/// of the bytes sent when it left.
+/// Performance target: migrating a VM back to its previous host should send at most this percentage
+/// of the bytes that the outbound migration sent.
 const BACK_PERCENT_MAX: f64 = 20.0;
 
 pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {

@@ -1,9 +1,10 @@
 //! `predict`: compares NovaCron's bandwidth predictor (PBA) with simple predictors on recorded
 //! traces.
 //!
-//! The simple predictors are tuned on each trace's odd-numbered recordings. All predictors are
-//! scored 1 s and 5 s ahead on the even-numbered ones. PBA's constants also come from the
-//! odd-numbered recordings (`--priors`) and are the same for all traces.
+//! Each trace consists of numbered recordings. Odd-numbered recordings are the training set, and
+//! even-numbered ones are the test set. The simple predictors are tuned separately for each trace.
+//! PBA uses the same constants for all traces; `--priors` computes them from the training sets.
+//! Every predictor is scored on its forecasts for 1 s and 5 s ahead.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,9 @@
-//! `scale`: measures members that manage 5,000 hosts and 50,000 VMs.
+//! `scale`: measures a control plane that manages 5,000 hosts and 50,000 VMs.
 //!
-//! The state is populated with ordinary commands sent to the leader over QUIC. No agents are
-//! connected; `fleet` measures their cost. Filtered lists and snapshots are measured under 1,000
-//! writes per second, followed by a member restart.
+//! The benchmark registers the hosts and VMs by sending ordinary commands to the leader over QUIC.
+//! No agents are connected; the `fleet` benchmark measures the load that agents cause. VM list
+//! queries and Raft snapshots are measured under 1,000 writes per second. Finally, the benchmark
+//! times the restart of one member.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -49,7 +50,8 @@ const LISTS: [(&str, &str); 5] = [
     ("state", "?state=failed"),
     ("all", "?limit=100"),
 ];
-/// Keeps hosts in the connected state although no agent sends heartbeats.
+/// Environment variable that raises the heartbeat timeout. The benchmark's hosts have no agents and
+/// would otherwise be marked as disconnected.
 const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
 
 #[derive(Debug, clap::Args)]
@@ -273,7 +275,7 @@ async fn write_until(client: Quic, until: Instant) -> Result<Vec<Duration>> {
     Ok(latencies)
 }
 
-/// Counts of how often taking a Raft snapshot paused the application of log entries.
+/// Counts the state machine pauses caused by taking Raft snapshots.
 #[derive(Debug, Clone, Copy)]
 struct SnapshotPauses {
     all: f64,

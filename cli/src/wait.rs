@@ -86,8 +86,8 @@ pub(crate) fn until_end(
          operation cancel {id}`"
     ));
     let progress = Progress::start();
-    // Show why the operation is still waiting only after the first long poll, because most
-    // operations finish during that poll.
+    // Most operations finish during the first long poll, so do not display a reason for the wait
+    // until that poll returns.
     let mut waits_for = String::new();
     while operation.view.status == OperationStatus::Running {
         progress.set(title(&operation.view), waits_for);

@@ -49,8 +49,9 @@ pub struct RaftConfig {
     pub election_ticks: u32,
     /// Interval between leader heartbeats in ticks.
     pub heartbeat_ticks: u32,
-    /// Leader read lease in milliseconds; 0 disables it. A member does not vote for this long after
-    /// a heartbeat, so the leader can serve reads without a quorum check.
+    /// Duration of the leader's read lease in milliseconds; 0 disables the lease. After each
+    /// heartbeat, a follower refuses to vote for this long. No other leader can be elected in that
+    /// time, so the leader can serve reads without contacting a quorum.
     pub read_lease_ms: u64,
     /// Minimum number of log entries between snapshots.
     pub snapshot_every: u64,
@@ -102,8 +103,8 @@ pub enum MemberConfigError {
 }
 
 impl Default for RaftConfig {
-    /// With three members, election timeouts are staggered from 150-200 ms to 250-300 ms, so a
-    /// failed leader is replaced within half a second.
+    /// With these defaults, three members get election timeouts of 150-200 ms, 200-250 ms and
+    /// 250-300 ms. A failed leader is thus replaced within half a second.
     fn default() -> Self {
         Self {
             tick_ms: 10,
@@ -122,9 +123,9 @@ impl Default for AgentsConfig {
 }
 
 impl Default for CertificatesConfig {
-    /// Certificates last a week by default, longer than most outages, because a host whose
-    /// certificate expires during a partition must rejoin with a token. Revocation does not depend
-    /// on expiry and takes effect immediately.
+    /// The default certificate lifetime is a week, to outlast most outages. If a host's certificate
+    /// expires during an outage, the host must rejoin with a token. The long lifetime does not
+    /// delay revocation, which takes effect immediately.
     fn default() -> Self {
         Self { ttl_s: 7 * 24 * 3600 }
     }

@@ -45,8 +45,8 @@ impl PeerSessions {
         self.sessions.read().expect("no panics under this lock").values().cloned().collect()
     }
 
-    /// Returns the RTT to the most distant connected member. Uses each session's minimum RTT,
-    /// because queueing and stalls must not lengthen the election timeout.
+    /// Returns the RTT to the most distant connected member. The election timeout is derived from
+    /// this value, so each session's minimum RTT is used to exclude temporary delays.
     pub fn slowest_member(&self) -> Duration {
         let sessions = self.sessions.read().expect("no panics under this lock");
         let members = sessions.iter().filter(|(peer, _)| matches!(peer, Peer::Member(_)));

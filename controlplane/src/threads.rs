@@ -1,6 +1,6 @@
-//! The API and Raft runtimes, and a helper for CPU-heavy work.
+//! Dedicated tokio runtimes for the API and for Raft, and a helper for CPU-heavy work.
 //!
-//! Host sessions and the leader's loop run on the main runtime.
+//! Agent sessions and the leader's control loop stay on the process's main runtime.
 
 use std::io;
 use std::num::NonZero;

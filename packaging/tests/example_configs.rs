@@ -1,5 +1,6 @@
-//! Checks the example configurations in `packaging` against the daemons, and generates the
-//! configuration reference from them. Part of the `novacron-tests` integration binary.
+//! Checks that the daemons accept the example configuration files in `packaging`. Also generates
+//! the configuration reference from those files. Compiled into the integration test binary of
+//! `novacron-tests`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -68,7 +69,8 @@ fn examples_document_every_key() {
         let sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
         let sections = sections.map(|name| (format!("{name}__"), root[name].as_table().unwrap()));
         for (prefix, table) in sections.chain([(String::new(), &root)]) {
-            // The error for an unknown key lists the valid keys of its section.
+            // To learn the valid keys of a section, set an unknown key. The daemon's error message
+            // lists the valid ones.
             let variable = format!("NOVACRON_{prefix}unknown").to_uppercase();
             let error = check(daemon, &text, &[(&variable, "1")]).unwrap_err();
             let expected = error.split_once("expected").unwrap().1.lines().next().unwrap();

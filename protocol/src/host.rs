@@ -80,8 +80,8 @@ pub struct HostCpu {
 /// Allocatable size of the file system that holds a storage pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolCapacity {
-    /// Identifies the pool's file system: pools with the same number share one. 0 is the file
-    /// system of the host's default disk location.
+    /// Number that identifies the pool's file system on this host. Several pools may share a file
+    /// system. Number 0 is the file system that holds VM disks by default.
     pub file_system: u32,
     pub disk: ByteCount,
 }

@@ -7,11 +7,11 @@ use crate::types::unit::{Bitrate, ByteCount, Millis};
 /// Maximum size in bytes of one message frame between NovaCron processes. A larger frame closes the
 /// session. 4 MiB holds the desired state of a host with 1,000 VMs of 4 KiB each.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Maximum encoded size of all VMs on one host, so that its desired set fits in a frame. At the
-/// limit, placement treats the host as full.
+/// Maximum total size of the encoded VM definitions of one host. The leader must be able to send
+/// them all in one protocol frame. At the limit, placement treats the host as full.
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
-/// Upper bound on the bytes that one VM adds to its host's encoded desired set, in addition to the
-/// VM's spec and image metadata.
+/// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
+/// metadata.
 pub const DESIRED_VM_OVERHEAD_BYTES: usize = 512;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
@@ -47,8 +47,8 @@ pub const USERS_MAX: usize = 1_000;
 pub const EVENTS_RETAINED: usize = 10_000;
 /// Number of finished operations retained. The oldest are evicted first.
 pub const OPERATIONS_RETAINED: usize = 10_000;
-/// Maximum number of running operations. At the limit, a new operation is accepted only if it
-/// replaces a running one.
+/// Maximum number of operations in progress. At the limit, a new operation is rejected unless it
+/// supersedes an operation on the same object.
 pub const OPERATIONS_OPEN_MAX: usize = 20_000;
 /// Number of results retained for idempotent retries. After eviction, a retry counts as a new
 /// request.
@@ -93,9 +93,9 @@ pub const CLOUD_INIT_BYTES_MAX: usize = 16 << 10;
 pub const SSH_KEYS_MAX: usize = 32;
 /// Maximum length of an SSH public key line, enough for a 16,384-bit RSA key with a comment.
 pub const SSH_KEY_LEN_MAX: usize = 4096;
-/// Shortest allowed delay of the `stop-after` policy, which stops a VM when its host loses contact
-/// with the control plane. A leader election (2 s) or a member restart (10 s) must not trigger the
-/// policy.
+/// Minimum delay of the `stop-after` policy. That policy stops a VM after its host loses contact
+/// with the control plane. The delay must outlast a leader election (2 s) or a member restart (10
+/// s).
 pub const STOP_AFTER_MIN: Millis = Millis(30_000);
 
 /// Minimum interval between updates of a VM's disk replica, because each update reads all of the
@@ -138,7 +138,8 @@ pub const CONSOLES_PER_HOST_MAX: usize = 64;
 pub const CONSOLES_PER_MEMBER_MAX: usize = 256;
 /// Maximum size of a screenshot, raw or as PNG. Fits 3840 x 2160 pixels of 3 bytes.
 pub const SCREENSHOT_BYTES_MAX: usize = 32 << 20;
-/// Host and OS names reported by a guest are truncated to this length, the DNS name limit.
+/// Maximum length of the hostname and the OS name that a guest reports. Longer names are truncated.
+/// Equals the maximum length of a DNS name.
 pub const GUEST_TEXT_LEN_MAX: usize = 253;
 /// Maximum number of IP addresses reported per guest. Further addresses are dropped.
 pub const GUEST_ADDRESSES_MAX: usize = 32;
@@ -149,7 +150,7 @@ pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 128;
 /// for telemetry, which drops its oldest batch.
 pub const CLASS_QUEUE_MESSAGES: usize = 256;
 
-/// Maximum number of bandwidth cap rules for a site's link.
+/// Maximum number of rules, such as `fri 9kbit`, in a schedule of bandwidth caps.
 pub const CAP_RULES_MAX: usize = 64;
 /// Maximum number of concurrent migrations during a drain.
 pub const DRAIN_PARALLEL_MAX: u32 = 16;

@@ -15,7 +15,7 @@ mod forecast;
 
 pub use forecast::{MigrationForecast, diverges, downtime_max};
 
-/// A host's role in the migration of a VM in its desired set.
+/// A host's role in the migration of a VM, as assigned by the control plane.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum MigrationRole {
     /// The VM is not migrating, and this host owns it.
@@ -106,8 +106,8 @@ pub enum MigrationSocket {
 }
 
 impl MigrationSocket {
-    /// The migration connections that have their own socket file. Multifd channels share the socket
-    /// of `Memory`.
+    /// One variant for each socket file of a migration. `Multifd` is omitted, because its channels
+    /// use the socket file of `Memory`.
     pub const ALL: [Self; 3] = [Self::Control, Self::Memory, Self::Disks];
 
     /// Returns the name of the socket file.

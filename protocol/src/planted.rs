@@ -13,22 +13,24 @@ pub enum InjectedBug {
     AcknowledgeBeforeSync = 1,
     /// A Raft vote is not persisted.
     ForgetVote,
-    /// A linearizable read skips the quorum check (ReadIndex).
+    /// Injected bug: a linearizable read skips the quorum check (ReadIndex).
     ReadWithoutQuorum,
-    /// The Raft state machine applies the leader's VM placement decision without validating it.
+    /// Injected bug: the Raft state machine applies a VM placement without validating it.
     SkipValidation,
-    /// An agent accepts a desired set older than its current one.
+    /// Injected bug: an agent replaces its host's desired state with an older version.
     AcceptLowerGeneration,
-    /// The result of applying a Raft entry depends on hash map iteration order.
+    /// Injected bug: the result of applying a Raft entry depends on hash map iteration order.
     HashOrder,
     /// A learner votes before it has caught up.
     PromoteEarly,
     /// A new leader ignores a host's first report, and so misses operations that finished during
     /// the election.
     LoseOperation,
-    /// WAL recovery discards a complete final write as torn.
+    /// Injected bug: WAL recovery mistakes the last complete write for a torn write and discards
+    /// it.
     TruncateCommitted,
-    /// The leader renews the lease of a host that does not yet know that its VMs have failed over.
+    /// Injected bug: the leader renews a host's lease before the host has learned that its VMs
+    /// failed over.
     GrantLeaseTwice,
     /// An upgraded leader proposes commands that older members cannot decode.
     WriteTooNew,

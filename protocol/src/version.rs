@@ -9,7 +9,7 @@ use std::fmt;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// ALPN name of a session between processes that hold certificates.
+/// ALPN name for regular sessions, in which both peers have a cluster certificate.
 pub const ALPN_SESSION: &[u8] = b"novacron/1";
 /// ALPN name used by a joining node, which has a token but no certificate yet.
 pub const ALPN_JOIN: &[u8] = b"novacron-join/1";

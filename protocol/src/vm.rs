@@ -65,7 +65,7 @@ impl StopMode {
 pub enum TargetState {
     Running,
     Stopped,
-    /// Deleted, including the domain and disks.
+    /// The VM is to be deleted, together with its libvirt domain and disks.
     Absent,
     /// The guest is suspended in memory. A VM that is stopped remains stopped.
     Paused,
@@ -109,7 +109,7 @@ impl TargetState {
         self.into()
     }
 
-    /// Returns whether `state` satisfies this target.
+    /// Returns whether a VM in the observed `state` has reached this target state.
     pub fn is_met_by(self, state: VmState) -> bool {
         matches!(
             (self, state),
@@ -141,21 +141,22 @@ pub enum OneShotKind {
     /// Reverts the disks, and the memory if it was saved, to a snapshot.
     Revert(Name),
     DeleteSnapshot(Name),
-    /// Applies spec changes to the running guest. `complete` is true if no spec change remains that
-    /// needs a VM restart.
+    /// Applies spec changes to the running guest. `complete` is false if other changes still need a
+    /// VM restart.
     LiveUpdate {
         complete: bool,
     },
 }
 
-/// One VM of a host's desired set.
+/// The desired state of one VM, as sent by the leader to the VM's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
-    /// Generation of the desired set in which this VM's desired state last changed. The agent's
-    /// reports echo the revision, so that an old failure is not attributed to a newer request.
+    /// The [`DesiredSet::generation`] at which this VM's desired state last changed. The agent
+    /// includes this number in its reports. The leader can thus tell whether a reported failure
+    /// belongs to the latest request.
     pub revision: Generation,
     pub target: TargetState,
     pub stop_mode: StopMode,
@@ -202,18 +203,20 @@ pub enum DiskOrigin {
     Image,
     /// The disks are cloned from another VM on the same host.
     Vm(VmId),
-    /// The disks come from this host's replica of the VM, with no fallback to the image.
+    /// The disks are created from the VM's disk replica on this host. If the replica is missing,
+    /// the VM's image is not used instead.
     Replica,
 }
 
 /// Which disks of a VM stay on its host as volumes when the VM is removed there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskRetention {
-    /// Retains only disks that were detached earlier. The disks in the VM's spec are stale copies
-    /// and are deleted.
+    /// Deletes all disks in the VM's spec, and keeps only disks that were detached earlier. Used
+    /// when another host has the current disks, such as after a migration.
     #[default]
     DetachedOnly,
-    /// Retains disks that were attached from volumes, and disks detached earlier.
+    /// Keeps disks that were standalone volumes before the VM attached them. Also keeps disks that
+    /// were detached earlier.
     Volumes,
     All,
 }
@@ -224,13 +227,13 @@ pub enum DiskRetention {
 #[serde(deny_unknown_fields)]
 pub struct DesiredSet {
     pub generation: Generation,
-    /// Whether HA is disarmed, for example for network maintenance. VMs then need no lease and do
-    /// not fail over.
+    /// Whether automatic failover is switched off, for example during network maintenance. VMs then
+    /// keep running even if the host's lease expires.
     pub disarmed: bool,
     /// The host's VMs, sorted by id.
     pub vms: Vec<DesiredVm>,
-    /// Replicas that this host sends or stores, sorted by VM id. The agent deletes an unlisted
-    /// replica unless a VM's disks are to be created from it.
+    /// Disk replicas that this host sends or stores, sorted by VM id. The agent deletes any other
+    /// replica, unless it still needs that replica to create a VM's disks.
     pub replicas: Vec<DesiredReplica>,
 }
 
@@ -243,8 +246,8 @@ pub struct ObservedVm {
     /// The [`DesiredVm::revision`] that the agent acted on.
     pub revision: Generation,
     pub state: VmState,
-    /// Number of the VM's restart requests that the agent has completed, or dropped because of a
-    /// later pause request.
+    /// Number of restart requests that the agent has handled for this VM. Includes restarts that a
+    /// later pause request cancelled.
     pub restarts: u32,
     /// Why the VM is `Failed` or still `Preparing`, or how it has drifted; may be empty. At most
     /// `TEXT_LEN_MAX` bytes.
@@ -253,7 +256,8 @@ pub struct ObservedVm {
     pub migration_outcome: Option<MigrationOutcome>,
     /// [`OneShotAction::number`] of the last finished action.
     pub actions: u32,
-    /// Error of the last one-shot action, empty on success. At most `TEXT_LEN_MAX` bytes.
+    /// Error message of the last [`OneShotAction`], such as a reset or snapshot. Empty on success.
+    /// At most `TEXT_LEN_MAX` bytes.
     pub action_failure: String,
     /// The [`DesiredVm::revision`] from which the libvirt domain was last defined. Spec changes in
     /// later revisions have not reached the guest.
@@ -295,6 +299,7 @@ pub struct VmSnapshot {
 pub struct LocalOverride {
     pub target: TargetState,
     pub stop_mode: StopMode,
-    /// The [`DesiredVm::revision`] that is overridden. A newer revision cancels the override.
+    /// The VM's [`DesiredVm::revision`] when the operator set this override. The override ends when
+    /// the control plane sends a newer revision.
     pub revision: Generation,
 }

@@ -71,8 +71,8 @@ struct ExpectedVm {
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     vms: BTreeMap<String, ExpectedVm>,
-    /// For each VM whose last request got no response, the state that is expected if the request
-    /// did take effect.
+    /// Alternative expected state of each VM whose last request got no response. This state assumes
+    /// that the request took effect.
     also: BTreeMap<String, ExpectedVm>,
     acknowledged: usize,
     lost: usize,
@@ -83,7 +83,7 @@ pub struct Model {
 pub struct ObservedFleet {
     /// VMs listed by the control plane, by name.
     pub vms: BTreeMap<String, ObservedVm>,
-    /// UUIDs of the domains on each host, as libvirt itself lists them, with whether each runs.
+    /// Each host's libvirt domains by UUID. The value is `true` if the domain is running.
     pub domains: Vec<BTreeMap<String, bool>>,
     /// Number of finished operations.
     pub operations_ended: usize,
@@ -170,8 +170,8 @@ impl Model {
         self.lost
     }
 
-    /// Returns all differences between the observation and the model, and resolves the outcome of
-    /// requests with lost responses.
+    /// Returns all differences between the observed and the expected state. If a request got no
+    /// response, the observed state decides whether the request counts as applied.
     pub fn check(&mut self, findings: &ObservedFleet) -> Vec<String> {
         let mut wrong = Vec::new();
         for name in self.vms.keys().cloned().collect::<Vec<_>>() {
@@ -262,8 +262,8 @@ const REQUESTS_MAX: usize = 3;
 /// Maximum delay between sending VM requests and killing a process. Requests are acknowledged in
 /// about 50 ms and complete in about 3 s, so a kill can hit any phase of a request.
 const KILL_AFTER_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum time until a killed process is restarted, chosen so that outages can be shorter or
-/// longer than the election, session and reconnect timeouts.
+/// Maximum delay before a killed process is restarted. With this limit, only some outages outlast
+/// the election, session and reconnect timeouts, so both cases are tested.
 const DEAD_FOR_MAX: Duration = Duration::from_secs(4);
 
 #[cfg(test)]
@@ -327,8 +327,7 @@ mod tests {
         assert_eq!(model.clone().check(&found(true, 1)), Vec::<String>::new());
         let gone = ObservedFleet { operations_ended: 2, ..ObservedFleet::default() };
         assert_eq!(model.check(&gone), Vec::<String>::new());
-        // The model has now seen that the unacknowledged delete took effect, so the VM must not
-        // reappear.
+        // The previous check found the VM deleted, so it is now an error if the VM reappears.
         let back = ObservedFleet { operations_ended: 2, ..found(true, 1) };
         assert_eq!(model.check(&back), ["chaos-1: should be gone"]);
     }

@@ -24,7 +24,7 @@ pub enum CloseReason {
     Expired,
     #[error("a session needs a certificate")]
     NoCertificate,
-    /// The same peer opened newer sessions.
+    /// The peer exceeded its session limit, and this session was its oldest.
     #[error("replaced by a newer session")]
     Replaced,
     /// A close code that this release does not recognize.

@@ -76,7 +76,8 @@ pub enum ConnectError {
     /// The peer's certificate is invalid or belongs to an unexpected identity.
     #[error("cannot authenticate {addr}: {detail}")]
     Untrusted { addr: SocketAddr, detail: String },
-    /// The address belongs to a different member of this cluster. Reconnect expecting `found`.
+    /// Another member of this cluster responded at this address. To connect to it, retry with
+    /// `found` as the expected peer.
     #[error("found unexpected member {found} at {addr}")]
     WrongMember { addr: SocketAddr, found: MemberId },
     /// The peer does not accept our certificate.
@@ -149,8 +150,8 @@ impl Endpoint {
         let entered = options.members_runtime.as_ref().map(runtime::Handle::enter);
         let quic = driver::QuicEndpoint::new(
             config::endpoint_config(&identity.current()),
-            // Advertise the longest idle timeout in use. QUIC applies the lower of both sides'
-            // values, so the client's value takes effect.
+            // Let each client choose the idle timeout. QUIC uses the lower of both sides' values,
+            // so the server advertises the longest timeout that a client may need.
             Some(config::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
             config::socket(listen)?,
         )?;

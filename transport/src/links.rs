@@ -40,8 +40,8 @@ pub struct Links {
     /// Connection task of every member ever passed to [`Self::set_members`]. The tasks of removed
     /// members stay idle.
     links: Mutex<BTreeMap<MemberId, LinkHandle>>,
-    /// Signalled whenever a session to any member is established, so that other members are retried
-    /// at once.
+    /// Signalled whenever a session is established. The network may have just recovered, so the
+    /// tasks for disconnected members then retry immediately.
     came_up_tx: watch::Sender<()>,
 }
 
@@ -56,14 +56,16 @@ struct LinkHandle {
 /// Shared reference to the current session with one member, or `None` while disconnected.
 type SessionSlot = Arc<Mutex<Option<Session>>>;
 
-/// Age above which a pending connection attempt is restarted when a session to another member is
-/// established. By this age, the attempt's handshake retransmissions are seconds apart.
+/// When one member becomes reachable, pending connection attempts to other members are restarted if
+/// they are older than this. Such old attempts have backed off and might not retransmit for
+/// seconds.
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
 /// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;
 
 impl Links {
-    /// Creates an empty set of links and the receiver for their events, which must be drained.
+    /// Creates a [`Links`] with no members, and the receiver for its events. The caller must keep
+    /// reading the events, because the connection tasks block while the event queue is full.
     pub fn new(endpoint: Endpoint) -> (Self, mpsc::Receiver<LinkEvent>) {
         let (events_tx, events_rx) = mpsc::channel(EVENTS_MAX);
         let (came_up_tx, _) = watch::channel(());

@@ -1,4 +1,4 @@
-//! Waiting for a condition on shared state.
+//! Async helper that waits until a condition holds.
 
 use tokio::sync::Notify;
 

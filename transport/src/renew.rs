@@ -43,7 +43,7 @@ where
         match renew(&store, &sign).await {
             Ok(identity) => {
                 tracing::info!(serial = %identity.serial(), "renewed the certificate");
-                // The new identity is already in use, so keep running and retry if saving fails.
+                // If saving fails, retry only the save, because the new identity is already in use.
                 while let Err(error) = identity.save(dir) {
                     retry_later(&store, &error.into()).await;
                 }

@@ -260,7 +260,8 @@ impl Session {
         self.shared.inbox.recv(&[class]).await.map(|(_, frame)| frame)
     }
 
-    /// Sends a request and waits up to 10 s for the response. Its body may be dropped unread.
+    /// Sends a request and waits up to 10 s for the response. The caller need not read the returned
+    /// [`Body`].
     ///
     /// # Errors
     /// [`SessionError`] on a timeout, if the peer drops the call, or if the session ends.
@@ -318,8 +319,8 @@ impl Session {
     /// Like [`Self::open_channel`], but returns the writer before the response arrives, saving a
     /// round trip.
     ///
-    /// Early data is discarded if the peer rejects the channel. Always await the returned future,
-    /// because only the response says why.
+    /// If the peer rejects the channel, data already written is discarded. Always await the
+    /// returned future, because only the response gives the reason for a rejection.
     ///
     /// # Errors
     /// As for [`Self::call`].

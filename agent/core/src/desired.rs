@@ -102,10 +102,11 @@ impl JournalUpdate {
     }
 }
 
-/// Decides whether `offered` replaces `current`.
+/// Decides whether the `offered` desired set replaces the `current` one.
 ///
 /// # Errors
-/// If `offered` is older, differs at the same generation, or is unsorted.
+/// If `offered` has a lower generation, has the same generation but different content, or is not
+/// sorted by VM id.
 pub fn validate_set(
     current: &DesiredSet,
     offered: &DesiredSet,

@@ -1,8 +1,8 @@
 //! The host reconciler, which drives one [`VmReconciler`] per VM of the desired set.
 //!
-//! Hypervisor state comes only from listing all domains. Domain events merely trigger a poll,
-//! because they can be late or reordered. A poll that started before a VM's last task finished is
-//! ignored for that VM, so a reconciler never acts on state that it has since changed.
+//! The reconciler learns domain states only by polling, that is, by listing all domains. Domain
+//! events can be late or reordered, so they merely trigger a poll. A poll may be stale if it
+//! started before a VM's last task finished. Its result is then ignored for that VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ pub enum HostAction {
     /// Write this update durably, then call [`HostReconciler::handle_persisted`]. At most one is in
     /// flight.
     WriteJournal(JournalUpdate),
-    /// List all domains, then call [`HostReconciler::handle_observed`], or
-    /// [`HostReconciler::handle_observe_failed`] if the hypervisor is unreachable. At most one is
-    /// in flight.
+    /// List all domains, then call [`HostReconciler::handle_observed`]. If the hypervisor is
+    /// unreachable, call [`HostReconciler::handle_observe_failed`] instead. Only one `Observe`
+    /// action runs at a time.
     Observe,
     /// Run `task`, then call [`HostReconciler::handle_task_done`]. At most one per VM is in flight.
     Perform { vm: VmId, task: VmTask },
@@ -66,7 +66,8 @@ pub struct HostReconciler {
     lease: HostLease,
     /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
-    /// Reconciliation is suspended until this time or until a member confirms the desired set.
+    /// Time until which reconciliation is suspended. It resumes earlier if the control plane sends
+    /// the current desired set.
     hold_until: Option<Duration>,
     health: HypervisorHealth,
     version: u64,
@@ -75,8 +76,8 @@ pub struct HostReconciler {
 #[derive(Debug)]
 struct ManagedVm {
     reconciler: VmReconciler,
-    /// Sequence number of the latest hypervisor poll when a task of this VM last started or
-    /// finished. Results of polls up to this number may be stale and are ignored for this VM.
+    /// Hypervisor polls up to this sequence number are ignored for this VM. They began before the
+    /// VM's latest task started or finished, so their results may be stale.
     last_task_poll: u64,
     /// Time at which the VM began to require the host's lease, if it previously needed none.
     protected_since: Option<Duration>,
@@ -119,7 +120,8 @@ impl HostReconciler {
         host
     }
 
-    /// Renews the lease from `sent`, the send time of a heartbeat that the leader acknowledged.
+    /// Renews the host's lease after the leader acknowledged a heartbeat. The lease period starts
+    /// at `sent`, the heartbeat's send time.
     pub fn handle_lease(&mut self, now: Duration, sent: Duration) {
         self.lease.handle_granted(sent);
         self.handle_contact(now, sent);
@@ -133,8 +135,9 @@ impl HostReconciler {
         self.review_leases();
     }
 
-    /// Suspends reconciliation briefly, until a member sends the desired set. After an outage, the
-    /// journal may list VMs that now run on other hosts.
+    /// Suspends reconciliation until the control plane sends the desired set or a short timeout
+    /// expires. The journaled set may be stale: after an outage, its VMs may be running on other
+    /// hosts.
     pub fn await_desired_set(&mut self, now: Duration) {
         if self.generation() > Generation(0) {
             self.hold_until = Some(now + STARTUP_HOLD);
@@ -163,15 +166,15 @@ impl HostReconciler {
             self.hold_until = self.hold_until.filter(|_| self.incoming.is_some());
             return Ok(Acceptance::Unchanged);
         }
-        // The journaled desired set is stale. If reconciliation is suspended, keep it suspended
-        // until the new set is written.
+        // If reconciliation is suspended, extend the suspension until the new desired set is
+        // journaled. Resuming earlier would act on the old set.
         self.hold_until = self.hold_until.map(|_| Duration::MAX);
         let set = Arc::new(set);
         let vms = &self.vms;
         let is_new = |vm: &&DesiredVm| !contains_vm(&current, vm.id) && !vms.contains_key(&vm.id);
         for vm in set.vms.iter().filter(is_new) {
-            // A VM without journaled progress counters is new on this host or has lost them. In
-            // both cases, its earlier restarts and one-shot actions must not be replayed.
+            // The journal has no record of this VM, because the VM is new here or the journal was
+            // lost. Mark its restarts and one-shot actions as done, so that they do not run again.
             self.unwritten.counts.entry(vm.id).or_insert_with(|| VmProgress::settled(vm));
         }
         self.unwritten.desired = Some(Arc::clone(&set));

@@ -1,8 +1,8 @@
 //! Computes how long VMs may run while the control plane is unreachable.
 //!
-//! Time counts from the sending of the latest heartbeat that the leader acknowledged. A VM that
-//! needs a lease may run for the lease's TTL, a `stop-after` VM for its configured delay, and any
-//! other VM indefinitely.
+//! A VM that needs a lease may run for the lease's TTL. A VM with the `stop-after` policy may run
+//! for its configured delay. Both periods start at the send time of the last heartbeat that the
+//! leader acknowledged. Other VMs may run indefinitely.
 
 use std::time::Duration;
 
@@ -37,9 +37,9 @@ impl HostLease {
     /// Returns when and how a VM must be stopped if the control plane stays unreachable, or `None`
     /// if the VM may run indefinitely.
     ///
-    /// If the VM began to need a lease at `protected_since`, its first lease counts from that time.
-    /// This is safe because the VM cannot fail over before the agent has acknowledged that it needs
-    /// a lease.
+    /// `protected_since` is the time at which a spec change made the VM require a lease. The VM
+    /// gets a full lease period from that time. This is safe because the control plane cannot fail
+    /// the VM over until the agent has acknowledged the spec change.
     pub fn stop_deadline(
         &self,
         spec: &VmSpec,

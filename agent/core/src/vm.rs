@@ -42,19 +42,19 @@ pub struct VmReconciler {
     desired: Arc<DesiredVm>,
     /// Whether the VM was dropped from the desired set. No new task starts then.
     unlisted: bool,
-    /// How to stop the VM while it must not run because the control plane is unreachable. `None` if
-    /// the VM may run.
+    /// Set while the VM must stay stopped because the control plane is unreachable. The value says
+    /// how to stop the VM.
     hold: Option<StopMode>,
     state: VmPhase,
-    /// The last known state, which is also reported while the current state is unknown.
+    /// The VM state to report to the control plane. It keeps its last value while the actual state
+    /// is unknown.
     reported_state: VmState,
-    /// The VM's restart and one-shot action counters as stored in the journal. `counts` has the
-    /// current values.
+    /// The last journaled value of `counts`, which counts the VM's restarts and one-shot actions.
     journaled: VmProgress,
     counts: VmProgress,
     /// The VM's restart and one-shot action counters as last submitted for a journal write.
     submitted: VmProgress,
-    /// A one-shot action that is counted as started but has not been dispatched yet.
+    /// The next one-shot action to run. It waits here until the journal records it as started.
     action: Option<OneShotAction>,
     action_failure: String,
     retry: Option<RetryState>,
@@ -194,14 +194,15 @@ impl VmReconciler {
         self.drift.handle_desired(&self.desired, &desired);
         self.desired = desired;
         if self.state == VmPhase::Starting {
-            // The state reported for a starting VM depends on its target power state, which may
-            // just have changed.
+            // Recompute the reported state. A starting VM is reported as stopping if its target
+            // power state is now `Stopped`.
             self.enter(VmPhase::Starting);
         }
     }
 
-    /// Forces a hypervisor poll when this host becomes or stops being the migration destination,
-    /// because an inbound migration creates the domain without a task.
+    /// Forces a hypervisor poll when this host gains or loses the role of migration destination.
+    /// The known state may be stale, because libvirt creates an incoming domain without involving
+    /// the reconciler.
     fn handle_migration_role(&mut self, next: &MigrationRole) {
         let is_destination =
             |role: &MigrationRole| matches!(role, MigrationRole::Destination { .. });
@@ -221,8 +222,8 @@ impl VmReconciler {
             return DestinationReadiness::Unexpected;
         }
         if self.hold.is_some() {
-            // Delay the migration: the VM may not run on this host until the host reaches the
-            // control plane.
+            // This host has lost contact with the control plane and is not allowed to run the VM.
+            // Make the migration source wait.
             return DestinationReadiness::Preparing;
         }
         let readiness = self.handover.handle_prepare(&mut self.state);
@@ -275,8 +276,8 @@ impl VmReconciler {
         true
     }
 
-    /// Forgets any external power state change that is not adopted yet, because the user's local
-    /// override supersedes it.
+    /// Handles a power state request that the user made on this host. The request supersedes any
+    /// earlier power state change made outside NovaCron.
     pub fn handle_override(&mut self) {
         self.drift.forget();
     }
@@ -286,7 +287,7 @@ impl VmReconciler {
         self.hold.is_some()
     }
 
-    /// Records the domain's snapshot flag and shutoff reason from a hypervisor poll.
+    /// Records whether the polled domain has snapshots, and why it last stopped.
     pub fn handle_domain_details(&mut self, domain: Option<&DomainInfo>) {
         self.has_snapshots = domain.is_some_and(|domain| domain.has_snapshots);
         self.shutoff_reason = domain.map(|domain| domain.shutoff_reason).unwrap_or_default();
@@ -328,7 +329,8 @@ impl VmReconciler {
             Some(DomainState::On) if self.handover.is_awaiting(self.role()) => VmEvent::SeenPaused,
             Some(DomainState::On) => VmEvent::SeenOn,
             Some(DomainState::Paused) => VmEvent::SeenPaused,
-            // A terminating domain counts as running only if it was running before.
+            // QEMU is exiting. If the guest was running, treat it as running until the process is
+            // gone.
             Some(DomainState::Terminating) if self.state == VmPhase::On => VmEvent::SeenOn,
             Some(DomainState::Blocked | DomainState::Terminating) => VmEvent::SeenBlocked,
         };
@@ -426,7 +428,7 @@ impl VmReconciler {
         }
     }
 
-    /// Retries at once a step that was waiting for an unavailable dependency.
+    /// Cancels the retry delay if the VM's last task failed because a dependency was unavailable.
     pub fn retry_waiting(&mut self) {
         if let Some(retry) = &mut self.retry
             && retry.kind == RetryKind::Waiting
@@ -440,7 +442,7 @@ impl VmReconciler {
         self.journaled = counts;
     }
 
-    /// Returns the progress counters if they need to be journaled.
+    /// Returns the VM's [`VmProgress`] if it has changed and must be written to the journal.
     pub fn poll_progress(&mut self) -> Option<VmProgress> {
         if self.unlisted {
             return None;
@@ -454,8 +456,8 @@ impl VmReconciler {
         }
         let mut counts = self.counts;
         if matches!(self.state, VmPhase::Defined | VmPhase::Starting) {
-            // Delay journaling the domain definition's revision until the VM has started, which
-            // saves a journal write.
+            // Journal the domain's new spec revision only after the VM has started. This avoids a
+            // journal write between defining and starting the domain.
             counts.defined = self.submitted.defined;
         }
         let has_changed = counts != self.submitted;
@@ -501,7 +503,8 @@ impl VmReconciler {
         step.map(|step| self.task(step))
     }
 
-    /// Returns `true` once when the task in flight should be cancelled.
+    /// Returns whether the caller should cancel the running task. Each cancellation is reported
+    /// only once.
     pub fn poll_abandon(&mut self) -> bool {
         let wanted = self.abandon == AbandonState::Wanted;
         if wanted {
@@ -640,12 +643,12 @@ impl VmReconciler {
         let is_up = self.state.is_up();
         let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
         match self.handover.goal(self.role(), goal) {
-            // If a VM that migrated here has lost its domain, never recreate it. The VM would be
-            // reported as stopped, and the migration source would then delete the only valid copy
-            // of its disks.
+            // The VM migrated to this host, but its domain has disappeared. Use the `Resume` goal,
+            // which never recreates a domain. A recreated VM would look like a successful
+            // migration, so the source would delete the only valid copy of the disks.
             VmGoal::Stop(_) | VmGoal::Restart(_) | VmGoal::Pause if is_missing => VmGoal::Resume,
-            // If the lease has run out, force the VM off first and determine the migration's
-            // outcome afterwards.
+            // The host's lease ran out during an outgoing migration. Force the VM off before
+            // checking whether the migration completed.
             VmGoal::Migrate if is_up && self.hold == Some(StopMode::Force) => goal,
             goal => goal,
         }
@@ -655,8 +658,8 @@ impl VmReconciler {
         let next = self.state.after(event);
         self.enter(next);
         self.on_since = (next == VmPhase::On).then(|| self.on_since.unwrap_or(now));
-        // When the VM is stopped because the control plane is unreachable, use the stop mode for
-        // that case instead of the mode of the user's last stop request.
+        // If losing the control plane caused this stop, take the stop mode from `hold`.
+        // `desired.stop_mode` applies only to stops that the user requested.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
         let grace_over = now + Duration::from(mode.grace());
         self.grace_until =
@@ -730,12 +733,13 @@ const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
         // migration outcome is journaled.
         VmPhase::Migrated | VmPhase::Confirming => return None,
         VmPhase::Removed if matches!(target, TargetState::Absent) => VmState::Absent,
-        // The VM's files can exist without a domain. Reporting `Absent` before they are removed
-        // would leak them.
+        // The domain is gone, but the VM's files may remain. Do not report `Absent` yet, or the
+        // control plane would drop the VM before its files are deleted.
         VmPhase::Absent if matches!(target, TargetState::Absent) => VmState::Stopped,
         VmPhase::Absent | VmPhase::Removed => VmState::Preparing,
         VmPhase::Preparing | VmPhase::Prepared | VmPhase::Defining => VmState::Preparing,
-        // A start in flight completes before the VM can be stopped.
+        // A stop was requested while the VM was starting. The VM will finish starting and then
+        // stop.
         VmPhase::Starting if matches!(target, TargetState::Stopped) => VmState::Stopping,
         VmPhase::Defined | VmPhase::Off | VmPhase::Starting | VmPhase::Removing => VmState::Stopped,
         VmPhase::On | VmPhase::Pausing => VmState::Running,

@@ -65,10 +65,12 @@ pub enum JoinMode {
     Rejoin,
 }
 
-/// Joins the cluster of `token`. An interrupted join can be retried and reuses the same key.
+/// Joins the cluster that issued `token`. An interrupted join can be retried and reuses the host's
+/// private key.
 ///
 /// # Errors
-/// If the token does not fit this host, no member accepts it, or the identity cannot be saved.
+/// If the token is not valid for this host, no control-plane member accepts it, or the host's
+/// identity cannot be saved.
 pub async fn join(
     config: &Config,
     token: &JoinToken,

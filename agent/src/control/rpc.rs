@@ -45,8 +45,9 @@ pub enum LoopQuery {
     Owns(VmId, oneshot::Sender<Option<bool>>),
 }
 
-/// Maximum concurrent libvirt calls that may hang on a guest or disk. libvirtd serves only five
-/// calls per client at once, and the other three are kept for VM lifecycle operations.
+/// Limit on concurrent libvirt calls that can hang on an unresponsive guest or disk. libvirtd
+/// serves five calls per client at once, so a limit of two leaves three for VM lifecycle
+/// operations.
 const SLOW_CALLS_MAX: usize = 2;
 /// How long an RPC waits while [`SLOW_CALLS_MAX`] slow hypervisor calls are running before it is
 /// rejected as busy.
@@ -203,8 +204,8 @@ impl RpcHandler {
             Err(blockers) => return Err(CallRejection::Rejected(blockers.join("; "))),
         };
         for disk in &mut spec.disks {
-            // Give the adopted disk a volume id, so that it is never recreated empty and survives
-            // deletion of the VM.
+            // Make each disk of the adopted domain a volume. Unlike ordinary disks, volumes survive
+            // deletion of the VM and are never replaced by an empty disk when missing.
             disk.volume = Some(VolumeId::from_uuid(Uuid::now_v7()));
         }
         let files = spec.disks.iter().zip(&domain.disks);

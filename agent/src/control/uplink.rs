@@ -326,8 +326,8 @@ async fn serve_host(
         });
     }
     inbound.close(id);
-    // RPCs that are still running may register an incoming migration, so clean up this session's
-    // migrations again after they end.
+    // Wait for the session's remaining RPCs, then drop its incoming migrations again. One of those
+    // RPCs may have registered a new migration.
     calls.close();
     calls.wait().await;
     inbound.close(id);

@@ -69,8 +69,8 @@ pub fn is_open(path: &Path) -> bool {
     matches!(result, Err(StorageError::Refused(text)) if indicates_open(&text))
 }
 
-/// Whether the disk, which may be in use or missing, contains snapshot `name`. Returns `None` if it
-/// cannot be read.
+/// Returns whether the disk contains the snapshot `name`, or `None` if the disk is unreadable. A
+/// missing disk has no snapshots. The check also works while a guest uses the disk.
 pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
     if !path.try_exists().ok()? {
         return Some(false);

@@ -2,11 +2,11 @@
 //!
 //! The agent normally stops these guests itself. But guests keep running if the agent or libvirtd
 //! hangs or dies, and another host would then start a second instance. The fencer depends only on
-//! the [`LeaseFile`], the clock and the process table. The agent accepts no lease while the fencer
-//! is down, so one of the two can always act.
+//! the [`LeaseFile`], the clock and the process table. If the fencer is down, the agent stops
+//! renewing the lease.
 //!
-//! With a watchdog device, the fencer feeds it only while a reset would still occur before any
-//! running guest's lease expires.
+//! An optional hardware watchdog resets the host if a guest cannot be killed. The fencer stops
+//! feeding the watchdog early enough for the reset to happen before that guest's lease expires.
 
 mod watchdog;
 
@@ -34,15 +34,16 @@ pub(crate) use watchdog::is_watchdog;
 
 /// Lock file that the fencer holds while it runs.
 const LOCK: &str = "fencer.lock";
-/// Interval at which the fencer reads the lease file. It must be shorter than the time between a
-/// VM's kill deadline and the expiry of the lease.
+/// Interval at which the fencer reads the lease file. VMs are due to be killed [`KILL_MARGIN`]
+/// before the lease expires, so the interval must be shorter than that margin.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs the fencer, which kills VMs before their lease expires, for the agent in `data_dir` until
-/// `stop` completes. Blocks while another fencer holds the lock file.
+/// Runs the fencer until `stop` completes. The fencer reads the lease file in `data_dir` and kills
+/// VMs before their lease expires. If another fencer is running, this function first waits for it
+/// to exit.
 ///
-/// While the fencer is letting the hardware watchdog expire, it delays its exit, because closing
-/// the device would postpone the host's reset.
+/// The fencer does not exit while it is waiting for the hardware watchdog to reset the host.
+/// Closing the watchdog device would restart its timer.
 ///
 /// # Errors
 /// If the lock or lease file cannot be opened, or the watchdog cannot be disarmed.
@@ -88,8 +89,8 @@ fn due(held: &LeaseRecord, at: Duration) -> BTreeSet<VmId> {
     held.protected.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
 }
 
-/// Whether the lease of every running lease-protected guest lasts until `reset`, the time at which
-/// the watchdog would reset the host.
+/// Returns whether it is safe to postpone the watchdog's host reset until `reset`. It is safe if no
+/// running guest's lease expires before then.
 fn may_live_until(pids_dir: &Path, held: &LeaseRecord, reset: Duration) -> bool {
     guests(pids_dir, &due(held, reset.saturating_sub(KILL_MARGIN))).next().is_none()
 }

@@ -40,8 +40,8 @@ pub struct ProtectedVm {
     pub id: VmId,
     /// The VM's name, stored only for debugging.
     pub name: Name,
-    /// Time since boot at which an existing VM began to require a lease. The VM's first lease
-    /// counts from that time.
+    /// When a spec change made the VM require a lease, measured from host boot. The VM gets a full
+    /// lease period from that time.
     pub since: Option<Millis>,
 }
 

@@ -17,9 +17,9 @@ pub struct DefinitionDigest(BTreeMap<String, Digest>);
 const METADATA: &str = "metadata";
 const DEVICES: &str = "devices";
 const LIVE: &str = "live ";
-/// Hot-pluggable device types, with the child element and attribute that identify a device. Devices
-/// without them are only counted. Other details are ignored because libvirt changes them at run
-/// time.
+/// Hot-pluggable device types, as `(device element, child element, attribute)`. The attribute
+/// identifies a device, such as a NIC by its MAC address. Only the number of devices and their
+/// identifiers are compared, because libvirt changes other details at run time.
 const PLUGGED: [(&str, &str, &str); 3] =
     [("disk", "target", "dev"), ("hostdev", "alias", "name"), ("interface", "mac", "address")];
 
@@ -44,8 +44,8 @@ impl DefinitionDigest {
         Ok(Self(digests.collect()))
     }
 
-    /// Adds digests of the vCPUs and hot-pluggable devices in the guest's live XML, or in the XML
-    /// that it will start from.
+    /// Adds digests of the vCPU count and the hot-pluggable devices in `xml`. Pass the live XML for
+    /// a running guest, or the persistent XML for a guest that is about to start.
     ///
     /// # Errors
     /// If `xml` is malformed.

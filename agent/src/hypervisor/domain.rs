@@ -78,7 +78,7 @@ pub struct DomainNic {
 /// The host network that a NIC attaches to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NicLink {
-    /// This host's default network, as resolved by the driver.
+    /// This host's default network. The hypervisor driver chooses the actual bridge or network.
     HostDefault,
     Bridge(LocalName),
     /// An Open vSwitch bridge.

@@ -1,9 +1,9 @@
-//! Converts the XML of an unmanaged domain to a VM spec, and lists the features that block
-//! adoption.
+//! Converts the XML of an unmanaged domain to a VM spec, so that NovaCron can adopt the domain.
 //!
-//! From its next start, an adopted VM has the hardware that `domain_xml` renders, so any feature
-//! that would be lost is a blocker, reported by its libvirt name. Only an explicit allowlist is
-//! ignored: devices that libvirt adds to every domain, and consoles that NovaCron replaces.
+//! At the VM's next start, its XML is regenerated from the spec. Features that the spec cannot
+//! express would be lost, so they prevent adoption and are reported by their libvirt names. The
+//! only exceptions are devices that libvirt adds to every domain, and consoles, which NovaCron
+//! replaces.
 
 use std::path::Path;
 
@@ -156,7 +156,8 @@ impl ImportedDomain {
         self.expect(device, disk, "type", &["file"]);
         let known = ["driver", "source", "target", "address", "alias", "serial", "backingStore"];
         self.allow(device, disk, &known);
-        // Children of `source` (encryption, slices, labels) are not supported.
+        // Reject a disk whose `source` element has children, such as encryption, slices or security
+        // labels.
         element(disk, "source").into_iter().for_each(|source| self.allow(device, source, &[]));
         if let Some(driver) = element(disk, "driver") {
             self.expect(device, driver, "type", &["qcow2"]);
@@ -178,8 +179,8 @@ impl ImportedDomain {
             Some("unsafe") => Some(DiskCache::Unsafe),
             other => self.refuse(device, "cache", other),
         };
-        // NovaCron exposes a disk's name as its serial number. Name the disk after its existing
-        // serial number, which the guest may rely on.
+        // The guest may rely on the disk's serial number. NovaCron derives serial numbers from disk
+        // names, so use the existing serial number as the name.
         let name: Option<Name> =
             self.parse(device, element(disk, "serial").map(text).or(Some(device)));
         let size = measure(Path::new(file));

@@ -404,9 +404,11 @@ impl CallError {
         matches!(self, Self::Libvirt(error) if error.code() == number.into())
     }
 
-    /// Classifies an error by how the caller should react. If libvirtd dies during a call, the
-    /// error code is arbitrary, so the connection is checked too. An RPC error on a live connection
-    /// means that libvirtd cannot reach another daemon, such as virtlogd.
+    /// Converts this error to the [`HypervisorError`] that tells the caller whether to retry.
+    ///
+    /// A dead libvirtd is detected by checking `connection`, because the error code is arbitrary in
+    /// that case. If the connection is alive, an RPC error means that libvirtd cannot reach another
+    /// daemon, such as virtlogd.
     fn classify(self, connection: &Connection) -> HypervisorError {
         let error = match self {
             Self::Refused(text) => return HypervisorError::Refused(text),

@@ -36,8 +36,8 @@ pub trait MigrationDriver: Send + Sync {
         route: &MigrationRoute,
     ) -> HypervisorResult<Duration>;
 
-    /// Returns the location of a migrating guest. Reports completion earlier than [`Self::send`],
-    /// which also waits for the libvirt daemons to disconnect.
+    /// Returns which host has the migrating guest. This method detects a completed migration before
+    /// [`Self::send`] returns, because `send` waits for the libvirt daemons to disconnect.
     fn guest_location(&self, vm: VmId) -> HypervisorResult<GuestLocation>;
 
     /// Returns a pidfd of the guest's QEMU process, which becomes readable when the process exits.
@@ -54,12 +54,14 @@ pub trait MigrationDriver: Send + Sync {
     /// Sets the maximum downtime of the migration.
     fn allow_downtime(&self, vm: VmId, downtime: Duration) -> HypervisorResult<()>;
 
-    /// Pauses a guest whose disk mirrors are about to start, if its QEMU could miss writes. Returns
-    /// the number of mirrors to wait for, or 0 if no pause is needed.
+    /// Pauses the guest if its QEMU version can miss disk writes while mirror jobs start. Returns
+    /// the number of mirror jobs that must start before the guest resumes, or 0 if the guest was
+    /// not paused.
     fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<usize>;
 
-    /// Resumes the guest if `mirrors` mirror jobs have started, and returns whether it did. Must be
-    /// called before the switchover.
+    /// Resumes a guest paused by [`Self::hold_for_mirrors`] if the number of started mirror jobs
+    /// has reached `mirrors`. Returns whether the guest was resumed. Must be called before the
+    /// switchover.
     fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> HypervisorResult<bool>;
 
     /// Returns the total bytes that the guest has written to its disks on this host.
@@ -104,8 +106,8 @@ pub enum GuestLocation {
 /// Sockets and path mappings for an outgoing migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MigrationRoute {
-    /// Directory of the tunnel sockets, named by [`MigrationSocket::as_str`]. It has the same path
-    /// on both hosts because libvirt passes one URI to both.
+    /// Directory of the tunnel sockets. [`MigrationSocket::as_str`] gives their file names. The
+    /// path is the same on both hosts, because libvirt uses the same socket URI on both.
     pub dir: PathBuf,
     /// Pairs of a path on the migration source and the corresponding path on the destination.
     pub path_map: Vec<(String, String)>,

@@ -120,8 +120,9 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Makes point-in-time copies of an active domain's disks. Each destination must be empty and
     /// have the same backing image as its source.
     ///
-    /// Returns the disks that no guest has open, which the caller copies as plain files. Stops once
-    /// `should_abort` returns true. With no disks, only aborts the mirror jobs of an earlier copy.
+    /// Disks that no guest has open are skipped and returned; the caller copies them as plain
+    /// files. Copying stops once `should_abort` returns true. Pass an empty disk list to only abort
+    /// the mirror jobs left by an earlier call.
     fn copy_disks(
         &self,
         _vm: VmId,

@@ -50,8 +50,11 @@ fn default_of(places: &[(String, String)]) -> Option<NicLink> {
 }
 
 /// Rewrites domain `xml` so that the NICs in `moves` attach to the migration destination's
-/// networks. Changes only NICs currently on `from`, this host's default network. Any other NIC in
-/// `moves` uses user-mode networking or has a network change that awaits a restart.
+/// networks.
+///
+/// `from` is this host's default network. A NIC that is not currently attached to `from` is left
+/// unchanged. That happens with user-mode networking, or if the NIC was reconfigured and the VM has
+/// not restarted yet.
 pub(crate) fn replug(
     xml: &str,
     from: &str,

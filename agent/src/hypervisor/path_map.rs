@@ -3,7 +3,8 @@
 
 use crate::hypervisor::xml::escape;
 
-/// Joins two lists of `(name, path)` into pairs of source and destination path.
+/// Matches the migration source's `(name, path)` entries with the destination's by name. Returns
+/// `(source path, destination path)` pairs.
 pub(crate) fn pair(
     ours: &[(String, String)],
     theirs: &[(String, String)],

@@ -18,8 +18,8 @@ use crate::blocking;
 
 /// Maximum concurrent hypervisor calls. A higher limit does not increase libvirt's throughput.
 const CALLS_MAX: usize = 4;
-/// Maximum number of hung hypervisor calls that are exempt from the concurrency limit. The number
-/// is bounded because each hung call occupies a thread.
+/// A hung hypervisor call stops counting towards [`CALLS_MAX`], but still occupies a thread. This
+/// constant limits the number of such extra threads.
 const HUNG_MAX: usize = 28;
 /// Default timeout of a hypervisor call; longer than the 30 s that libvirt itself waits for a busy
 /// domain.

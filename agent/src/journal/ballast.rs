@@ -1,8 +1,8 @@
 //! Disk space reserved so that the agent can still write its journal when the disk is full.
 //!
-//! Guests can fill a disk to its last block, and any action that frees space, such as deleting a
-//! VM, must be journaled first. The reserve is released in chunks because other writers may use a
-//! freed chunk before the journal does.
+//! Guests can fill the disk completely. Deleting a VM would free space, but the agent must journal
+//! the deletion first. Other processes may take the reserved space as soon as it is released, so
+//! the agent releases one chunk per write attempt.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -23,7 +23,7 @@ const LEN: u64 = 8 << 20;
 const PIECE_LEN: u64 = 512 << 10;
 
 impl Ballast {
-    /// Returns a handle to the ballast file in `dir`, which need not exist yet.
+    /// Returns a handle to the file that reserves disk space in `dir`. Does not create the file.
     pub fn of(dir: &Path) -> Self {
         Self { path: dir.join(FILE) }
     }
@@ -86,7 +86,8 @@ impl Ballast {
             );
         }
         file.set_len(held.saturating_sub(PIECE_LEN))?;
-        // Some file systems reuse freed blocks only after the truncation is committed.
+        // Fsync the truncated file, because some file systems do not make the freed blocks
+        // available until then.
         file.sync_all()?;
         Ok(held > 0)
     }

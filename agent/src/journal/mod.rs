@@ -195,8 +195,8 @@ impl JournalStore {
         Ok(())
     }
 
-    /// Builds an atomic sled write with the journal records that differ in `next`, and a new
-    /// journal header.
+    /// Builds the atomic sled batch that updates the journal to `next`. The batch contains the
+    /// changed records and a new header.
     fn batch(
         &self,
         next: &JournalState,

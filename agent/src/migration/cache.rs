@@ -76,8 +76,9 @@ pub(crate) struct CacheEntry {
     extension: Arc<CacheExtension>,
 }
 
-/// A cache entry being recorded from an outgoing migration. It is discarded unless [`Self::commit`]
-/// is called before the last clone and [`CacheWriter`] are dropped.
+/// A cache entry that is being recorded from an outgoing migration. Call [`Self::commit`] to keep
+/// it. Otherwise the entry is discarded once all its handles, including each [`CacheWriter`], are
+/// dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingEntry {
     batches_tx: SyncSender<StreamBatch>,
@@ -125,15 +126,15 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The migration cache leaves `1 / FREE_DIVISOR` of its file system free, or [`FREE_MAX`] if that
 /// is less.
 const FREE_DIVISOR: u64 = 10;
-/// Upper bound on the disk space that the migration cache must leave free; more than a fast disk
-/// can write between two free-space checks.
+/// Free disk space that the migration cache leaves on a large file system. Even a fast disk cannot
+/// fill this much between two free-space checks.
 const FREE_MAX: ByteCount = ByteCount::gib(8);
-/// Bytes by which a cache file grows between fsyncs and free-space checks. This is less than the
-/// writer thread's queue holds, and small enough not to delay other fsyncs during a migration's
-/// downtime.
+/// Each time a cache file grows by this many bytes, the writer thread fsyncs it and checks free
+/// space. The value is small to keep each fsync short. A long fsync could overflow the thread's
+/// queue, or delay other fsyncs during a migration's downtime.
 const GROWTH_BYTES: u64 = 16 << 20;
-/// Maximum bytes of pages in one cache entry, limited by the number of page hashes that its
-/// signature can hold.
+/// Maximum bytes of page data in one cache entry. An entry stores one hash per page, and can hold
+/// at most [`SIGNATURE_HASHES_MAX`] hashes.
 const PAGES_BYTES_MAX: u64 = (SIGNATURE_HASHES_MAX * PAGE_BYTES) as u64;
 /// Interval for asking the control plane which VMs in the migration cache were deleted. It is long
 /// because thousands of hosts may be asking after a maintenance window.
@@ -179,9 +180,11 @@ impl MigrationCache {
         Some(pending)
     }
 
-    /// Turns a disk of an aborted incoming migration into a cache entry, so that a retry sends only
-    /// the rest. Moves the first of `disks` that is on the cache's file system, and hashes it in
-    /// the background.
+    /// Caches a partly received disk after an incoming migration aborts, so that a retry need not
+    /// send the same data again.
+    ///
+    /// Only one disk is kept: the first in `disks` that is on the cache's file system. The file is
+    /// moved into the cache and hashed in the background.
     pub(crate) fn salvage(&self, vm: VmId, disks: &[PathBuf]) {
         if disks.is_empty() || self.bytes_max == ByteCount::ZERO {
             return;
@@ -306,8 +309,9 @@ impl MigrationCache {
         }
     }
 
-    /// Evicts the oldest entries until the cache fits its limit, and returns whether it does;
-    /// temporary files are never evicted. Fails if disk space is still low.
+    /// Evicts the oldest entries to enforce the cache's size limit. Returns `false` if the cache is
+    /// still too large, which can happen because temporary files are never evicted. Fails if free
+    /// disk space remains low.
     fn evict(&self) -> io::Result<bool> {
         let mut cached = Vec::new();
         let mut bytes = 0;
@@ -645,8 +649,8 @@ impl EntryBuilder {
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
-        // Extend the cache file now to the size that it may reach before the next check, including
-        // page hashes, so that eviction makes enough room.
+        // Eviction looks at file sizes, so extend the cache file before evicting. The new size
+        // covers the next `growth` bytes of pages and all page hashes.
         let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
         reserve(self.len + self.growth)?;
         if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
@@ -844,7 +848,7 @@ mod tests {
         cache_entry.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
         assert_eq!(end, [3; 9]);
         salvage(vm_id(2), 300);
-        // VM 1's cache entry is evicted, and VM 2's disk is truncated to fit in the cache.
+        // VM 2's disk is larger than the cache, so it is truncated and VM 1's entry is evicted.
         wait(|| cached(&migration_cache) == [vm_id(2)]);
     }
 

@@ -76,8 +76,8 @@ pub(crate) enum MigrationQuery {
     HandOver(oneshot::Sender<bool>),
 }
 
-/// How long the migration destination waits to become ready before it answers the source's request.
-/// The source times out after 10 s and retries.
+/// Maximum time that the migration destination delays its response to a prepare request while it is
+/// not ready. Must be shorter than the source's request timeout of 10 s.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the source's request for cached page hashes may wait while the VM's migration cache
 /// entry is still being written.
@@ -166,8 +166,8 @@ impl MigrationDestination {
                 unavailable(NOT_CACHED)
             }
             CallRequest::CacheExtension { vm, attempt } => {
-                // Hold only the subscription, not the cache entry: the hash stream ends only when
-                // the last handle to the entry is dropped.
+                // Do not hold a handle to the cache entry while sending its page hashes.
+                // `send_hashes` runs until all handles are dropped, so it would never return.
                 let hashes = self.cache_entry(from(vm, attempt)).map(|cached| cached.follow());
                 if let Some(hashes) = hashes {
                     let (_, writer) = call.open_channel(&CallResponse::Done).await?.split();
@@ -219,8 +219,8 @@ impl MigrationDestination {
         let default = self.resolve_links(nics).await.map_err(no_network)?;
         let mut paths = self.vms.migration_paths(vm, &self.images);
         paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
-        // The migration source repeats its prepare request if the response was lost. Keep the same
-        // cache entry, because the source may already have the entry's page hashes.
+        // This may be a repeated prepare request after a lost response. In that case reuse the
+        // cache entry that is already open, because the migration source may refer to its pages.
         let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
         let cache_entry = before.and_then(|before| before.cache_entry);
         let socket_dir = SocketDir::create(socket_dir)
@@ -230,8 +230,8 @@ impl MigrationDestination {
             .lock()
             .insert(vm, IncomingMigration { from, session_id, socket_dir, cache_entry, consumed });
         self.opened.notify_waiters();
-        // Ignore errors: marking the VM as arriving only lets a later attempt reuse the received
-        // disk data if this migration aborts.
+        // Mark the VM's disks as partly received, so that a retry can reuse their data if this
+        // migration aborts. This is only an optimization, so ignore errors.
         let _ = self.vms.mark_arriving(vm);
         Ok(DestinationStatus::Ready(paths))
     }

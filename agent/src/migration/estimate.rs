@@ -104,9 +104,9 @@ impl ConvergenceEstimator {
     /// the guest.
     pub(super) fn check_convergence(&mut self, progress: &MigrationProgress) -> Option<String> {
         let link = link(&self.session);
-        // Judge convergence only while the link is saturated, since otherwise it is not the
-        // bottleneck, and only in the first pre-copy iteration, since QEMU may throttle the guest
-        // afterwards.
+        // Skip the convergence check if the link is not saturated, because the link is then not the
+        // bottleneck. Also skip it after the first pre-copy iteration, because QEMU may already be
+        // throttling the guest.
         if self.is_non_convergent || link == Bitrate::ZERO || progress.rounds > 1 {
             self.saturated_since = None;
             return None;
@@ -127,7 +127,7 @@ impl ConvergenceEstimator {
         })
     }
 
-    /// Returns a status if the disk mirror lags so far behind the guest's writes that it should
+    /// Returns a [`MirrorLag`] if the disk mirror cannot keep up with the guest's writes and should
     /// switch to write-blocking mode.
     pub(super) async fn lag(
         &mut self,
@@ -158,8 +158,8 @@ fn sent(seen: &MigrationProgress) -> ByteCount {
     seen.disk_total.saturating_sub(seen.disk_left) + seen.memory_sent
 }
 
-/// Returns the migration's disk throughput before compression. It predicts the memory throughput,
-/// because memory and disk data compress similarly.
+/// Returns the migration's disk throughput, counting uncompressed data. This also serves as an
+/// estimate of memory throughput, because memory and disk data compress about equally well.
 fn disk_throughput(seen: &MigrationProgress) -> Bitrate {
     match seen.disk_total.saturating_sub(seen.disk_left) {
         ByteCount::ZERO => Bitrate::ZERO,
@@ -167,7 +167,8 @@ fn disk_throughput(seen: &MigrationProgress) -> Bitrate {
     }
 }
 
-/// Returns the link's bandwidth while it is saturated, or zero when it is unknown.
+/// Returns the link's measured bandwidth. Returns zero if no migration data is queued, because only
+/// a saturated link can be measured.
 fn link(session: &Session) -> Bitrate {
     let stats = session.stats();
     match stats.classes[TrafficClass::Migration as usize].queued_bytes {

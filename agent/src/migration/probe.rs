@@ -109,8 +109,9 @@ async fn probe_bandwidth(session: &Session) -> Result<Bitrate, String> {
     }
 }
 
-/// Returns an upper bound on bandwidth from the bytes delivered during the probe. The session's own
-/// estimate can spike when TCP releases data queued behind a lost packet.
+/// Returns the highest plausible bandwidth, given the bytes `delivered` during the probe. The
+/// result caps the transport's bandwidth estimate, which can spike when TCP delivers a burst of
+/// data after a retransmission.
 fn rate_max(delivered: ByteCount, rtt: Duration) -> Bitrate {
     delivered / PROBE_DURATION.saturating_sub(rtt * START_ROUND_TRIPS).max(PROBE_DURATION / 8)
 }

@@ -73,11 +73,11 @@ struct OutgoingMigration {
 
 /// Connection attempts before the destination counts as unreachable. Each takes up to 4 s.
 const DIALS: u32 = 3;
-/// How long the destination may keep rejecting the prepare request, for example before it receives
-/// its desired set.
+/// How long the migration source retries a rejected prepare request. The destination rejects the
+/// request until the control plane has told it about the migration.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between prepare requests to the migration destination. It can be short, because a
-/// destination that is not ready waits several seconds before it responds.
+/// Delay between prepare requests to the migration destination. A short delay causes no busy loop,
+/// because the destination holds each request for several seconds while it is not ready.
 const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Delay before each attempt to tell the migration destination that it owns the VM. If all attempts
 /// fail, the control plane transfers the ownership.
@@ -278,8 +278,8 @@ impl MigrationSource {
             workers.call_unlimited(move |it| it.migrations()?.send(vm, guest, &route)).await
         });
         let downtime = self.watch(vm, &mut sending, &tunnel, estimator, cancellation).await?;
-        // From here on the outcome is final: libvirt reports the domain as migrated, even after an
-        // agent crash.
+        // The migration has completed and cannot be undone. If the agent crashes now, it learns of
+        // the completion from libvirt after restarting.
         tunnel.handle_left();
         let since = Instant::now().checked_sub(downtime).unwrap_or_else(Instant::now);
         self.active.lock().entry(vm).or_default().sent = Some((tunnel.session.clone(), since));
@@ -292,7 +292,8 @@ impl MigrationSource {
         Ok(())
     }
 
-    /// Supervises a running migration and returns the downtime so far once the guest has left.
+    /// Supervises a running migration until the guest has moved to the destination. Returns how
+    /// long the guest has been paused at that point.
     async fn watch(
         &self,
         vm: VmId,
@@ -306,8 +307,8 @@ impl MigrationSource {
             self.begin_mirrors(vm, tunnel).await?;
             Ok(self.await_left(vm, tunnel).await)
         };
-        // Wait for the guest to leave in parallel with polling progress, because libvirt calls
-        // block for about 200 ms while libvirt reaps the QEMU process.
+        // Wait for completion concurrently with polling progress. A progress poll can block for
+        // about 200 ms while libvirt reaps the QEMU process, and must not delay the handover.
         tokio::select! {
             downtime = left => downtime,
             error = self.monitor_progress(vm, estimator, cancellation, &rejection) => Err(error),
@@ -318,8 +319,9 @@ impl MigrationSource {
         }
     }
 
-    /// Lets the migration's disk mirrors start, then its memory transfer. If this QEMU version
-    /// could miss guest writes while the mirrors start, pauses the guest for that time.
+    /// Opens the migration tunnel for disk data first, and then for memory. Some QEMU versions miss
+    /// guest writes while disk mirrors start. On those versions, the guest is paused until the
+    /// mirrors have started.
     async fn begin_mirrors(&self, vm: VmId, tunnel: &MigrationTunnel) -> HypervisorResult<()> {
         let started = Instant::now();
         tunnel.await_prepared().await;
@@ -378,9 +380,10 @@ impl MigrationSource {
         halted.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Polls migration progress and raises the downtime limit as pre-copy iterations accumulate.
-    /// Aborts the migration on `cancellation` or once `rejection` is set. Returns only if libvirt's
-    /// migration job disappears.
+    /// Polls migration progress, and allows more downtime as the number of pre-copy iterations
+    /// grows. Asks libvirt to abort if `cancellation` fires or `rejection` holds an error message.
+    /// Runs until the future is dropped, but returns an error if libvirt stops reporting a
+    /// migration job.
     async fn monitor_progress(
         &self,
         vm: VmId,
@@ -443,8 +446,8 @@ impl MigrationSource {
         Ok(())
     }
 
-    /// Asks the control plane whether heavy CPU throttling is allowed. Defaults to yes if no member
-    /// responds.
+    /// Asks the control plane whether the migration may heavily throttle the guest's vCPUs
+    /// (auto-converge). Returns `true` if the control plane is unreachable.
     async fn may_auto_converge(&self, vm: VmId) -> bool {
         for (_, session) in self.links.sessions() {
             let result =

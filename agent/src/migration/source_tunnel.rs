@@ -37,7 +37,7 @@ pub(super) struct MigrationTunnel {
     pub(super) session: Session,
     pub(super) route: MigrationRoute,
     forwarder: SocketForwarder,
-    /// Keeps the socket directory until the tunnel is dropped.
+    /// Guard that removes the socket directory when the tunnel is dropped.
     _socket_dir: SocketDir,
     _tunnels: JoinSet<()>,
 }
@@ -48,8 +48,9 @@ pub(super) struct MigrationTunnel {
 pub(super) enum TunnelStage {
     /// Only the libvirt control connection is forwarded.
     Negotiating,
-    /// The destination's libvirt has replied to the migration's Prepare call. The tunnel delays the
-    /// reply, because the source's libvirt starts the disk mirrors as soon as it arrives.
+    /// The destination's libvirt has replied to the migration's Prepare call, but the tunnel has
+    /// not forwarded the reply yet. This keeps the source's libvirt from starting the disk mirrors,
+    /// so the agent can pause the guest first.
     Prepared,
     /// Disk streams are forwarded. Memory is held back, so the switchover cannot happen yet.
     Disks,
@@ -73,19 +74,20 @@ struct SocketForwarder {
     known: watch::Receiver<Option<Arc<ChunkIndex>>>,
 }
 
-/// The migration destination's response that it has cached pages of the VM, with the still unread
-/// stream of their hashes.
+/// An unread response from the migration destination that lists the hashes of its cached pages for
+/// the VM.
 pub(super) struct CacheOffer {
     signature_len: usize,
     signature: Body,
 }
 
-/// Time allowed for receiving the hashes of the destination's cached pages; the guest keeps running
-/// meanwhile. This is enough for the largest hash list at 10 Mbit/s, a speed at which the cache
-/// saves hours.
+/// Timeout for receiving the hashes of the destination's cached pages. It allows for the largest
+/// hash list at 10 Mbit/s. The wait is worthwhile: the guest keeps running, and on such a slow link
+/// the cache saves hours.
 const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest list of cached page hashes, in bytes, that is read while the libvirt daemons negotiate
-/// the migration. It covers 256 MiB of pages. Larger lists are read before the migration starts.
+/// Size in bytes of the hashes for 256 MiB of cached pages. A larger hash list from the destination
+/// is read before the migration starts. Any other list is read in the background while libvirt sets
+/// up the migration.
 const SMALL_SIGNATURE_BYTES: usize = 512 << 10;
 
 impl MigrationTunnel {
@@ -133,7 +135,8 @@ impl MigrationTunnel {
         Ok(Self { session, route, forwarder, _socket_dir: socket_dir, _tunnels: tunnels })
     }
 
-    /// Waits for [`TunnelStage::Prepared`], which lasts until the caller enters the next stage.
+    /// Waits until the tunnel reaches [`TunnelStage::Prepared`]. The tunnel stays in that stage
+    /// until [`Self::enter`] is called.
     pub(super) async fn await_prepared(&self) {
         reached(&self.forwarder.stage, TunnelStage::Prepared).await;
     }
@@ -142,12 +145,13 @@ impl MigrationTunnel {
         self.forwarder.stage.send_replace(stage);
     }
 
-    /// Waits for the paused guest's QEMU `process` to exit, and returns whether the migration
-    /// completed. This detects completion about 200 ms before libvirt reports it.
+    /// Waits for the source QEMU `process` to exit after the switchover, and returns whether the
+    /// migration is known to have completed. This detects completion about 200 ms before libvirt
+    /// reports it.
     ///
-    /// The migration counts as completed only if the destination has the whole guest and the
-    /// connection between the libvirt daemons is intact. Otherwise libvirt may have resumed the
-    /// guest on this host.
+    /// The exit alone is not proof: libvirt may have aborted the migration and resumed the guest
+    /// before QEMU died. The destination must therefore also confirm that it has the whole guest,
+    /// and the two libvirt daemons must still be connected.
     pub(super) async fn await_end(&self, vm: VmId, process: OwnedFd) -> bool {
         let request = CallRequest::AwaitTransfer { vm, attempt: self.forwarder.attempt };
         let arrived = self.session.call(TrafficClass::Command, &request);
@@ -301,7 +305,8 @@ impl SocketForwarder {
         }
     }
 
-    /// Receives the count of memory bytes that the destination's QEMU has consumed from `socket`.
+    /// Receives flow-control updates for the memory stream on `socket`. Each update is the total
+    /// number of bytes that the destination's QEMU has read.
     async fn receive_consumed(self, socket: MigrationSocket, consumed_tx: watch::Sender<u64>) {
         let Self { vm, attempt, .. } = self;
         let request = match socket {

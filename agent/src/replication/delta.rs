@@ -43,9 +43,9 @@ impl DeltaBase for FileBase {
     }
 }
 
-/// Computes the block hashes (signature) of the file at `path`, against which a new version of
-/// `len` bytes will be delta-encoded. The signature is empty if `path` is `None`. Fails once
-/// `is_wanted` returns false.
+/// Computes the block hashes (signature) of the file at `path`. The sender uses them to
+/// delta-encode the file's next version, whose size is `len`. The signature is empty if `path` is
+/// `None`. Aborts with an error if `is_wanted` returns false.
 pub(super) fn sign(
     path: Option<&Path>,
     len: ByteCount,
@@ -102,7 +102,7 @@ pub(super) fn encode(
             let parts = sender.handle_encoded(coded, began.elapsed());
             let began = Instant::now();
             parts.into_iter().try_for_each(&mut put)?;
-            // If sending did not block, the link is faster than it has been measured to be.
+            // If sending did not block, the link has spare capacity, so raise the speed estimate.
             bytes_per_s = match began.elapsed() < UNBLOCKED_SEND_MAX {
                 true => (bytes_per_s * GROWTH).min(BYTES_PER_S_MAX),
                 false => measured_rate().max(BYTES_PER_S_MIN),

@@ -75,8 +75,8 @@ enum ReplicationError {
     Failed(String),
 }
 
-/// Delay between attempts to abort the disk copies of a previous agent process while the hypervisor
-/// is unreachable.
+/// At startup, the agent aborts disk copy jobs left by its previous process. This is the retry
+/// delay if the hypervisor is unreachable.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time allowed for the replica host to receive its desired set and scan its files.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -100,8 +100,7 @@ const DRAFT: &str = "draft";
 const PART: &str = "part";
 /// Maximum received chunks queued for the disk writer.
 const PIECES_MAX: usize = 16;
-/// Error message for a host that sends a replica which this host's desired set does not expect from
-/// it.
+/// Error message for a sender that is not authorized to replicate the VM to this host.
 const UNEXPECTED: &str = "no replica of this VM is expected from this host";
 /// Interval for checking that the desired set still allows an incoming replica transfer.
 const EXPECTED_POLL: Duration = Duration::from_secs(1);
@@ -312,8 +311,9 @@ impl ReplicaStore {
         self.try_lock(vm, |_| true).ok_or_else(busy)
     }
 
-    /// Whether `host` may send replicas of `vm`. Long transfers poll this so that they abort early,
-    /// because they hold the replica lock that a failover needs.
+    /// Whether `host` may send replicas of `vm`. A running transfer checks this periodically and
+    /// aborts if the permission is withdrawn. Otherwise the transfer would keep the replica locked
+    /// and block a failover.
     fn expects(&self, host: HostId, vm: VmId) -> bool {
         self.state.lock().wanted.get(&vm) == Some(&Some(host))
     }
@@ -502,13 +502,12 @@ impl StoreState {
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()
     }
 
-    /// Returns the VMs whose replicas this host should store but whose replica manifests have not
-    /// been read yet.
+    /// Returns the VMs whose replicas are assigned to this host but not yet loaded from disk.
     fn unloaded(&self) -> Vec<VmId> {
         self.wanted.keys().filter(|vm| !self.loaded.contains(vm)).copied().collect()
     }
 
-    /// Forgets VMs that have no replica here and need none.
+    /// Removes a VM from `loaded` if this host neither stores nor is assigned a replica of it.
     fn forget_gone(&mut self) {
         let Self { loaded, manifests: manifest, wanted, .. } = self;
         loaded.retain(|vm| manifest.contains_key(vm) || wanted.contains_key(vm));

@@ -11,7 +11,8 @@ use crate::blocking;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
 
-/// Responds to `request`, applying a local override if it changes a VM's target state.
+/// Responds to an admin socket `request`. A request such as start or stop locally overrides the
+/// target state that the control plane set for the VM.
 pub(super) fn handle(
     core: &mut HostReconciler,
     files: &VmFiles,
@@ -34,8 +35,9 @@ pub(super) fn handle(
         }
         LocalRequest::Resume { vm } => match find(core, &vm) {
             Some(vm) if vm.state != VmState::Paused => refuse(&vm),
-            // The VM's target state is already `Running`, so the hypervisor paused the guest.
-            // Resume it directly, without a local override.
+            // The guest is paused although its target state is `Running`, so NovaCron did not
+            // request the pause. The target state needs no change; just tell the hypervisor to
+            // resume the guest.
             Some(vm) if vm.target == TargetState::Running => {
                 return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
                     hypervisor.resume(vm)
@@ -104,7 +106,7 @@ fn call_hypervisor(
 /// Returns the reason why `vm` cannot be reset or resumed directly right now.
 fn direct_call_blocker(core: &HostReconciler, vm: &LocalVm) -> Option<String> {
     let (name, target) = (&vm.name, vm.target);
-    // During a migration the other host may be running this guest.
+    // Refuse during a migration, because the guest may be running on the other host.
     if !core.vms().any(|(it, _)| it.id == vm.id && it.migration_role.is_resident()) {
         return Some(format!("{name} is migrating between hosts; retry afterwards"));
     }

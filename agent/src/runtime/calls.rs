@@ -1,8 +1,8 @@
 //! Hypervisor calls made by the event loop.
 //!
-//! Every call sends exactly one result back to the event loop, even if it hangs. A host-level call
-//! that times out marks the hypervisor as unreachable; a VM task that times out affects only that
-//! VM.
+//! Every call sends exactly one result back to the event loop. If the call hangs, that result is a
+//! timeout. A timeout of a host-wide call, such as listing domains, marks the hypervisor as
+//! unreachable. A timeout of a call for one VM affects only that VM.
 
 use std::time::Duration;
 
@@ -116,13 +116,14 @@ impl HypervisorCalls {
         });
     }
 
-    /// Runs a drift check and sends [`LoopInput::Compared`].
+    /// Checks the VM's domain for changes made outside NovaCron. Sends the result to the event loop
+    /// as [`LoopInput::Compared`].
     pub(super) fn compare(&self, vm: VmId, compare: impl DriverCall<Vec<String>>) {
         self.query(compare, move |changes| LoopInput::Compared { vm, changes });
     }
 
-    /// Runs `call` outside the reconciler and passes the result to `then`. The reconciler sees the
-    /// effect through libvirt events.
+    /// Runs a hypervisor `call` that the reconciler did not request, and passes the result to
+    /// `then`. The reconciler learns of any state change through libvirt events.
     pub(super) fn call_then(
         &self,
         call: impl DriverCall<()>,
@@ -132,8 +133,8 @@ impl HypervisorCalls {
         tokio::spawn(async move { then(workers.call(call).await) });
     }
 
-    /// Runs the hypervisor call `task` for a VM and, if it succeeds, runs the slow file operation
-    /// `rest` without a timeout.
+    /// Runs two steps for a VM. The first is the hypervisor call `task`. If it succeeds, the file
+    /// operation `rest` follows, with no timeout because it can be slow.
     pub(super) fn task_then(
         &self,
         vm: VmId,
@@ -178,7 +179,7 @@ impl HypervisorCalls {
     }
 }
 
-/// Whether a hypervisor call was started, or skipped because the same call is still running.
+/// Result of trying to start a hypervisor call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallStatus {
     Started,

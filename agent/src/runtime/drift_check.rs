@@ -1,5 +1,6 @@
-//! Detects domain changes made outside NovaCron. The agent records a digest whenever it changes a
-//! domain, and compares against it later.
+//! Detects drift: changes made to a libvirt domain outside NovaCron. Whenever the agent itself
+//! changes a domain, it saves a digest of the domain XML. A drift check compares the current XML
+//! with that digest.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use novacron_protocol::VmId;
 use crate::hypervisor::{DefinitionDigest, Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
 
-/// VMs waiting for a drift check.
+/// VMs waiting to be checked for changes made outside NovaCron.
 #[derive(Debug, Default)]
 pub(super) struct DriftCheckQueue {
     wanted: BTreeSet<VmId>,
@@ -17,18 +18,20 @@ pub(super) struct DriftCheckQueue {
     last: Option<VmId>,
 }
 
-/// Number of VMs checked for external changes per hypervisor poll. At this rate, checking a
-/// thousand VMs takes about an hour.
+/// Number of VMs checked for changes made outside NovaCron each time the agent polls the
+/// hypervisor. Checking a thousand VMs takes about an hour.
 const CHECKS_PER_POLL: usize = 4;
 
 impl DriftCheckQueue {
-    /// Queues a drift check for a VM whose domain the hypervisor reported as changed.
+    /// Queues `vm` to be checked for changes made outside NovaCron. Called when the hypervisor
+    /// reports a change to its domain.
     pub(super) fn push(&mut self, vm: VmId) {
         self.wanted.insert(vm);
     }
 
-    /// Queues drift checks for the next few of the sorted `vms`, in round-robin order. Periodic
-    /// checks are needed because libvirt does not report every change.
+    /// Queues the next few `vms`, in round-robin order, to be checked for changes made outside
+    /// NovaCron. `vms` must be sorted. Periodic checks are needed because libvirt does not report
+    /// every change.
     pub(super) fn handle_poll(&mut self, vms: &[VmId]) {
         let next = vms.partition_point(|vm| Some(*vm) <= self.last);
         let batch = vms[next..].iter().chain(&vms[..next]).take(CHECKS_PER_POLL);
@@ -46,10 +49,11 @@ impl DriftCheckQueue {
 /// Whether a running guest has finished applying the hardware changes that the agent requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LiveState {
-    /// The guest has applied all requested hardware changes, or will at its next start.
+    /// No hardware change is in progress. Each requested change is either complete or deferred to
+    /// the guest's next start.
     Settled,
-    /// The guest may still complete a disk or vCPU unplug that the agent requested, which must not
-    /// count as an external change.
+    /// The guest may still be unplugging a disk or vCPU at the agent's request. The resulting
+    /// change to the domain must not be reported as made outside NovaCron.
     Lagging,
 }
 
@@ -71,8 +75,9 @@ pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest
     }
 }
 
-/// Returns the names of the domain XML elements that differ from the recorded definition. If none
-/// is recorded, as after a migration, records the current definition and reports no changes.
+/// Returns the names of the domain XML elements that changed since the agent last saved a digest of
+/// the XML. A VM may have no saved digest, for example after a migration. In that case, saves one
+/// and reports no changes.
 pub(super) fn changes(
     vms: &VmFiles,
     hypervisor: &dyn Hypervisor,

@@ -132,8 +132,8 @@ impl Agent {
             LoopInput::Persisted(result) => {
                 result?;
                 self.core.handle_persisted(now);
-                // Tell the fencer process which VMs need a lease before acting on the new desired
-                // set.
+                // The fencer process kills certain VMs if the host's lease expires. Update its list
+                // of those VMs before acting on the new desired state.
                 self.lease.sync_protected(&self.core).map_err(lease_file_error)?;
             }
             LoopInput::Observed(Ok(domains)) => {
@@ -167,7 +167,7 @@ impl Agent {
             }
             LoopInput::Counters(counters) => self.handle_counters(now, counters, uplink),
             LoopInput::InventoryRefresh(networks, disk_space) => {
-                // Keep the previous networks while the hypervisor is unreachable.
+                // If the hypervisor could not list its networks, keep the previous list.
                 if let (Ok(networks), Some(host_info)) = (networks, &mut self.host_info) {
                     host_info.networks = networks;
                 }
@@ -204,8 +204,8 @@ impl Agent {
             MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);
                 if taken && !self.core.is_settled(vm) {
-                    // Delay the response to the migration source until the received guest has been
-                    // resumed or stopped.
+                    // The migrated guest has yet to be resumed or stopped on this host. Respond to
+                    // the source host once that is done.
                     self.handovers.insert(vm, response_tx);
                 } else {
                     let _ = response_tx.send(taken);
@@ -258,7 +258,8 @@ impl Agent {
         }
     }
 
-    /// Starts a metrics sample. Only host metrics are sent while the hypervisor is unresponsive.
+    /// Starts collecting host and VM metrics. If the hypervisor is unresponsive, sends the host
+    /// metrics alone.
     fn begin_sample(&mut self, uplink: &Uplink) {
         let is_ready = self.core.hypervisor() == HypervisorHealth::Ready;
         if !is_ready || self.executor.calls.count() == CallStatus::AlreadyRunning {
@@ -283,7 +284,8 @@ impl Agent {
         self.send_sample(counters, uplink);
     }
 
-    /// Sends host metrics, and VM rates computed from `counters`, to one member.
+    /// Sends host and VM metrics to one control-plane member. The VM metrics are computed from the
+    /// cumulative `counters`.
     fn send_sample(&mut self, mut counters: BTreeMap<VmId, VmCounters>, uplink: &Uplink) {
         let now = clock::since_boot();
         counters.retain(|vm, _| self.core.owns(*vm));
@@ -302,8 +304,8 @@ impl Agent {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
                 self.failures.remove(&member);
                 uplink.serve(member, session, self.executor.outbound.clone());
-                // Fill in this host's address if it is unknown. The address comes from the route to
-                // the control plane, which may not have existed before this connection.
+                // This host derives its own address from its route to the control plane. That route
+                // exists now, so fill in the address if it is still unknown.
                 if let Some(inventory) = &mut self.inventory {
                     inventory.address = inventory.address.or_else(|| {
                         own_address(self.members.list())
@@ -327,7 +329,8 @@ impl Agent {
                     tracing::error!(%member, "{text}");
                 }
                 self.core.handle_removed(clock::since_boot());
-                // A removed host must not keep cached guest memory.
+                // This host is no longer in the cluster, so delete the guest data that it cached
+                // from past migrations.
                 let migration_cache = self.migration_cache.clone();
                 blocking::detach(move || migration_cache.clear());
             }
@@ -370,8 +373,8 @@ impl Agent {
                 }
             }
             ToAgent::Members(members) => {
-                // A follower's member list may be stale, so accept the list only from the leader
-                // when one is known.
+                // If the leader is known, ignore member lists sent by followers, because they may
+                // be stale.
                 if self.reporter.leader().is_some_and(|leader| leader != from) {
                     return;
                 }
@@ -380,7 +383,8 @@ impl Agent {
             ToAgent::Desired(signed) => self.handle_desired(from, signed),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
-                // Ignore an acknowledgement of a heartbeat sent before a reboot.
+                // Times count from boot, so a send time in the future means that the heartbeat was
+                // sent before a reboot. Ignore its acknowledgement.
                 if sent > now {
                     return;
                 }
@@ -418,7 +422,8 @@ impl Agent {
         }
     }
 
-    /// Returns this host's desired set and state, for the control plane's resync after a restore.
+    /// Returns this host's inventory and the desired and actual state of its VMs. The control plane
+    /// uses them to catch up after it is restored from a backup.
     fn host_state(&self) -> Option<Box<HostState>> {
         let (desired, states) = self.core.resync_state()?;
         let (inventory, desired) = (self.inventory.clone()?, desired.clone());
@@ -473,9 +478,9 @@ impl Agent {
     fn run_upkeep(&mut self) {
         self.describe();
         self.executor.collect(self.core.files_in_use());
-        // For VMs that are not migrating, remove migration leftovers: a cache entry that was
-        // written only after the VM had migrated back, and the incoming-migration marker that
-        // remains if the control plane completed the migration.
+        // Clean up after finished migrations to this host. A VM's migration cache entry is left
+        // over if it was written only after the VM had returned here. The file that marks an
+        // incoming migration is left over if the control plane declared the migration complete.
         let home =
             self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
         let (home, migration_cache, files) =

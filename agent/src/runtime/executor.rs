@@ -33,7 +33,7 @@ pub(super) struct Executor {
     pub(super) outbound: MigrationSource,
     copier: DiskCopier,
     replica_store: ReplicaStore,
-    /// Cancellation tokens of running prepare and migration tasks.
+    /// Tokens for cancelling the tasks that are currently preparing a VM's disks or migrating a VM.
     in_flight: BTreeMap<VmId, CancellationToken>,
 }
 
@@ -60,8 +60,8 @@ impl Executor {
         }
     }
 
-    /// Starts `action`. `signatures` supplies the signature of a desired set that is to be
-    /// journaled.
+    /// Starts `action`. If the action writes new desired state to the journal, that state's
+    /// signature is taken from `signatures`.
     pub(super) fn perform(&mut self, action: HostAction, signatures: &mut SignatureVerifier) {
         match action {
             HostAction::WriteJournal(change) => {
@@ -111,7 +111,8 @@ impl Executor {
                 self.calls.task(vm, move |hypervisor| {
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
-                        // The spec's disks may have changed since the VM was prepared.
+                        // Disks may have been added to or removed from the spec since the VM's
+                        // files were created.
                         vms.release_detached(&desired)?;
                         vms.make_new_disks(&desired)?;
                     }
@@ -160,7 +161,7 @@ impl Executor {
         }
     }
 
-    /// Starts a drift check of `vm`.
+    /// Starts checking the domain of `vm` for changes made outside NovaCron.
     pub(super) fn compare(&self, vm: VmId) {
         if self.needs_images {
             let vms = self.vms.clone();
@@ -181,14 +182,16 @@ impl Executor {
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
                         vms.make_new_disks(&desired)?;
-                        // Record that the guest's devices are about to change, so that the changes
-                        // are not reported as drift if the agent exits partway.
+                        // Record that the guest's devices are about to change. Otherwise, if the
+                        // agent exits during the update, it would later report its own changes as
+                        // made outside NovaCron.
                         drift_check::record(&vms, hypervisor, vm, LiveState::Lagging);
                     }
                     let adjusted = hypervisor.adjust(&spec);
                     if complete && adjusted.is_ok() {
-                        // Ignore errors: without the recorded spec revision, the guest merely
-                        // appears to have an outdated spec after a snapshot revert.
+                        // Store the spec's revision number in the domain, so that snapshots include
+                        // it. A failure is harmless: after a revert to such a snapshot, the guest
+                        // only appears to run an older spec.
                         let _ = hypervisor.record_revision(&spec);
                     }
                     if !has_files {
@@ -255,8 +258,8 @@ impl Executor {
     }
 }
 
-/// Downloads a VM's images and creates its disks. Only the download is cancellable, because
-/// abandoned disk work would race with the VM's next task.
+/// Downloads a VM's images and creates its disks. Only the download can be cancelled. Disk creation
+/// would continue in the background and race with the VM's next task.
 async fn prepare(
     vms: &VmFiles,
     images: &ImageStore,

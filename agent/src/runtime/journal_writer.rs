@@ -23,8 +23,8 @@ pub(super) struct JournalWriter {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Interval between journal write attempts on a full disk, once the agent's reserved space is used
-/// up.
+/// Interval between attempts to write the journal on a full disk. The agent first frees the disk
+/// space that it reserved for this case, and waits only if that is not enough.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
 
 impl JournalWriter {
@@ -39,7 +39,8 @@ impl JournalWriter {
         Ok(Self { changes_tx: Some(changes_tx), thread: Some(thread) })
     }
 
-    /// Queues `change` for writing. `signed` is the signed form of its desired set, if any.
+    /// Queues `change` for writing to the journal. If `change` contains new desired state, `signed`
+    /// is that state with the control plane's signature.
     pub(super) fn persist(&self, change: JournalUpdate, signed: Option<SignedDesiredSet>) {
         let changes_tx = self.changes_tx.as_ref().expect("the sender exists until drop");
         changes_tx.send((change, signed)).expect("the writer thread outlives the event loop");
@@ -86,8 +87,8 @@ fn reopen_with_space(
     drop(journal);
     let mut may_fit = Ballast::of(&dir).release_chunk();
     loop {
-        // No journal update is queued while a write is pending, so this receive acts as a sleep
-        // that ends early if the agent shuts down.
+        // Use `recv_timeout` as a sleep that ends early when the agent shuts down. It cannot
+        // consume a journal update, because none is sent until the current write completes.
         if !may_fit && changes_rx.recv_timeout(DISK_FULL_RETRY) != Err(RecvTimeoutError::Timeout) {
             return None;
         }

@@ -1,4 +1,5 @@
-//! Tracks the host's lease. The lease file is updated before the reconciler acts on a renewal.
+//! Tracks the host's lease, which is renewed when the control plane acknowledges a heartbeat. The
+//! lease file is updated before the reconciler learns of a renewal.
 
 use std::io;
 use std::time::Duration;
@@ -10,11 +11,13 @@ use crate::config::Config;
 use crate::fencing::daemon::FencerHandle;
 use crate::fencing::lease_file::{LeaseFile, ProtectedVm};
 
-/// Keeps the fencer's lease file up to date.
+/// Keeps the lease file up to date. A separate process, the fencer, reads this file and kills the
+/// listed VMs if the host's lease expires.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     file: LeaseFile,
-    /// Handle to the fencer process; `None` for simulated guests, which have no processes to kill.
+    /// Handle to the fencer, the process that kills VMs when the host's lease expires. `None` if
+    /// the guests are simulated.
     fencer: Option<FencerHandle>,
     /// Send time of the latest acknowledged heartbeat.
     renewed_at: Option<Duration>,
@@ -43,7 +46,7 @@ impl LeaseHolder {
         self.renewed_at
     }
 
-    /// Writes the list of VMs that need a lease, if it changed.
+    /// Updates the lease file's list of VMs that may run only while this host holds a lease.
     pub(super) fn sync_protected(&mut self, core: &HostReconciler) -> io::Result<()> {
         let protected = core.protected().map(|(vm, since)| ProtectedVm {
             id: vm.id,
@@ -58,8 +61,9 @@ impl LeaseHolder {
         Ok(())
     }
 
-    /// Renews the lease from the heartbeat sent at `sent`, and returns whether that succeeded.
-    /// Renewal requires a running fencer, which stops the VMs if the agent hangs.
+    /// Renews the host's lease, counting from the heartbeat's send time `sent`. Returns whether the
+    /// renewal succeeded. It fails unless the fencer process is running, because that process must
+    /// stop the VMs if the agent hangs.
     pub(super) fn renew(&mut self, sent: Duration) -> bool {
         let renewed = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running).and_then(
             |is_running| {

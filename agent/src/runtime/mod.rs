@@ -1,8 +1,9 @@
 //! The running agent: one event loop that owns the reconciler and dispatches its actions.
 //!
-//! Control-plane messages, link events and timers feed the loop. Hypervisor calls, image downloads
-//! and journal writes run elsewhere and report back as inputs, so the loop never blocks. VMs keep
-//! running when the control plane is unreachable and when the agent restarts.
+//! The loop handles control-plane messages, connection events and timers. It never blocks:
+//! hypervisor calls, image downloads and journal writes run in the background and send their
+//! results to the loop. VMs keep running when the control plane is unreachable and when the agent
+//! restarts.
 
 mod admin_requests;
 pub mod admin_socket;
@@ -159,7 +160,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     if let Some(renewed_at) = lease.renewed_at() {
         core.handle_lease(clock::since_boot(), renewed_at);
     }
-    // The previous agent process may have exited between writing the journal and the lease file.
+    // Bring the lease file in line with the journal. The previous agent process may have exited
+    // after writing only the journal.
     lease.sync_protected(&core).map_err(lease_file_error)?;
     tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
     let storage_pools = Arc::clone(files.dirs());
@@ -235,7 +237,8 @@ struct Agent {
     link: Option<CappedLink>,
     /// The inventory to report; `None` until host information is available.
     inventory: Option<HostInventory>,
-    /// Whether host information has been requested and the request has not failed.
+    /// Whether the hypervisor has been asked for host information. Reset if the request fails, so
+    /// that it is repeated.
     described: bool,
     /// The latest host information from the hypervisor.
     host_info: Option<HostInfo>,
@@ -248,8 +251,8 @@ struct Agent {
     drift_checks: DriftCheckQueue,
     migration_cache: MigrationCache,
     members: MembersFile,
-    /// Pending responses to migration sources that have handed a VM over to this host. Each is sent
-    /// once the guest has resumed.
+    /// Response channels of incoming migrations whose source host is waiting for this host to
+    /// resume the guest.
     handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
     queries_rx: mpsc::Receiver<LoopQuery>,
     migrations_rx: mpsc::Receiver<MigrationRequest>,

@@ -1,5 +1,5 @@
-//! Connects replication to the event loop: derives jobs from the desired set and collects replica
-//! status for the leader.
+//! Connects disk replication to the event loop. Determines which VMs this host must replicate, and
+//! collects the status of replicas for the leader.
 
 use novacron_agent_core::HostReconciler;
 use novacron_agent_core::vm::transition::VmPhase;
@@ -13,13 +13,14 @@ use crate::replication::{
 };
 use crate::watched;
 
-/// The event loop's handle to the replicator and the replica store.
+/// The event loop's interface to disk replication, both to and from other hosts.
 pub(super) struct ReplicationTracker {
     replica_store: ReplicaStore,
     jobs_tx: watch::Sender<ReplicationJobs>,
     replicas_rx: watch::Receiver<ReplicaTimes>,
     errors_rx: watch::Receiver<ReplicationErrors>,
-    /// Value of [`HostReconciler::report_version`] when the replication jobs were last recomputed.
+    /// Value of the change counter [`HostReconciler::report_version`] when the replication jobs
+    /// were last computed.
     version: Option<u64>,
     generation: Option<Generation>,
     observed: Vec<ObservedReplica>,
@@ -44,8 +45,8 @@ impl ReplicationTracker {
         }
     }
 
-    /// Passes changes of the desired set to the replicator and the replica store, and returns the
-    /// replica status to report to the leader.
+    /// Updates outgoing and incoming disk replication to match this host's desired state. Returns
+    /// the replica status to report to the leader.
     pub(super) fn sync(&mut self, core: &HostReconciler) -> &[ObservedReplica] {
         let desired = core.desired();
         let is_new = self.generation != Some(desired.generation);
@@ -82,7 +83,8 @@ impl ReplicationTracker {
     }
 }
 
-/// Returns the replication job for `replica` if its VM is on this host and its disks are ready.
+/// Returns the job that sends a VM's disks to the host that stores `replica`. Returns `None` unless
+/// the VM is on this host and its disks are ready.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
     let ReplicationSide::Sender { to, address } = replica.side else { return None };
     let (vm, state) = core.vm(replica.vm)?;

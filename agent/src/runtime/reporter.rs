@@ -1,8 +1,8 @@
-//! Reports this host's inventory, VM states and replicas to the leader.
+//! Reports this host's inventory, VM states and replica status to the leader.
 //!
-//! A new leader or session receives all three; afterwards each is sent only when it changes. A
-//! message that does not fit the send queue is retried on the next iteration. A report lists every
-//! VM, so reports are rate-limited in proportion to the number of VMs.
+//! All three are sent after a leader change or a reconnection. Afterwards, each is sent only when
+//! it changes. If the send queue is full, the next event loop iteration retries. A VM state report
+//! lists every VM, so hosts with more VMs wait longer between reports.
 
 use std::future::pending;
 use std::time::Duration;
@@ -35,8 +35,8 @@ struct ReportedState {
     inventory: Option<HostInventory>,
     report: Option<HostReport>,
     replicas: Option<Vec<ObservedReplica>>,
-    /// Value of [`HostReconciler::report_version`] when the VM states were last checked for changes
-    /// to report.
+    /// Value of the change counter [`HostReconciler::report_version`] when the VM states were last
+    /// compared with those sent to the leader.
     version: Option<u64>,
     /// Earliest time at which the rate limit allows the next VM status report to the leader.
     next_report_at: Instant,
@@ -44,8 +44,8 @@ struct ReportedState {
     is_due: bool,
 }
 
-/// Time that each VM adds to the minimum interval between status reports to the leader: ten VMs
-/// give 1 ms, a thousand give 100 ms.
+/// The minimum interval between status reports to the leader is this value times the number of VMs:
+/// 1 ms for ten VMs, 100 ms for a thousand.
 const DELAY_PER_VM: Duration = Duration::from_micros(100);
 
 impl Reporter {

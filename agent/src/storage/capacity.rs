@@ -22,8 +22,8 @@ use crate::storage::layout::VmFiles;
 /// Disk capacity changes up to this size are not reported, because each report costs a Raft log
 /// entry. The disk space reserved for the host OS absorbs the inaccuracy.
 const CHANGE_MIN: ByteCount = ByteCount::gib(1);
-/// On small disks, a capacity change is reported once it exceeds `1 / CHANGE_DIVISOR` of the
-/// capacity, even if it is below [`CHANGE_MIN`].
+/// Lowers the threshold for reporting capacity changes on small disks. The threshold is the smaller
+/// of [`CHANGE_MIN`] and `capacity / CHANGE_DIVISOR`.
 const CHANGE_DIVISOR: u64 = 100;
 
 /// Disk capacity available to VMs on this host.
@@ -34,8 +34,8 @@ pub struct DiskCapacity {
     pub pools: BTreeMap<Name, PoolCapacity>,
 }
 
-/// Measures disk capacity on demand. If a file system hangs, for example one that holds an adopted
-/// domain's disk, the previous measurement is used.
+/// Measures disk capacity on demand. Falls back to the previous measurement if any file system that
+/// holds a VM disk hangs.
 #[derive(Debug, Clone)]
 pub struct DiskGauge {
     files: VmFiles,
@@ -51,8 +51,9 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl DiskGauge {
-    /// Creates a capacity gauge for the file systems of `files`. The `migration_cache` directory
-    /// counts as free space, because the cache is evicted when VMs need the space.
+    /// Creates a gauge that measures the capacity of the VM storage `files`. Space used by the
+    /// `migration_cache` directory counts as free, because the cache is evicted when VMs need the
+    /// space.
     pub fn new(files: VmFiles, migration_cache: PathBuf) -> Self {
         Self { files, migration_cache, latest: Arc::default(), is_measuring: Arc::default() }
     }
@@ -106,7 +107,8 @@ fn measure(files: &VmFiles, migration_cache: &Path) -> io::Result<DiskCapacity> 
     Ok(DiskCapacity { disk, pools: rooms })
 }
 
-/// Numbers file systems by device: `own` is 0, and the others follow in order of appearance.
+/// Maps each device ID in `devices` to a file system number. The device `own` gets 0. Other devices
+/// get 1, 2, ... in order of first appearance.
 fn numbered(own: u64, devices: impl Iterator<Item = u64>) -> Vec<u32> {
     let mut known = vec![own];
     let number = |device| {
@@ -131,14 +133,14 @@ fn capacity_of<'a>(dirs: impl Iterator<Item = &'a Path>) -> io::Result<ByteCount
 
 fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
     let mut sum = 0;
-    // VM disks and volumes are one directory below `vms`, and replicas are two directories below.
+    // Search two levels: VM disks and volumes are in `vms/*/`, and replicas are in `vms/*/*/`.
     for dir in entries(vms)? {
         let files = entries(&dir).unwrap_or_default();
         let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
         for file in files.into_iter().chain(deeper) {
             if file.extension().is_some_and(|ending| ending == "qcow2") {
-                // Internal snapshots can grow a file beyond its virtual size, and that excess is
-                // not allocatable.
+                // Count at most the disk's virtual size. Internal snapshots can make the file
+                // larger, but the scheduler cannot give that extra space to VMs.
                 let seen = qemu_img::size_of(&file).unwrap_or_default();
                 sum += allocated_bytes(&file).min(seen.0);
             }

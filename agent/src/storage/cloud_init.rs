@@ -8,8 +8,8 @@ mod iso9660;
 use novacron_protocol::Digest;
 use novacron_protocol::vm::{CloudInit, DesiredVm};
 
-/// Whether `vm` needs a cloud-init seed image. Only a VM with neither a boot disk nor cloud-init
-/// settings needs none.
+/// Whether `vm` needs a cloud-init seed image. It does if it has a boot disk or any cloud-init
+/// settings.
 pub fn is_needed(vm: &DesiredVm) -> bool {
     vm.boot_disk().is_some() || vm.spec.cloud_init != CloudInit::default()
 }

@@ -149,8 +149,8 @@ impl DiskCopier {
         }
     }
 
-    /// Aborts replication copies left by a previous agent process, whose mirror jobs may still be
-    /// running.
+    /// Aborts the disk copies that a previous agent process started for replication. QEMU may still
+    /// be running their mirror jobs.
     pub(crate) fn abort_stale_copies(&self) -> HypervisorResult<()> {
         for vm in self.vms.left_outgoing() {
             let _claim = self.hold(vm);
@@ -227,17 +227,18 @@ impl DiskCopier {
         whole.map(|()| TaskOutcome::Done)
     }
 
-    /// Aborts the mirror jobs on `source` and deletes the partial clone `vm`. The clone's
-    /// in-progress marker file is removed last, so a failed cleanup, which may leave `source`
-    /// paused, is retried.
+    /// Aborts the disk mirror jobs of VM `source` and deletes its partial clone `vm`.
+    ///
+    /// A failed cleanup may leave `source` paused, so it must be retried. The file that marks the
+    /// clone as unfinished triggers the retry, and is therefore removed last.
     fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
         self.vms.remove(vm)
     }
 
-    /// Performs the disk `copies` from VM `source`, and returns the point in time that they
-    /// capture.
+    /// Copies the disks of VM `source` as listed in `copies`. Returns the time at which the source
+    /// disks had the copied content.
     fn fill(
         &self,
         copies: &[DiskCopy],

@@ -82,8 +82,8 @@ const CHUNKS_AHEAD: usize = 4;
 /// Generous allowance for zstd's overhead: a header, and 3 bytes per 128 KiB of incompressible
 /// data.
 const STORED_SLACK_BYTES: usize = 64 << 10;
-/// Log2 of the largest zstd window accepted in a blob: 16 MiB, twice the window that zstd's
-/// highest ordinary level uses.
+/// Log2 of the largest zstd window accepted in a blob. The limit of 16 MiB is twice the largest
+/// window that zstd uses without `--ultra`.
 const WINDOW_LOG_MAX: u32 = 24;
 const PARTIAL: &str = "partial";
 

@@ -44,7 +44,8 @@ pub struct VmFiles {
 /// reach it, because virtlogd rotates at 2 MiB.
 const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
 const DISK: &str = "disk.qcow2";
-/// Suffix of the volume name that a root disk gets when it outlives its VM.
+/// A root disk that is kept after its VM is deleted becomes a volume. The volume's name ends with
+/// this suffix.
 const ROOT: &str = "root";
 const SEED: &str = "seed.iso";
 /// File name of the UEFI variable store.
@@ -56,11 +57,11 @@ const COPYING: &str = "copying";
 const ADOPTED: &str = "adopted";
 
 impl VmFiles {
-    /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. `data_dir` records which
-    /// directories are in use.
+    /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. The list of previously used
+    /// storage directories is read from `data_dir`.
     ///
     /// # Errors
-    /// If `dir` cannot be created or that record cannot be read.
+    /// If `dir` cannot be created or that list cannot be read.
     pub fn open(data_dir: &Path, dir: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
         make_dir(&dir)?;
         let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
@@ -192,10 +193,11 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Lists the disk copies needed to clone `source` as `vm`; empty if `vm` already has disks.
+    /// Lists the disk copies needed to make `vm` a clone of `source`. The list is empty if `vm`
+    /// already has disks.
     ///
     /// # Errors
-    /// If the source, one of its disks or a pool is missing.
+    /// If the source VM, one of its disks or a storage pool is missing.
     pub fn copies(
         &self,
         vm: &DesiredVm,
@@ -282,8 +284,8 @@ impl VmFiles {
         })
     }
 
-    /// Returns the disks of an aborted incoming migration that will be deleted with `vm`, largest
-    /// first.
+    /// Returns the partial disks left by an aborted migration of `vm` to this host, largest first.
+    /// Omits disks that are kept when the VM is deleted.
     pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
         if !self.is_arriving(vm.id) || vm.retention == DiskRetention::All {
             return Vec::new();
@@ -310,8 +312,8 @@ impl VmFiles {
         own.into_iter().chain(pools).collect()
     }
 
-    /// Creates the missing data disks of `vm`. Existing disks may be open and are left to the
-    /// hypervisor.
+    /// Creates the missing data disks of `vm`. Does not modify existing disks, because the guest
+    /// may have them open.
     ///
     /// # Errors
     /// If a pool or volume is unavailable, or a disk cannot be created.
@@ -330,19 +332,22 @@ impl VmFiles {
         let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
         make_dir(&self.dir_of(vm.id, pool)?).map_err(disk)?;
         if path.is_symlink() && !path.exists() {
-            // The adopted disk's file system may not be mounted yet.
+            // The symlink points to a disk outside NovaCron's storage, whose file system may not be
+            // mounted yet. Return a retryable error.
             let text =
                 format!("disk {} is missing: {}", data.name, resolve_symlink(path).display());
             return Err(StorageError::Unavailable(text));
         }
-        // An incoming migration fills an empty disk instead of using a local volume.
+        // Do not attach a local volume if the VM is migrating to this host. The migration copies
+        // the data into an empty disk.
         let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
         if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
             self.volumes.attach(volume, pool, &path)?;
         }
         let sized = qemu_img::ensure_empty(&path, data.size);
         match fs::read_link(&path) {
-            // An adopted disk may be in a directory that the agent cannot write to.
+            // The symlink points to a disk outside NovaCron's storage, where the agent may lack
+            // write permission.
             Ok(file) => sized.map_err(|error| {
                 let (file, size) = (file.display(), data.size.0);
                 let text = format!("{error}; resize it manually: qemu-img resize {file} {size}");
@@ -363,7 +368,8 @@ impl VmFiles {
         files::replace(&dir.join(format!("{vm}.xml")), definition.as_bytes(), files::Fsync::Yes)
     }
 
-    /// Symlinks the `(name, file)` disks of a domain being adopted into the directory of `vm`.
+    /// Creates a symlink in the directory of `vm` for each `(name, file)` in `disks`. Used when
+    /// NovaCron adopts (takes over) an existing libvirt domain.
     ///
     /// # Errors
     /// If a file is already managed by NovaCron, or the links cannot be created.
@@ -380,8 +386,8 @@ impl VmFiles {
                 let text = format!("a VM with the same id already has a disk {name}");
                 return Err(StorageError::Refused(text));
             };
-            // Keep symlinks that already point to the right disk: an earlier adoption attempt may
-            // have succeeded, so the VM may depend on them.
+            // Keep symlinks that already point to the right disk. An earlier attempt to take over
+            // this domain may have succeeded, so the VM may be using them.
             if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
                 fs::remove_file(path).map_err(disk)?;
             }
@@ -396,8 +402,8 @@ impl VmFiles {
         linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(disk)
     }
 
-    /// Returns the path on this host and on the migration destination of each disk that `vm`
-    /// inherited from an adopted libvirt domain.
+    /// Returns (local path, path on the migration destination) for each symlinked disk of `vm`.
+    /// Disks are symlinked when NovaCron takes over an existing libvirt domain.
     ///
     /// # Errors
     /// If a pool is unavailable.
@@ -418,11 +424,11 @@ impl VmFiles {
         Ok(linked_disk_paths)
     }
 
-    /// Turns data disks that are no longer in the VM's spec into detached volumes.
+    /// Turns data disks that were removed from the VM's spec into standalone volumes.
     ///
     /// # Errors
-    /// If the guest still has such a disk open. The disk's name stays reserved until the guest
-    /// closes it.
+    /// If the guest still has such a disk open. The disk's name cannot be reused until the guest
+    /// closes the disk.
     pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
         let mut in_use = Vec::new();
         for (pool, name, path) in self.detached(vm)? {
@@ -464,8 +470,9 @@ impl VmFiles {
         Ok(disks)
     }
 
-    /// Turns the disks that outlive `vm` into volumes. The VM must be off. A disk that is not in
-    /// the spec is always retained, because it was detached and has no other copy.
+    /// Turns the disks that must survive the deletion of `vm` into standalone volumes. The VM must
+    /// be off. A disk that was removed from the spec always survives, because detaching a disk must
+    /// not destroy its data.
     ///
     /// # Errors
     /// If a pool is unavailable, or a disk cannot be flattened or moved.
@@ -575,7 +582,7 @@ impl VmFiles {
     }
 }
 
-/// The pools that the spec of `vm` has disks in.
+/// Returns the storage pools named in the spec of `vm`.
 fn pools_in(vm: &DesiredVm) -> BTreeSet<&Name> {
     let data = vm.spec.disks.iter().map(|disk| &disk.pool);
     data.chain([&vm.spec.root.pool]).flatten().collect()

@@ -1,7 +1,9 @@
 //! Storage pool directories and their mount state.
 //!
-//! An unmounted directory looks empty, and VMs would get new, empty disks in it. Each directory
-//! therefore gets a marker on first use, and the agent's data directory lists the marked ones.
+//! A mount point looks empty while its file system is unmounted, so the agent could mistakenly
+//! create blank VM disks there. To prevent this, the agent creates a `.novacron` marker in each
+//! storage directory on first use. It also keeps a list of these directories. A listed directory
+//! without its marker counts as unmounted.
 //!
 //! A network file system can also hang, blocking every thread that touches it. The marker is
 //! therefore checked on a separate thread with a timeout, so a hang affects only the VMs in that
@@ -75,7 +77,8 @@ impl StoragePools {
         Ok(dirs)
     }
 
-    /// Returns the directory for all VM files except disks in pools.
+    /// Returns the default storage directory. It holds all VM files except disks assigned to a
+    /// storage pool.
     pub fn default_dir(&self) -> &Path {
         &self.default_dir
     }
@@ -101,8 +104,8 @@ impl StoragePools {
         iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
     }
 
-    /// Whether the storage directory `dir` is usable: it contains the `.novacron` mount marker, or
-    /// has never been used.
+    /// Whether the storage directory `dir` is mounted, as shown by the `.novacron` marker in it. A
+    /// directory that was never used has no marker yet and is assumed to be mounted.
     pub fn is_mounted(&self, dir: &Path) -> bool {
         match self.check_marker(dir) {
             MountState::Marked => true,
@@ -177,8 +180,8 @@ impl StoragePools {
             false => MountState::Unmarked,
         };
         if dir == self.default_dir {
-            // Check the default storage directory without a timeout thread: the agent cannot work
-            // if it hangs, and most VMs use no other directory.
+            // Check the default storage directory directly, which saves spawning a thread for most
+            // VMs. A timeout would not help, because the agent cannot work if this directory hangs.
             return mount_state(dir);
         }
         let seen = self.probe(dir, mount_state);
@@ -215,8 +218,9 @@ impl StoragePools {
         }
         response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
             let mut hung = self.hung.lock();
-            // The probe thread may have finished just after the timeout. Check for its result under
-            // the lock, or the path could be marked as hung with no thread left to clear the mark.
+            // The probe thread removes the path from `hung` when it finishes. It may have finished
+            // just after the timeout, so check for its result again under the lock. Otherwise the
+            // path could stay in `hung` forever.
             response_rx.try_recv().ok().or_else(|| {
                 if hung.insert(path.to_owned()) {
                     let path = path.display();

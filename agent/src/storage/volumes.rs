@@ -1,7 +1,8 @@
-//! Detached disks, stored as `volumes/<id>.<name>.qcow2` in each storage directory.
+//! Volumes: disks that belong to no VM, stored as `volumes/<id>.<name>.qcow2` in each storage
+//! directory.
 //!
-//! A disk becomes a volume when it is detached or outlives its VM, and is attached again by id.
-//! Both steps are atomic renames within one file system.
+//! A disk becomes a volume when it is detached, or kept after its VM is deleted. A VM can later
+//! attach the volume by its id. Detaching and attaching are atomic renames within one file system.
 
 use std::fs;
 use std::io;
@@ -52,8 +53,8 @@ impl VolumeStore {
         self.listed.subscribe()
     }
 
-    /// Turns the disk at `path` in `pool` into a volume named after its VM and disk. Ignores the
-    /// volume limit, so that no disk is lost.
+    /// Turns the disk at `path` in `pool` into a standalone volume named `<vm>-<disk>`. Succeeds
+    /// even if the host already has the maximum number of volumes, so that the disk is not lost.
     pub(crate) fn detach(
         &self,
         path: &Path,
@@ -193,7 +194,7 @@ impl VolumeStore {
     }
 }
 
-/// Id and name of a volume from its file's name.
+/// Parses a volume's id and name from its file name.
 fn parse(file: &str) -> Option<(VolumeId, Name)> {
     let (id, name) = file.strip_suffix(ENDING)?.split_once('.')?;
     Some((id.parse().ok()?, name.parse().ok()?))

@@ -58,7 +58,8 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     assert!(sent < 6_000, "a manifest, a block of 4 KiB and a few references: {sent} bytes");
 }
 
-/// Stores an image with a single kernel file on the member.
+/// Adds an image to the fake control-plane member. The image's only file is a kernel with the given
+/// `content`.
 fn import(member: &Member, content: &[u8]) -> ImageBoot {
     let chunk = ImageChunk { digest: Digest::of(content), len: content.len() as u32 };
     let size = ByteCount(content.len() as u64);

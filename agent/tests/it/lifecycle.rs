@@ -187,7 +187,8 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
             _ => None,
         })
         .await;
-    // Allow the agent one status report per 10 ms, plus three sent before all VMs existed.
+    // With 100 VMs, the agent sends at most one status report per 10 ms. Allow three more for the
+    // time before it had all 100.
     let most = began.elapsed().as_millis() / 10 + 3;
     assert!(reports.get() <= most, "{} reports, not {most}", reports.get());
     running.stop();

@@ -143,7 +143,8 @@ impl Agent {
         timeout(WAIT_LIMIT, received).await.expect("timed out waiting for a message from the agent")
     }
 
-    /// Waits for a host report of `generation` whose first VM satisfies `wanted`.
+    /// Waits for a host report in which the desired-state version is `generation` and the first VM
+    /// satisfies `wanted`.
     pub(crate) async fn report(
         &self,
         generation: u64,

@@ -98,7 +98,8 @@ async fn only_vms_with_disks_in_a_pool_that_hangs_wait_for_it() {
     std::fs::remove_dir(&nfs).unwrap();
     std::fs::rename(there, nfs).unwrap();
     while let Err(error) = vms.record_bases(&remote).await {
-        // The pool counts as hung until the thread that blocked on the old mount returns, so retry.
+        // Retry, because a thread may still be blocked on the old mount. The pool counts as hung
+        // until that thread finishes.
         assert!(error.to_string().contains("does not respond"), "{error}");
     }
     vms.remove(remote.id).unwrap();

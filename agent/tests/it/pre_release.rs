@@ -1,4 +1,4 @@
-//! The agent's handling of data directories written by pre-release builds.
+//! Tests that the agent rejects data directories written by pre-release builds.
 
 use std::fs;
 use std::process::Command;
@@ -10,7 +10,7 @@ fn pre_release_data_directory_is_rejected_and_left_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = crate::agent::config(dir.path(), "test:///default").data_dir;
     let mut members = record::encode(1, &0_u8).unwrap();
-    // Pre-release records start with this magic byte.
+    // Pre-release builds wrote this magic byte at the start of each stored record.
     members[0] = 0xAC;
     fs::create_dir(&data_dir).unwrap();
     fs::write(data_dir.join("members.bin"), &members).unwrap();

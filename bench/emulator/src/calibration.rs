@@ -26,11 +26,12 @@ pub struct CalibrationCase {
 #[derive(Debug, Clone, Copy)]
 pub struct CalibrationResult {
     pub configured: CalibrationCase,
-    /// Rate on the wire in 10^6 bit/s, including lost packets.
+    /// Measured link rate in 10^6 bit/s. Includes packets that were transmitted and then lost.
     pub mbps: f64,
-    /// Median RTT, excluding serialization time.
+    /// Median RTT, excluding the time needed to transmit the packets at the link rate.
     pub rtt: Duration,
-    /// Median loopback RTT, already subtracted from `rtt`.
+    /// Median RTT over loopback, which estimates the measurement overhead. It has already been
+    /// subtracted from `rtt`.
     pub loopback_rtt: Duration,
     pub loss_percent: f64,
     /// Binomial standard deviation of `loss_percent` for the number of packets sent.
@@ -132,9 +133,11 @@ impl CalibrationResult {
         if error == 0.0 { 0.0 } else { error / self.loss_percent_deviation }
     }
 
-    /// Whether the measured rate, RTT and loss match the configuration within the relative error
-    /// `share`. Loss also passes within 4 standard deviations; a limit of 3 would fail by chance
-    /// across the 36 lossy calibration cases.
+    /// Whether the measured rate, RTT and loss match the configuration. `share` is the allowed
+    /// relative error.
+    ///
+    /// Loss is random, so it is also accepted within 4 standard deviations of the configured value.
+    /// With a limit of 3, one of the 36 calibration cases with loss would too often fail by chance.
     pub fn is_within(&self, share: f64) -> bool {
         let loss_error = self.loss_percent - self.configured.loss_percent;
         self.rate_error().abs() <= share
@@ -145,8 +148,8 @@ impl CalibrationResult {
     }
 }
 
-/// Measures the loss rate in percent. Sends `10,000 / loss` packets, which gives a relative
-/// standard deviation of 1 %.
+/// Measures the loss rate in percent. Sends enough packets to lose about 10,000, so that the result
+/// has a relative standard deviation of 1 %.
 ///
 /// # Errors
 /// If the link cannot be created or a probe socket fails.

@@ -1,4 +1,4 @@
-//! One direction of the emulated link: link model, middlebox and statistics.
+//! One direction of the emulated link: its link model, firewall, NAT and statistics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +26,8 @@ impl Direction {
     }
 }
 
-/// Packet counters and delivery timing for one direction. If `late_1ms` grows during a measurement,
-/// the result reflects machine load instead of the link.
+/// Packet counters and delivery timing for one direction of the link. If `late_1ms` grows during a
+/// measurement, the machine was overloaded and the measurement is unreliable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TrafficStats {
     pub link: Counters,
@@ -45,12 +45,13 @@ pub struct TrafficStats {
     pub late_100us: u64,
     pub late_1ms: u64,
     pub lateness_max: Duration,
-    /// Signed sum of delivery lateness over all packets; early delivery is negative.
+    /// Sum of actual minus scheduled delivery time over all packets. Early packets reduce the sum.
     pub lateness_us: i64,
     /// Number of reads from the TUN device. With GSO, one read can return many packets.
     pub reads: u64,
     pub writes: u64,
-    /// CPU time of this direction's thread, including the receiver's network stack.
+    /// CPU time of the thread that forwards packets in this direction. Includes the kernel's
+    /// receive processing, which runs on that thread.
     pub cpu: Duration,
 }
 
@@ -128,6 +129,6 @@ impl DirectionState {
     }
 }
 
-/// Maximum writes to the outgoing TUN device before the incoming one is read again; about 1 ms of
-/// work.
+/// Maximum consecutive writes to the outgoing TUN device, which take about 1 ms in total. The
+/// forwarding thread then reads the incoming device again.
 const RUNS_MAX: usize = 256;

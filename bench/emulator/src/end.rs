@@ -103,11 +103,11 @@ impl LinkEnd {
         })
     }
 
-    /// Moves the calling thread into this namespace permanently, for example a runtime worker.
+    /// Permanently moves the calling thread, such as a Tokio worker, into this namespace.
     ///
     /// # Errors
-    /// If `setns` fails, or on the main thread, whose child processes would be killed with the
-    /// namespace.
+    /// If `setns` fails or the caller is the main thread. The main thread's child processes would
+    /// inherit the namespace and be killed when it is removed.
     pub fn join_thread(&self) -> Result<()> {
         let is_main = rustix::thread::gettid() == rustix::process::getpid();
         ensure!(!is_main, "the main thread cannot move to an end of a link");

@@ -1,8 +1,9 @@
-//! Frames read from a TUN device: one IPv4 packet, or a GSO batch that shares its headers.
+//! Frames read from a TUN device. A frame is one IPv4 packet, or a GSO batch of packets with one
+//! set of headers.
 //!
-//! The link model sees each packet at its wire size ([`Frame::packet_bytes`]) without copying it.
-//! Packets of a frame that are due together are delivered as one [`PacketRun`], like receive
-//! offload on a NIC.
+//! The link model schedules each packet separately. It needs only the size
+//! ([`Frame::packet_bytes`]), so no data is copied. Packets of a frame that arrive at the same time
+//! are delivered as one [`PacketRun`], like receive offload on a NIC.
 
 use std::io::IoSlice;
 use std::net::Ipv4Addr;
@@ -15,7 +16,8 @@ use crate::checksum;
 pub(crate) struct Frame {
     /// Frame contents, starting at the IPv4 header.
     bytes: Box<[u8]>,
-    /// Length of the IPv4 and transport headers, or of the whole packet if it is not segmented.
+    /// For a GSO batch, the length of the IPv4 and transport headers. For a single packet, its
+    /// whole length.
     header_bytes: usize,
     /// Payload length of every segment but the last, or 0 if the frame is not segmented.
     segment_bytes: usize,

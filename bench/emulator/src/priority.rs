@@ -1,8 +1,10 @@
 //! Real-time scheduling for the emulator's forwarding and measurement threads.
 //!
-//! At a load average of 13 on two cores, 10 % of packets were over 1 ms late at nice -20, and none
-//! with `SCHED_FIFO`. Measurement threads run just below the forwarding threads' priority, so that
-//! machine load does not distort their results.
+//! A nice value is not enough on a busy machine. In a test on two cores with a load average of 13,
+//! nice -20 left 10 % of packets over 1 ms late. With `SCHED_FIFO`, no packet was that late.
+//!
+//! Measurement threads also get real-time priority, so that machine load does not distort their
+//! results. Their priority is just below that of the forwarding threads.
 
 use std::num::NonZeroU64;
 
@@ -19,7 +21,7 @@ pub(crate) enum ThreadPriority {
 /// back to a nice value if real-time scheduling is not permitted.
 pub(crate) fn raise(class: ThreadPriority) -> i32 {
     let id = rustix::thread::gettid().as_raw_nonzero().get();
-    // Mid-range priorities leave room for the kernel's real-time threads.
+    // Use mid-range priorities, so that more urgent kernel threads can still preempt the emulator.
     let (priority, nice) = match class {
         ThreadPriority::Link => ("50", -20),
         ThreadPriority::Probe => ("40", -15),

@@ -1,7 +1,7 @@
 //! Probes that measure the emulated link through ordinary kernel sockets.
 //!
-//! Senders use no congestion control, or the kernel's, so only the link is measured. Both ends are
-//! threads of one process and share a clock.
+//! The probes use plain UDP or kernel TCP, so the results do not depend on NovaCron's transport.
+//! Sender and receiver are threads of one process and share a clock.
 
 pub mod datagrams;
 pub mod round_trips;

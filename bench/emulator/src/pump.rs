@@ -1,9 +1,12 @@
 //! Thread that forwards one direction's packets between the TUN devices.
 //!
-//! Each iteration reads new frames, writes the packets that are due, and sleeps until the next
-//! packet is due or arrives. Busy-waiting would starve the endpoints on two cores. Instead, the
-//! thread shortens each sleep by its average wakeup latency and sends packets slightly early. The
-//! timing errors cancel out, and closely spaced packets share a system call.
+//! Each iteration reads new frames and writes the packets whose delay has elapsed. The thread then
+//! sleeps until the next delivery time or the next incoming frame. It does not busy-wait, because
+//! that would starve the programs under test on a two-core machine.
+//!
+//! A sleeping thread wakes late, so each sleep is shortened by the average wakeup latency. Packets
+//! may also be written slightly early. This offsets late deliveries on average and lets closely
+//! spaced packets share a system call.
 
 use std::fs;
 use std::io;
@@ -169,7 +172,7 @@ impl Forwarder {
         };
         let (writes, mut refused) = (self.runs.len() as u64, 0);
         for run in self.runs.drain(..) {
-            // Writes to a device that is down fail; count those packets as refused.
+            // The write fails if the TUN device is down. Count those packets as refused.
             if run.write(|parts| self.to.send(parts)).is_err() {
                 refused += u64::from(run.packets());
             }
@@ -182,7 +185,8 @@ impl Forwarder {
         Ok(next_due)
     }
 
-    /// Sleeps until `next_due`, a packet arrives or the thread is woken.
+    /// Sleeps until the time `next_due`. Returns early if a packet arrives or another thread wakes
+    /// this one.
     fn sleep(&mut self, next_due: Option<Duration>) {
         let now = self.shared.now();
         let pause = next_due.map(|due| due.saturating_sub(now + self.wake_delay));
@@ -203,8 +207,9 @@ impl Forwarder {
             let _ = rustix::io::read(&self.shared.wakeup, &mut [0; 8]);
         }
         let woken = self.shared.now();
-        // A packet that woke this thread arrived slightly earlier. Backdate its arrival by the
-        // average timer wakeup latency, but not to before the sleep began.
+        // Waking up takes time, so the packet arrived before `woken`. Estimate its arrival time by
+        // subtracting the average wakeup latency. The estimate must not precede the start of the
+        // sleep.
         self.arrival_time = (ready > 0).then(|| woken.saturating_sub(self.wake_delay).max(now));
         if let Some(pause) = pause
             && ready == 0

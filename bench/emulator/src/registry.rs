@@ -66,7 +66,7 @@ pub fn guard_against_interrupts() -> Result<()> {
     Ok(())
 }
 
-/// Removes the namespaces of every link of this program.
+/// Removes the network namespaces of all emulated links that this process created.
 pub fn take_down() {
     let names = live().clone();
     remove(&names);

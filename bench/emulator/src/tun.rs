@@ -84,7 +84,8 @@ const DEVICE: &str = "/dev/net/tun";
 // From linux/if_tun.h: `_IOW('T', 202, int)` and `_IOW('T', 208, unsigned int)`.
 const TUNSETIFF: ioctl::Opcode = 0x4004_54ca;
 const TUNSETOFFLOAD: ioctl::Opcode = 0x4004_54d0;
-/// `IFF_TUN | IFF_NO_PI | IFF_VNET_HDR`: IP packets, behind a virtio-net header only.
+/// `IFF_TUN | IFF_NO_PI | IFF_VNET_HDR`: the device carries IP packets, each with a virtio-net
+/// header as its only prefix.
 const FLAGS: u16 = 0x0001 | 0x1000 | 0x4000;
 /// `TUN_F_CSUM | TUN_F_TSO4 | TUN_F_USO4 | TUN_F_USO6`. The kernel requires both USO flags
 /// together.

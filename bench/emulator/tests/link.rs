@@ -17,8 +17,8 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 const NO_PACKETS: [u8; 0] = [];
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether the calling test should continue in this process. False if the test is skipped or has
-/// already been rerun under sudo.
+/// Whether the calling test should continue in this process. The test needs root. Without root,
+/// this function reruns it in a child process under sudo, or skips it, and returns false.
 fn runs_here() -> bool {
     if !Path::new("/dev/net/tun").exists() {
         eprintln!("skipped: /dev/net/tun is missing");

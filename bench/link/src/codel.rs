@@ -12,7 +12,7 @@ pub(crate) enum DequeueAction {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CoDel {
-    /// Time at which queueing delay will have exceeded the target for a full interval.
+    /// Time at which CoDel may start dropping if the queueing delay stays above its target.
     first_above: Option<Duration>,
     drop_next: Duration,
     is_dropping: bool,

@@ -13,16 +13,16 @@ pub struct LinkConfig {
     pub rate: Rate,
     /// One-way propagation delay.
     pub delay: Duration,
-    /// Maximum extra delay, drawn uniformly every 10 ms to model a shared medium. Jitter does not
-    /// reorder packets.
+    /// Maximum random extra delay. To model a shared medium, a new delay is drawn from a uniform
+    /// distribution every 10 ms. Jitter does not reorder packets.
     pub jitter: Duration,
     pub loss: Loss,
     pub reorder: Reorder,
     /// Probability that a packet is delivered twice, the second right behind the first.
     pub duplicate: f64,
     pub queue: Queue,
-    /// Periods on the link's clock in which all transmitted packets are lost. To queue packets
-    /// instead, use a rate of 0.
+    /// Periods in which all transmitted packets are lost, measured from the link's creation. For an
+    /// outage that queues packets instead of losing them, set the rate to 0.
     pub blackouts: Vec<Range<Duration>>,
     /// Path MTU. Larger IP packets are dropped silently, as in an MTU black hole.
     pub mtu_bytes: usize,
@@ -82,8 +82,8 @@ fn buffer_bytes(bits_per_second: u64, rtt: Duration, buffer_bdp: f64) -> usize {
 
 /// Ethernet MTU.
 const MTU_BYTES: usize = 1500;
-/// Minimum queue size, enough for one GSO burst. The bandwidth-delay product of a short path can be
-/// below one packet, which is unrealistic for a buffer.
+/// Minimum queue size, enough for one GSO burst. Queues are sized by the bandwidth-delay product,
+/// so a low-RTT path could otherwise get a queue smaller than one packet.
 const BUFFER_PACKETS_MIN: usize = 16;
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ pub struct Counters {
     pub duplicated: u64,
     /// Packets delayed to cause reordering.
     pub reordered: u64,
-    /// Total time spent transmitting packets, including time in which a packet was stalled by a
-    /// link rate of 0.
+    /// Total time spent transmitting packets. A transmission that is stalled because the link rate
+    /// is 0 still counts.
     pub busy: Duration,
     /// Packets in the queue, excluding the one being transmitted.
     pub queue_packets: u64,

@@ -180,8 +180,9 @@ impl<T: Clone> Link<T> {
 }
 
 impl<T> Link<T> {
-    /// Next time to call [`Link::poll_delivery`], or `None` if no delivery is pending. That call
-    /// may return no packet if the packet is lost.
+    /// Returns the time at which to call [`Link::poll_delivery`] next, or `None` if no delivery is
+    /// pending. A delivery at that time is not guaranteed, because the link may still lose the
+    /// packet.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let sent = self.sending.as_ref().and_then(|sending| sending.done);
         let arrives = sent.map(|done| done + self.config.delay);

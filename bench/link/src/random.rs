@@ -8,8 +8,9 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 pub(crate) struct Random(SplitMix64);
 
 impl Random {
-    /// Creates the independent random generator number `stream` from `seed`. Loss, reordering and
-    /// duplication each use their own, so that enabling one does not change the others.
+    /// Creates a random generator from `seed`. Each value of `stream` gives an independent
+    /// sequence. Loss, reordering and duplication use separate streams, so that enabling one of
+    /// them does not affect the others.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         Self(SplitMix64::seed_from_u64(output_at(seed ^ output_at(0, stream), 0)))
     }
@@ -25,7 +26,8 @@ pub(crate) fn fraction_at(seed: u64, index: u64) -> f64 {
     unit_interval(output_at(output_at(seed, 0), index))
 }
 
-/// Returns the generator's output `steps` steps after `state`, in constant time.
+/// Advances a SplitMix64 generator from `state` by `steps` and returns its output. Takes constant
+/// time.
 fn output_at(state: u64, steps: u64) -> u64 {
     /// Increment of the SplitMix64 state per step (Steele, Lea and Flood, OOPSLA 2014).
     const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;

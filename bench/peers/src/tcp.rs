@@ -1,7 +1,8 @@
 //! Baseline using kernel TCP and TLS 1.3 (rustls), with one connection per stream.
 //!
-//! Commands get their own connection, which is the best case for TCP. The kernel autotunes socket
-//! buffers up to the limit set by the harness.
+//! The benchmark's small command messages get their own connection, so bulk data causes them no
+//! head-of-line blocking. The kernel autotunes socket buffers up to the limit that the benchmark
+//! sets.
 
 use std::io;
 use std::net::SocketAddr;

@@ -16,7 +16,8 @@ use tokio::sync::oneshot;
 
 use super::https::AdminContext;
 
-/// Flow control window, large enough for the responses to all clients of a connection.
+/// HTTP/2 flow control window. Many clients share a connection, and the window must fit one
+/// response for each.
 const WINDOW_BYTES: u32 = 1 << 20;
 
 /// Admin API client. Clones share the HTTP/2 connection.

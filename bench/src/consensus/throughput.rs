@@ -35,8 +35,8 @@ const SOME_CLIENTS: usize = 16;
 /// Client count that saturates the CPUs.
 const MANY_CLIENTS: usize = 64;
 const TURN: Duration = Duration::from_secs(1);
-/// Duration of unmeasured load before each one-second measurement. It warms up the connections and
-/// lets the previously measured cluster go idle.
+/// Duration of the warm-up load before each one-second measurement. NovaCron and etcd are measured
+/// in turn, so this also gives the other cluster time to go idle.
 const WARM_UP: Duration = Duration::from_millis(200);
 
 /// Clients of one cluster and their accumulated measurements.
@@ -70,8 +70,8 @@ pub(super) fn compare(
     out: &Path,
 ) -> Result<()> {
     let turns = if arguments.quick { 3 } else { 10 };
-    // A single client thread leaves more CPU to the members. It also runs tasks in order, so
-    // concurrent requests are batched.
+    // Run all clients on one thread, to leave more CPU for the cluster. The thread runs tasks in
+    // order, so several clients' requests are queued and then sent in one socket write.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -214,8 +214,8 @@ impl LoadResult {
         ms(self.latencies.percentile(percentile))
     }
 
-    /// Adds this result to the report. An etcd result is labeled with `ours`, the NovaCron protocol
-    /// that it is compared with, because etcd is measured again for each protocol.
+    /// Adds this result to the report. etcd is measured once alongside each NovaCron protocol.
+    /// `ours` names that protocol, so that the etcd results can be told apart.
     fn report(&self, bench: &mut ClusterBench, ours: ClientProtocol) {
         progress(&format!(
             "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of CPU",

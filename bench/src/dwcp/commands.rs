@@ -118,8 +118,8 @@ const CELLS: [(f64, u64, f64, f64); 6] = [
 ];
 const IDLE: Duration = Duration::from_secs(3);
 const ALONE: Duration = Duration::from_secs(3);
-/// Time for which commands are measured alongside bulk traffic. Covers 1,000 commands, so ten
-/// samples lie above the p99 (three with `--quick`).
+/// Duration of the command latency measurement during bulk traffic. It yields 1,000 samples, so ten
+/// lie above the p99. The shorter `--quick` duration leaves three above the p99.
 const BESIDE: Duration = Duration::from_secs(20);
 const QUICK_BESIDE: Duration = Duration::from_secs(6);
 /// Time excluded at the start of each command latency measurement, because the first commands must

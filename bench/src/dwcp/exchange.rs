@@ -128,7 +128,8 @@ impl WorkloadProcess {
             if let Some(found) = self.events()?.iter().find_map(&wanted) {
                 return Ok(found);
             }
-            // The process may have logged the event just before it exited.
+            // If the process has exited, read its log once more. It may have logged the event since
+            // the last read.
             if let Err(error) = self.program.expect_running() {
                 return self.events()?.iter().find_map(&wanted).ok_or(error);
             }
@@ -237,7 +238,8 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(40);
 /// Extra time for a sending process to finish after its scheduled traffic ends, including the wait
 /// for outstanding responses.
 const END_LIMIT: Duration = Duration::from_secs(20);
-/// Latency recorded for a command without a response; equals the sender's timeout.
+/// Latency recorded for an unanswered command message. It equals the time for which the sender
+/// waits for a response.
 const UNANSWERED: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ fn jain(shares: &[f64]) -> f64 {
     if squares > 0.0 { sum * sum / (shares.len() as f64 * squares) } else { 0.0 }
 }
 
-/// Transports whose fairness is measured with `--quick`: those that can saturate the link.
+/// With `--quick`, fairness is measured only for these transports, which can saturate the link.
 const QUICK: [System; 3] = [System::Novacron, System::TcpBbr, System::QuinnBbr];
 const STAGGER: Duration = Duration::from_millis(500);
 const LATE_FOR: Duration = Duration::from_secs(10);

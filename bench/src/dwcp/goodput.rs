@@ -70,8 +70,9 @@ fn measure(
         rate_mbps: path.rate_mbps,
         failed: &[("goodput", 0.0, "Mbit/s"), ("share", 0.0, "%")],
     };
-    // A lost packet holds back one RTT of data, which can shift that data into or out of the
-    // measurement period. Measure for many RTTs to keep this error small.
+    // After a packet loss, the receiver cannot read further data until the retransmission arrives
+    // one RTT later. This delay can move data into or out of the measurement period. Measure for
+    // many RTTs to keep the error small.
     let window = window.max(path.rtt() * if bench.quick { 30 } else { 40 });
     bench.measure(&cell, |bench, system, seed| {
         let Transfer { mbps, rtt } = bulk::transfer(bench, system, path, window, seed)?;

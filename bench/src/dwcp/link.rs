@@ -67,8 +67,9 @@ impl NetworkPath {
         mbps / payload_mbps(self.rate_mbps)
     }
 
-    /// Returns the highest goodput that this path can sustain. A raw measurement can exceed it by
-    /// counting data that arrived earlier but was held back by a lost packet.
+    /// Returns the highest goodput that this path can sustain. Measurements are capped at this
+    /// value. They could otherwise include data that arrived before the measurement period but
+    /// became readable only after a retransmission.
     pub(super) fn goodput_max_mbps(self) -> f64 {
         payload_mbps(self.rate_mbps) * (1.0 - self.loss_percent / 100.0)
     }

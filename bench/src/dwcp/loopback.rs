@@ -1,8 +1,8 @@
-//! Measures the goodput and CPU time per gigabyte of one encrypted session on loopback with MTU
-//! 1500.
+//! Measures one encrypted session on loopback with MTU 1500. Reports its goodput and its CPU time
+//! per gigabyte.
 //!
-//! Each transport keeps its default flow control windows, because larger ones only cause CPU cache
-//! misses on loopback.
+//! Each transport keeps its default flow control windows. On loopback, larger windows add CPU cache
+//! misses and no throughput.
 
 use std::thread;
 use std::time::Duration;

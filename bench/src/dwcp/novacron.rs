@@ -1,7 +1,8 @@
 //! Runs the benchmark workload over the public API of `novacron-transport`.
 //!
-//! Bulk data uses a channel, as live migration does, and commands use the command class. The server
-//! creates a cluster CA, acts as a member, and writes host identities for the senders.
+//! Bulk data uses a channel, the kind of byte stream that live migration uses. Command messages use
+//! the traffic class for commands. The server acts as a control-plane member: it creates a cluster
+//! CA and issues host certificates to the senders.
 
 use std::time::Duration;
 
@@ -142,7 +143,8 @@ impl Carrier for HostSender {
     async fn bulk(&self, feed: Feed) -> Result<()> {
         // The server ignores the request's contents.
         let request = CallRequest::Blob { digest: Digest([0; 32]) };
-        // Like a migration, start writing without waiting for the response.
+        // Send the data without waiting for the server to accept the request. Live migration does
+        // the same.
         let (mut writer, response) = self.session.begin_channel(self.class, &request).await?;
         let write = async move {
             for chunk in feed {

@@ -17,8 +17,8 @@ pub(super) type Measurement = (&'static str, f64, &'static str);
 pub(super) struct ComparisonCase<'a> {
     pub(super) case: Value,
     pub(super) systems: &'a [System],
-    /// Link rate in Mbit/s, which determines how many runs execute in parallel. Infinity makes
-    /// CPU-bound runs execute one at a time.
+    /// Link rate in Mbit/s. The higher the rate, the fewer benchmark runs execute in parallel.
+    /// CPU-bound cases set it to infinity, so that each run executes alone.
     pub(super) rate_mbps: f64,
     /// Values to record in place of measurements when a run fails, such as zero goodput.
     pub(super) failed: &'a [Measurement],
@@ -48,12 +48,14 @@ pub(super) struct Attempt {
 /// Percentage of CPU steal time above which a benchmark run is repeated.
 const STEAL_PERCENT_MAX: f64 = 1.0;
 
-/// Minimum rate assumed per link when deciding how many links to run in parallel. Slower links use
-/// no less CPU, because each of their packets causes a separate wakeup.
+/// Links slower than this count as having this rate when the benchmark decides how many to run in
+/// parallel. CPU usage stops falling below this rate, because each packet then wakes the emulator
+/// separately.
 const RATE_MBPS_MIN: f64 = 40.0;
 
 impl Schedule {
-    /// Calls `once` for each repetition of each transport in `cell`, and collects the measurements.
+    /// Measures each transport in the benchmark case `cell` repeatedly. `once` performs a single
+    /// run.
     pub(super) fn run(
         self,
         cell: &ComparisonCase<'_>,

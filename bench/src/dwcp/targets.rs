@@ -140,7 +140,8 @@ impl Cells<'_> {
         self.records.iter().filter(move |record| record.system == system && record.is(case, metric))
     }
 
-    /// Finds NovaCron's worst result among the cases for which `bound` returns a target.
+    /// Returns NovaCron's worst result for `metric`, relative to the performance target. `bound`
+    /// gives the target for each benchmark case; cases without a target are skipped.
     fn worst(
         &self,
         description: &'static str,
@@ -188,8 +189,8 @@ impl Cells<'_> {
         worst_of(checks)
     }
 
-    /// Divides NovaCron's `metric` by its metric `of` for each benchmark case, and returns the
-    /// lowest ratio.
+    /// Computes the ratio of two NovaCron metrics, `metric / of`, for each benchmark case. Returns
+    /// the lowest ratio.
     fn worst_of_itself(
         &self,
         description: &'static str,
@@ -214,8 +215,8 @@ impl Cells<'_> {
     }
 }
 
-/// Returns the result that does worst against its performance target. Margins are compared as
-/// fractions of the target, because targets differ between benchmark cases.
+/// Returns the check with the worst result relative to its performance target. Targets differ
+/// between benchmark cases, so each result's distance from its target is divided by that target.
 fn worst_of(checks: impl Iterator<Item = TargetCheck>) -> Option<TargetCheck> {
     let left = |check: &TargetCheck| match check.bound {
         Bound::AtLeast(bound) | Bound::AtMost(bound) => check.bound.slack(check.measured) / bound,

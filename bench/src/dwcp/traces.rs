@@ -18,8 +18,8 @@ use super::link::{Network, payload_mbps, window_bytes};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::{SenderPlan, System};
 
-/// Measures goodput on a few recordings from each bandwidth trace file. The recordings are spread
-/// across the file, because adjacent ones were made on the same trip and are similar.
+/// Measures goodput on a few recordings from each bandwidth trace file. Picks evenly spaced
+/// recordings, because adjacent ones were captured under similar conditions.
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let Some(dir) = bench.traces.clone() else {
         bail!(
@@ -96,8 +96,8 @@ fn once(
     let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(WARM_UP);
     let (bytes, seconds) = reported.received(0, from_us, from_us + micros(window));
-    // Data was transmitted half an RTT before it was received, so compute the link's capacity for a
-    // period that starts that much earlier.
+    // Shift the measurement period back by half an RTT when computing the link's capacity, because
+    // the link transmitted the data that long before the server received it.
     let from = (began + WARM_UP).saturating_sub(RTT / 2);
     let offered = rate.bytes_between(from, from + Duration::from_secs_f64(seconds));
     let offered = payload_mbps(offered.unwrap_or_default() as f64);

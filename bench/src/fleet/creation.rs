@@ -1,8 +1,8 @@
 //! Measures the latency from a create request to a running VM under constant load.
 //!
-//! Timing starts when the request is due and ends when the client receives the operation's
-//! completion event, after the agent's report is committed and applied. Both times come from the
-//! client's clock.
+//! Timing starts at the request's scheduled send time. It ends when the client receives the
+//! operation's completion event. The control plane sends that event once it has committed and
+//! applied the agent's report that the VM is running. Both times come from the client's clock.
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -23,8 +23,8 @@ use crate::harness::usage::BackgroundLoad;
 /// The control-plane members to which the benchmark client connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Via {
-    /// Requests rotate over all members and events come from a follower, as for a client that does
-    /// not know the leader.
+    /// The client sends requests to all members in turn and receives events from a follower. This
+    /// models a client that does not know the leader.
     Any,
     /// The client sends all requests to the leader and receives its events from the leader.
     Leader,

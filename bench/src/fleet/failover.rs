@@ -326,8 +326,8 @@ const SETTLE: Duration = Duration::from_secs(2);
 const WAN_RTT: Duration = Duration::from_millis(100);
 const RTT_ADAPTATION_TIME: Duration = Duration::from_secs(5);
 const AROUND_TRANSFER: Duration = Duration::from_millis(500);
-/// Target p99 write outage after a leader failure on a LAN, in ms. The next two constants cover a
-/// WAN and a leadership transfer.
+/// Target for the p99 time during which writes are unavailable after a leader failure on a LAN, in
+/// ms. The next two constants are the targets for a failure on a WAN and for a leadership transfer.
 const GOAL_MS: f64 = 500.0;
 const GOAL_FAR_MS: f64 = 5_000.0;
 const GOAL_TRANSFER_MS: f64 = 100.0;

@@ -50,7 +50,7 @@ const DATAGRAM_MAX: usize = 64 << 10;
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Switch {
-    /// Opens a relay port for the member listening at `member` and returns its address.
+    /// Opens a relay port that forwards to the address `member`. Returns the relay port's address.
     pub(crate) fn connect(&self, member: SocketAddr) -> Result<SocketAddr> {
         let address = free_address()?;
         let port = open(address)?;

@@ -26,8 +26,8 @@ pub(crate) struct Workspace {
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// Mutex that the signal handler holds until the process exits, so that `halt_if_interrupted`
-/// blocks during cleanup.
+/// Blocks callers of `halt_if_interrupted` after a signal. The signal handler locks this mutex
+/// before cleaning up and never unlocks it.
 static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {

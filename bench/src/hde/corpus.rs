@@ -53,13 +53,14 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let corpora = vec![
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
-        // This input models a backlog of telemetry sent in bulk. Live telemetry uses a separate
-        // encoder, which the `samples` module measures.
+        // This benchmark input models accumulated telemetry that is sent all at once. Regular
+        // telemetry updates use a different encoder, which the `samples` module measures.
         Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
-        // The next three inputs are sent before adaptive compression has time to adapt. The "idle
-        // telemetry" is mostly zeros, because most sampled processes are kernel threads.
+        // The next three inputs transfer so quickly that adaptive compression has no time to adapt.
+        // "idle telemetry" is sampled from this machine's processes. Most are kernel threads, so
+        // most values are zero.
         Corpus { name: "idle telemetry", content: of_full_host(&of_processes)? },
         Corpus { name: "short telemetry", content: encode(&of_processes)? },
         Corpus { name: "short xml", content: xml()? },
@@ -144,7 +145,7 @@ fn disk_image(dir: &Path, tree: &Path) -> Result<Bytes> {
     Ok(fs::read(&qcow2).context("read the disk image")?.into())
 }
 
-/// Concatenates XML from libvirt's test driver with its schemas and CPU maps.
+/// Concatenates XML output of libvirt's test driver, libvirt's schema files and its CPU map files.
 fn xml() -> Result<Bytes> {
     let mut text = String::new();
     for words in [&["capabilities"][..], &["dumpxml", "test"], &["net-dumpxml", "default"]] {

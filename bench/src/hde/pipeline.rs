@@ -90,8 +90,7 @@ fn drain(receiver: &mut StreamDecoder) -> Result<usize> {
     while let Some(piece) = receiver.poll()? {
         len += match &piece {
             DecodedPiece::Bytes(bytes) => bytes.len(),
-            // `Fill` and `Copy` describe their output instead of containing it, so count the
-            // declared length.
+            // These pieces carry no data, only an instruction to produce `len` bytes.
             DecodedPiece::Fill { len, .. } | DecodedPiece::Copy { len, .. } => *len,
         };
     }

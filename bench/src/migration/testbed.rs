@@ -45,8 +45,8 @@ pub(super) struct MigrationResult {
     pub(super) downtime: Option<Duration>,
     /// Bytes on the wire in both directions, including headers and retransmissions.
     pub(super) bytes: u64,
-    /// For a migration back to the original host, the bytes of incompressible data that the guest
-    /// has written to disk since it left.
+    /// Bytes of incompressible data that the guest wrote to disk since leaving its original host.
+    /// Set only for the migration back to that host.
     pub(super) new_bytes: Option<u64>,
     /// Whether the migration completed before its timeout.
     pub(super) is_complete: bool,
@@ -76,7 +76,8 @@ pub(super) struct Testbed {
     fleet: Fleet,
     /// Domain XML of the guest that libvirt migrates natively, with file paths for the second host.
     domain: String,
-    /// Iterations of its write loop that the NovaCron guest had completed after its last migration.
+    /// Iteration count of the write loop in the NovaCron guest, read after the most recent
+    /// migration.
     worked: u64,
     /// Index of the host that currently runs the plain libvirt guest.
     plain_at: usize,
@@ -102,9 +103,10 @@ const SEED_IMAGE: &str = "seed.iso";
 /// Transport used to migrate the plain libvirt guest back to the first host between measurements.
 const QUICKEST: LibvirtTransport = LibvirtTransport::Bbr;
 const REST: Duration = Duration::from_secs(1);
-/// Delay before a timed migration. If the benchmark runs inside a VM, freed memory is returned to
-/// the hypervisor after 2 s and is then twenty times slower to reuse. Waiting ensures that NovaCron
-/// and libvirt both use such slow memory.
+/// Delay before a timed migration, so that NovaCron and libvirt start under equal conditions. The
+/// benchmark machine may itself be a VM that returns freed memory to its hypervisor after 2 s.
+/// Returned memory is twenty times slower to reuse. Without the delay, some migrations would
+/// benefit from recently freed memory.
 const FREE_PAGE_DELAY: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(300);
 /// Seconds between SIGINT and SIGKILL for a timed-out `virsh migrate`. A clean abort first sends
@@ -133,8 +135,8 @@ impl LinkProfile {
         }
     }
 
-    /// Returns the target maximum ratio of NovaCron's migration time to that of libvirt over the
-    /// transport `peer`.
+    /// Returns the performance target: an upper bound on NovaCron's migration time divided by
+    /// libvirt's. `peer` is the transport that libvirt uses.
     pub(super) fn ratio_max(self, peer: LibvirtTransport) -> f64 {
         match (self, peer) {
             (Self::Clean, _) => 1.2,
@@ -158,8 +160,8 @@ impl LinkProfile {
     fn addresses(self) -> [Ipv4Addr; 2] {
         let first = match self {
             Self::Clean => network::host_address(1),
-            // On the emulated WAN, the first host shares the control-plane member's network
-            // namespace and IP address.
+            // The emulated WAN has only two network namespaces, so the first host shares its
+            // namespace and IP address with the control-plane member.
             Self::Slow => network::member_address(1),
         };
         [first, network::host_address(2)]
@@ -248,8 +250,8 @@ impl Testbed {
         self.migrate(0)
     }
 
-    /// Migrates the NovaCron VM back to the first host, which still caches the VM's pages from
-    /// before it left.
+    /// Migrates the NovaCron VM back to the first host. That host cached the VM's pages when the VM
+    /// migrated away.
     pub(super) fn send_back(&mut self) -> Result<MigrationResult> {
         let left_at = self.worked;
         let sent = self.migrate(1)?;
@@ -397,8 +399,9 @@ impl Testbed {
         teardown::down(LAB)
     }
 
-    /// Flushes disk I/O left by the previous migration, because discarding its deleted files could
-    /// add 0.1 s to the next one. Returns the network bytes that both hosts have sent so far.
+    /// Flushes pending disk I/O, then returns the network bytes that both hosts have sent so far.
+    /// Without the flush, discarding the blocks of recently deleted files could add 0.1 s to the
+    /// next migration.
     fn settle(&self) -> Result<u64> {
         rustix::fs::sync();
         thread::sleep(REST);
@@ -471,9 +474,9 @@ fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
     Ok(host.vm_dir(&fleet.vm(VM)?.meta.id.to_string()))
 }
 
-/// Reads the guest disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This keeps
-/// the comparison fair, since the kernel may have evicted more of the disk of whichever guest was
-/// paused longer.
+/// Reads the guest disk in `dir` into the page cache, then waits for [`FREE_PAGE_DELAY`]. The
+/// kernel may evict a disk from the cache while its guest is paused. Reading it again gives the
+/// NovaCron and libvirt guests equal conditions.
 fn warm_page_cache(dir: &Path) -> Result<()> {
     let disk = dir.join(BOOT_DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));

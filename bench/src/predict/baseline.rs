@@ -55,8 +55,9 @@ impl Family {
         best.map_or(Baseline::Last, |(_, baseline)| baseline)
     }
 
-    /// Lists the parameter values to try when tuning a predictor. Holt-Winters with zero trend and
-    /// seasonal gains equals EWMA and is included, so it never fits worse than EWMA.
+    /// Lists the parameter values to try when tuning a predictor. For Holt-Winters, the list
+    /// includes setting both the trend gain and the seasonal gain to zero. That setting equals
+    /// EWMA, so Holt-Winters never fits the training data worse than EWMA.
     fn grid(self) -> Vec<Baseline> {
         let gains = || (1..=20).map(|step| f64::from(step) / 20.0);
         match self {
@@ -75,7 +76,8 @@ impl Family {
 }
 
 impl Baseline {
-    /// Returns, for each sample of `run`, the forecast for `ahead` samples later.
+    /// Returns one forecast per sample of the bandwidth recording `run`. Element `i` predicts
+    /// sample `i + ahead`.
     pub(super) fn forecasts(&self, run: &[f64], ahead: usize) -> Vec<f64> {
         match *self {
             Self::Last => run.to_vec(),

@@ -35,8 +35,8 @@ pub(super) fn forecast(trace: &Trace) -> Result<Option<String>> {
     chart::time_series(&title, "Mbit/s", &curves).map(Some)
 }
 
-/// Draws each predictor's median error relative to simply repeating the last sample, so that fast
-/// and slow links fit on one axis.
+/// Draws each predictor's median error as a percentage of a reference error, so that fast and slow
+/// links fit on one axis. The reference is the predictor that repeats the last sample.
 pub(super) fn errors(mut groups: Vec<BarGroup>) -> Result<String> {
     for BarGroup { bars, .. } in &mut groups {
         let last = bars.iter().find(|(system, _)| system == "last");

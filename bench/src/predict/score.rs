@@ -21,7 +21,8 @@ struct Band {
 }
 
 impl Score {
-    /// Scores `forecast`, which returns for each sample its prediction for `ahead` samples later.
+    /// Scores the predictor `forecast` on the bandwidth recordings `runs`. Element `i` of its
+    /// output must predict sample `i + ahead`.
     pub(super) fn of(
         runs: &[Vec<f64>],
         ahead: usize,

@@ -69,9 +69,9 @@ impl Trace {
     }
 }
 
-/// Parses the format of the public Starlink dataset (`2023-04-04 10:07:13 CDT,81.4,..`) into
-/// numbered recordings. A gap in the timestamps or a missing rate ends a recording. Short
-/// recordings are discarded before numbering.
+/// Parses the public Starlink dataset, whose lines look like `2023-04-04 10:07:13 CDT,81.4,..`.
+/// Splits the samples into continuous recordings wherever a second or a rate is missing. Discards
+/// short recordings and numbers the rest.
 fn parse_timestamped(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
     let mut runs: Vec<Vec<f64>> = Vec::new();
     let mut last = None;

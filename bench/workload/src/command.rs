@@ -1,4 +1,5 @@
-//! Commands: timestamped 200-byte messages, which the server echoes with the receive time.
+//! The benchmark's command messages, which measure latency. Each has 200 bytes and carries its send
+//! time. The server adds the receive time and sends the message back.
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ pub enum Event {
     Connected { at_us: u64 },
     /// Bulk bytes that the server read from `flow` since the previous event.
     Bytes { at_us: u64, flow: u8, bytes: u64 },
-    /// The server answered a benchmark command, with the given latencies.
+    /// The client received the response to a command message and measured its latency.
     Command { sent_us: u64, one_way_us: u64, round_trip_us: u64 },
     /// A command was not answered in time.
     Unanswered { sent_us: u64 },

@@ -69,8 +69,8 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
         let (outgoing, incoming) = carrier.messages().await?;
         let (due_tx, due_rx) = mpsc::unbounded_channel();
         let (made_tx, made_rx) = mpsc::unbounded_channel();
-        // `made_tx` comes first, so that each command is recorded as outstanding before it is sent
-        // and its response can arrive.
+        // Keep `made_tx` first in the array. The task that reads responses must learn of each
+        // command before the command is sent.
         tasks.spawn(make_commands(began, arguments.commands.clone(), [made_tx, due_tx]));
         tasks.spawn(send_commands(outgoing, due_rx));
         tasks.spawn(emit_responses(incoming, made_rx));
@@ -82,14 +82,14 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
     Ok(())
 }
 
-/// Sends bulk data during `span`, without waiting for data still in flight at its end.
+/// Sends bulk data during `span`. Returns when the span ends, even if data is still in flight.
 async fn send_bulk(carrier: impl Carrier, began: Instant, span: Span, feed: Feed) -> Result<()> {
     sleep_until(began + span.from).await;
     timeout_at(began + span.to, carrier.bulk(feed)).await.unwrap_or(Ok(()))
 }
 
-/// Generates a command timestamp every [`COMMAND_EVERY`] during `spans`. Commands are timestamped
-/// before they are queued, so their latency includes time blocked by backpressure.
+/// Generates a benchmark command every [`COMMAND_EVERY`] during `spans`. Each command is
+/// timestamped before it is queued, so the measured latency includes the time in the queue.
 async fn make_commands(
     began: Instant,
     spans: Vec<Span>,

@@ -8,7 +8,7 @@ use crate::command::{Splitter, response};
 use crate::meter::Meter;
 use crate::sender::{Carrier, Incoming, Outgoing};
 
-/// A connection on which streams can be opened. Clones are the same connection.
+/// A connection on which streams can be opened. Clones share the connection.
 pub trait Streams: Clone + Send + Sync + 'static {
     type Writer: Writer;
     type Reader: Reader;

@@ -93,8 +93,8 @@ pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> C
         }
     }
     if args.prune {
-        // Prune only resource kinds that a manifest could recreate. This excludes hosts and
-        // members, and also images and volumes, which may be the only copy of their data.
+        // Prune only resource kinds that a manifest could recreate, so skip hosts and members. Also
+        // skip images and volumes, because their data may exist nowhere else.
         let verbs = [ResourceVerb::Create, ResourceVerb::Update, ResourceVerb::Delete];
         for kind in kinds.iter().rev().filter(|kind| verbs.iter().all(|v| kind.verbs.contains(v))) {
             if !matches!(kind.name.as_str(), "image" | "volume") {
@@ -132,7 +132,8 @@ impl Applier<'_> {
         if kind.name == "vm" {
             vm::complete_spec(self.client, &mut manifest.spec)?;
         } else if kind.name == "image" && manifest.spec.is_empty() {
-            // An image's spec is immutable and only repeats its id, so a manifest may omit it.
+            // A manifest may omit an image's spec. The spec contains only the image's ID, so look
+            // up that ID by name.
             let name = manifest.name.as_str();
             let image = resolve::find_in::<AnyResource>(self.client, "image", "images", name)?;
             manifest.spec.insert("manifest".to_owned(), image.view.id().into());
@@ -186,7 +187,8 @@ impl Applier<'_> {
             let name = resource.name.as_str();
             let is_wanted =
                 manifests.iter().any(|m| m.kind == kind.name && m.name.as_str() == name);
-            // Deletion is irreversible, so do not rely on the server's label filter alone.
+            // The server has already filtered by label. Check the labels again, because deletion is
+            // irreversible.
             if is_wanted || selector.first_missing_in(&resource.labels).is_some() {
                 continue;
             }

@@ -123,8 +123,8 @@ fn import(invocation: &Invocation, import: ImportArgs) -> CliResult {
     })
 }
 
-/// Finishes the import of an image that already exists, by waiting for any running replication to
-/// other members.
+/// Handles a repeated import of an existing image. If the earlier import is still replicating the
+/// image to other members, waits for that import.
 fn resume(invocation: &Invocation, image: &JsonResponse<ImageView>, detach: Detach) -> CliResult {
     let name = &image.view.meta.name;
     let message = format!("image {name} is already imported\n");
@@ -202,7 +202,7 @@ fn verification_timeout(size: ByteCount) -> Duration {
     Duration::from_secs(size.0 / 20_000_000)
 }
 
-/// Whether the error is specific to one member, so that failover may help.
+/// Whether the upload may succeed on another member after this error.
 fn should_fail_over(error: &ClientError) -> bool {
     let codes = [
         ProblemCode::Unavailable,

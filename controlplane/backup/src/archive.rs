@@ -34,7 +34,7 @@ pub struct BackupManifest {
     pub taken_at: UtcTime,
     /// Earliest log index to which the cluster can be restored.
     pub first_index: LogIndex,
-    /// Latest log index to which the cluster can be restored: the newest when the backup was taken.
+    /// Index of the last Raft log entry in the backup. This is the latest possible restore point.
     pub last_index: LogIndex,
     /// Numbers of hosts, VMs and other resources in the cluster at Raft log index `last_index`.
     pub counts: ClusterCounts,
@@ -232,8 +232,8 @@ fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, Bac
     if block == [0; BLOCK_BYTES] {
         return Ok(None);
     }
-    // Give `tar::Archive` only this header block. It would otherwise keep the input borrowed, but
-    // we must read the input to EOF ourselves so that decryption authenticates the whole file.
+    // Give `tar::Archive` only this header block, so that it does not borrow `input`. We must read
+    // `input` to EOF ourselves, because decryption detects truncation only there.
     let malformed = |_| BackupError::Malformed("invalid tar header".to_owned());
     let mut archive = tar::Archive::new(&block[..]);
     let entry = archive.entries()?.raw(true).next().transpose().map_err(malformed)?;

@@ -24,8 +24,9 @@ pub fn check(
         if let ArchiveEntry::Blob(digest) = part {
             check_blob(&mut archive, digest)?;
         } else if matches!(part, ArchiveEntry::State | ArchiveEntry::Log) {
-            // The first byte of the `state` or `log` file identifies a pre-release format. Check
-            // both, because `state` is empty until the first Raft snapshot.
+            // Reject backups in a pre-release format, which is recognized by the first byte of the
+            // `state` or `log` file. Check both files, because `state` is empty until the first
+            // Raft snapshot.
             let mut magic = Vec::new();
             archive.by_ref().take(1).read_to_end(&mut magic)?;
             if record::is_pre_release(&magic) {

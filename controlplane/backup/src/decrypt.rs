@@ -35,8 +35,8 @@ impl<R: Read> Read for DecryptingReader<R> {
         let at = self.offset;
         let len = self.stream.read(out).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData if !self.at_eof.get() => BackupError::Damaged { at },
-            // An age file that is cut off inside a chunk fails authentication just like a modified
-            // one, so treat an authentication failure at EOF as truncation.
+            // The `age` crate reports the same error for a truncated chunk and a modified chunk.
+            // Assume truncation if the input has reached EOF.
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
                 BackupError::Truncated { at }
             }

@@ -8,7 +8,8 @@ use age::secrecy::{ExposeSecret as _, SecretString};
 /// Environment variable that supplies the passphrase in non-interactive use.
 pub const VARIABLE: &str = "NOVACRON_BACKUP_PASSPHRASE";
 
-/// The age recipients and identities for a backup. Secrets are never printed, and wiped on drop.
+/// The `age` keys that encrypt and decrypt a backup. Secrets are wiped on drop and are never
+/// printed.
 pub struct BackupKey {
     pub(crate) recipients: Vec<Recipient>,
     /// Keys that can decrypt a backup. Empty if the key file contains only public keys.

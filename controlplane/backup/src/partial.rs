@@ -6,10 +6,11 @@ use std::path::Path;
 /// Length of the random part of an `AtomicFile`'s temporary name.
 const RANDOM_CHARS: usize = 6;
 
-/// Deletes each `<target>.<random>.partial` in `directory` whose target name passes `is_target`.
+/// Deletes the temporary files `<target>.<random>.partial` in `directory` for which
+/// `is_target(target)` is true.
 ///
-/// Errors are ignored, because a leftover file must not prevent a backup. A concurrent backup to a
-/// matching target fails when it tries to rename its file.
+/// Errors are ignored, because a leftover file must not prevent a backup. If another backup is
+/// still writing a deleted file, that backup fails at its final rename.
 pub fn remove_partial_files(directory: &Path, is_target: impl Fn(&str) -> bool) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();

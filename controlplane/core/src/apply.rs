@@ -1,7 +1,7 @@
 //! Applies Raft log entries to the state.
 //!
-//! [`State::apply`] is total and deterministic: every member accepts or rejects a command in the
-//! same way. This file dispatches commands; the submodules implement them on `Transaction`.
+//! [`State::apply`] is deterministic: every member accepts or rejects a command in the same way.
+//! This file dispatches commands. The submodules implement them as methods of `Transaction`.
 
 mod cluster;
 mod host;

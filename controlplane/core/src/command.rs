@@ -26,8 +26,8 @@ pub use crate::store::Manifest;
 
 /// A change to the replicated state.
 ///
-/// `Create`, `Update` and `Delete` are generic over the kind of resource. A command with an
-/// `expected` generation is rejected if its object has a different one.
+/// `Create`, `Update` and `Delete` are generic over the kind of resource. If `expected` is set, the
+/// command is rejected unless the resource's version (its generation) equals `expected`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Create(AnyManifest),

@@ -61,8 +61,8 @@ impl Rejection {
         Self::new(RejectionCode::Invalid, message).on(field)
     }
 
-    /// Rejects a `Create`, `Update` or `Delete` command for a resource kind that requires its own
-    /// commands instead.
+    /// Builds the rejection for a `Create`, `Update` or `Delete` command that the resource kind
+    /// does not support.
     pub(crate) fn unsupported(message: &str) -> Self {
         Self::new(RejectionCode::Invalid, message)
     }

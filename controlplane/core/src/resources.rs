@@ -39,8 +39,8 @@ macro_rules! registry {
 }
 pub(crate) use registry;
 
-/// The [`Spec`] of a resource kind listed in the `registry!` macro, from which the implementations
-/// are generated.
+/// Links a [`Spec`] type to its resource kind and its store. Implemented automatically for each
+/// kind listed in the `registry!` macro.
 pub trait Kind: Spec {
     const KIND: ResourceKind;
     fn resource_id(id: Self::Id) -> ResourceId;

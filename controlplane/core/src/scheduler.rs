@@ -81,7 +81,7 @@ pub enum FilterReason {
          fresh disks"
     )]
     ReplicaLost,
-    /// The host stores the maximum number of replicas.
+    /// The host has reached its limit on the number of disk replicas.
     #[error("it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")]
     ReplicaLimit,
 }
@@ -153,8 +153,8 @@ pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason>
     reasons
 }
 
-/// Every reason why `host` cannot keep `vm` after its usage changes from `before`. Connectivity and
-/// cordons are ignored.
+/// Returns every reason why the resized `vm` does not fit on its `host`. `before` is the VM's
+/// resource usage before the resize. A disconnected or cordoned host does not prevent a resize.
 pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> Vec<FilterReason> {
     let mut reasons = common_reasons(vm, host, &host.status.allocated.minus(before));
     let has_grown = |pool: &Option<Name>| {
@@ -203,8 +203,8 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     best(state, vm, |host| reasons_against_move(vm, host))
 }
 
-/// Every reason why `host` cannot store a replica of `vm`. The host must be able to run the VM in
-/// principle, but its current CPU and memory load is ignored.
+/// Returns every reason why `host` cannot store a replica of `vm`. The host must meet the VM's
+/// requirements, such as labels and networks, but needs no free CPUs or memory.
 pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
     let known = vm.status.replicas.on(host.meta.id);
     let used = known.map(|known| host.status.allocated.minus(&known.usage()));
@@ -333,8 +333,8 @@ fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<Filt
     let without = replicas.on(host.meta.id).map(|replica| used.minus(&replica.usage()));
     let mut reasons = common_reasons(vm, host, without.as_ref().unwrap_or(used));
     if without.is_some() {
-        // Ignore a lack of space in named storage pools, because the VM's replica on this host
-        // already occupies the space that it needs there.
+        // The VM will reuse the disk space of its replica on this host, so it needs no free space
+        // in named storage pools.
         reasons.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
     }
     match replicas.complete() {
@@ -382,9 +382,9 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
         reasons.push(FilterReason::VmLimit);
     }
-    // Old copies of failed-over VMs also take space in the host's desired-state message. Count only
-    // their fixed overhead; their reduced specs use the margin between `DESIRED_BYTES_MAX` and the
-    // frame size limit.
+    // The host's desired-state message also lists old copies of VMs that failed over. Count a fixed
+    // size for each copy and ignore its spec. `DESIRED_BYTES_MAX` is below the frame size limit,
+    // which leaves room for those specs.
     let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
     let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
     if wanted.desired_set_bytes > free {

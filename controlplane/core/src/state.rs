@@ -314,8 +314,9 @@ impl State {
         self.last_restore.as_ref()
     }
 
-    /// Whether a VM with no recorded host may nevertheless be running. After a restore, it may have
-    /// been placed since the backup on a host that has not reported its VMs yet.
+    /// Whether `vm` may be running although it has no recorded host. A restored backup lacks
+    /// placements made after the backup, so this is possible until all hosts have reported their
+    /// VMs.
     pub fn may_run_already(&self, vm: &Vm) -> bool {
         self.last_restore.is_some_and(|last_restore| vm.meta.created_at < last_restore.at)
             && vm.status.host.is_none()
@@ -365,8 +366,10 @@ impl State {
 
     /// Whether `vm` is assigned to `host` and no migration prevents its failover.
     ///
-    /// During a migration, the other host may have the running copy. In the cleanup phase, failover
-    /// waits only if that host is connected, because it then finishes within seconds.
+    /// A migration prevents failover, because the VM may be running on the other host. The
+    /// exception is a migration whose final cleanup is stuck because the other host is
+    /// disconnected. A connected host finishes the cleanup within seconds, so failover waits for
+    /// it.
     pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
         let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
         vm.status.host == Some(host) && vm.status.migration.as_ref().is_none_or(is_over)
@@ -406,7 +409,8 @@ impl State {
         self.reserve(host_id, &usage);
     }
 
-    /// Records a tentative replica in a clone of the state that is used for planning.
+    /// Reserves disk space on a host for a planned replica of `vm`. Call this only on a scratch
+    /// copy of the state.
     pub(crate) fn assume_replica(&mut self, vm: &Vm, host_id: HostId) {
         let usage = ResourceUsage { disk: vm.usage().disk, ..ResourceUsage::default() };
         let before = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();

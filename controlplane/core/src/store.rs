@@ -24,12 +24,11 @@ pub use self::object::{DEFAULT_PROJECT, Manifest, Metadata, Object, Spec, defaul
 /// O(1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Store<S: Spec> {
-    /// Resources by id. Clones of the store share them, so that a change copies only the affected
-    /// resource.
+    /// Resources by id. Each is in an `Arc`, so that clones of the store share unchanged resources.
     objects: OrdMap<S::Id, Arc<Object<S>>>,
-    /// Name index of `(name, id)` pairs. A name can repeat in another project, or while a member is
-    /// being replaced. Stored ids are always `Some`; `None` is used only as the lower bound of a
-    /// range search.
+    /// Index by name. Entries include the id because names are not unique: two projects may use the
+    /// same name, and so may a member and its replacement. Stored ids are always `Some`. `None`
+    /// serves as the lower bound of a range search.
     names: OrdSet<(Arc<str>, Option<S::Id>)>,
     labels: Index<(String, String), S::Id>,
     keys: Index<S::Key, S::Id>,
@@ -88,7 +87,7 @@ impl<S: Spec> Store<S> {
         self.objects.range((id.map_or(Unbounded, Excluded), Unbounded)).map(|(_, it)| it.as_ref())
     }
 
-    /// The objects in `ids` with ids above `after`, in id order.
+    /// Looks up the objects listed in `ids`, in id order. Skips ids up to and including `after`.
     pub(crate) fn select(
         &self,
         ids: OrdSet<S::Id>,

@@ -5,7 +5,8 @@ use novacron_protocol::vm::{ChangeEffect, VmSpec};
 use serde::Serialize;
 use serde_json::Value;
 
-/// Returns every field in which `new` differs from `old`, as changes with immediate effect.
+/// Lists the fields that differ between `old` and `new`. Each change is marked as taking effect
+/// immediately.
 pub(crate) fn between<T: Serialize>(prefix: &str, old: &T, new: &T) -> Vec<SpecChange> {
     let json = |spec| serde_json::to_value(spec).expect("a spec has string keys and plain values");
     let mut changes = Vec::new();

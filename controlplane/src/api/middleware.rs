@@ -71,7 +71,7 @@ async fn handle_request(
     let response = match admit(&api, rule, &mut parts, body).await {
         Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
         Err(failure) => {
-            // Free a rejected client's headers before draining its body, which may be slow.
+            // Free the request headers now, because draining the request body may take a long time.
             drop(parts);
             failure.into_response()
         }
@@ -102,8 +102,9 @@ async fn handle_request(
     response
 }
 
-/// Checks access and stores the caller, the query parameters and the buffered body in the request's
-/// extensions. Returns the unread part of the body.
+/// Authorizes a request, then stores the caller and the query parameters in its extensions. If the
+/// route streams its body, the body is returned unread. Otherwise the body is buffered in the
+/// extensions too. Public routes skip all of these steps.
 async fn admit(
     api: &Api,
     rule: AccessRule,

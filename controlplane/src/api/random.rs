@@ -6,7 +6,7 @@ use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use uuid::Uuid;
 
-/// Generates a UUID v7, which sorts by creation time within the members' clock skew.
+/// Generates a UUID v7. These ids sort by creation time, as far as the members' clocks agree.
 pub(crate) fn uuid(at: Timestamp) -> Uuid {
     uuid::Builder::from_unix_timestamp_millis(at.0, &rand::random()).into_uuid()
 }

@@ -21,11 +21,10 @@ use super::http::problem::ApiError;
 use super::{find, random};
 use crate::cluster::{ClusterError, Consistency, StateView};
 
-/// Context of an authorized API request, through which a handler reads and changes the cluster
-/// state.
+/// Context of an authorized API request. A handler uses it to read and change the cluster state.
 ///
-/// A handler must consume its query parameters first, because the read and change methods reject
-/// any remaining ones as unknown.
+/// A handler must first take all the query parameters that it supports from `params`. Reading or
+/// changing the state fails if any parameter is left over.
 #[derive(Debug)]
 pub(crate) struct RequestContext {
     pub(crate) api: SharedApi,
@@ -69,7 +68,8 @@ impl RequestContext {
         self.api.cluster.read(consistency).await.map_err(|error| self.explain_leader(error))
     }
 
-    /// Performs a linearizable read, in preparation for a change.
+    /// Performs a linearizable read of the cluster state. Handlers use this before they propose a
+    /// change.
     pub(crate) async fn read_latest(&self) -> Result<StateView, ApiError> {
         self.params.finish()?;
         Ok(self.api.cluster.read(Consistency::Linearizable).await?)

@@ -56,7 +56,8 @@ impl Route {
         Self { method, path, handler, operation, schemas: Vec::new(), verb }
     }
 
-    /// Builds a route from an OpenAPI document that describes only `handler`.
+    /// Builds the route for `handler`. The HTTP method and path come from `document`, which must
+    /// contain a single OpenAPI operation.
     pub(crate) fn annotated<T>(document: OpenApi, handler: impl Handler<T, SharedApi>) -> Self {
         Self::from_document(document, GuardedHandler::new(handler))
     }
@@ -123,8 +124,8 @@ impl RouteGroup {
         self
     }
 
-    /// Returns whether `route` lists, creates, gets, updates or deletes this group's resources, or
-    /// `None` for any other route.
+    /// Classifies `route` as list, create, get, update or delete. Returns `None` for any other
+    /// route.
     pub(crate) fn verb_of(&self, route: &Route) -> Option<ResourceVerb> {
         let rest = route.path.strip_prefix(&format!("{PREFIX}/{}", self.tag))?;
         let is_object = rest == format!("/{{{}}}", self.kind.as_ref()?);

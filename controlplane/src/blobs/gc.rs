@@ -1,7 +1,7 @@
 //! Garbage collection of blobs from deleted images and abandoned imports.
 //!
-//! An importer skips chunks that the store already has and references them in a manifest later.
-//! Recently stored or touched blobs are therefore kept even if no image references them.
+//! An import uploads or reuses chunks first, and creates the image that references them last.
+//! Unreferenced blobs are therefore kept if they were stored or reused recently.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -45,8 +45,8 @@ enum CopyError {
     Announce(#[from] ClusterError),
 }
 
-/// Number of blobs fetched concurrently from other members, enough to keep the link busy during the
-/// round trip of each request for a 1 MiB chunk.
+/// Number of blobs fetched concurrently from other members. Overlapping the requests for 1 MiB
+/// chunks hides their round-trip latency.
 const PARALLEL: usize = 4;
 /// A fetch fails if no data arrives for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,8 +134,8 @@ impl ImageReplicator {
         let manifest = self.blobs.manifest(image).await?;
         let digests = manifest.chunks().map(|chunk| chunk.digest).collect();
         self.fetch_all(self.blobs.missing(digests).await?, holders).await?;
-        // No need to verify the whole image again: each blob matched its digest, and the importing
-        // member verified the image.
+        // Skip full image verification, which already ran when the image was imported. Each copied
+        // blob matched its digest, so this copy is identical.
         let member = self.cluster.status().member;
         let command = ImageCommand::AddHolder { image, member }.into();
         let envelope = Envelope::from_actor(self.clock.timestamp(), Actor::Member(member), command);
@@ -148,12 +148,12 @@ impl ImageReplicator {
         Ok(())
     }
 
-    /// Repairs this member's images and removes unreferenced blobs. Returns whether all its images
-    /// are complete.
+    /// Repairs this member's images and removes unreferenced blobs. Returns whether all of these
+    /// images are now complete.
     ///
-    /// Uses a linearizable read, because a lagging member may not know the newest images. The blobs
-    /// of a partly replicated image count as unreferenced; if they are removed, replication fetches
-    /// them again.
+    /// The image list comes from a linearizable read, because a stale list could omit new images.
+    /// An image that is still being copied to this member does not protect its blobs. If they are
+    /// removed, replication fetches them again.
     async fn scrub(&self) -> bool {
         let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;

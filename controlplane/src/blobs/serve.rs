@@ -10,11 +10,11 @@ use novacron_transport::{IncomingCall, Session, SessionError};
 
 use super::{BlobDir, BlobError, BlobStore, StoredBlob};
 
-/// Size in bytes of the largest stored blob that is recompressed or delta-encoded before sending.
-/// Image chunks fit; large manifests are sent as stored.
+/// Blobs larger than this many bytes are sent as stored, without recompression or delta encoding.
+/// Image chunks are below the limit, but a manifest can exceed it.
 const RECODE_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
-/// Link bandwidth (200 Mbit/s) above which recompressing an image chunk takes longer than the
-/// transfer time it saves. Faster links get either a delta or the stored bytes.
+/// Image chunks are not recompressed for links faster than this (200 Mbit/s). On such links,
+/// recompression costs more time than it saves. Delta encoding is still allowed.
 const RECODE_BYTES_PER_S_MAX: f64 = 25e6;
 /// A re-encoded blob is sent only if it is at least 5 % smaller than the stored one.
 const SIZE_RATIO_MAX: f64 = 0.95;

@@ -20,7 +20,8 @@ pub struct BlobUpload {
 }
 
 /// Disk space in bytes that blob uploads must leave free for the Raft log. A member exits if it
-/// cannot write its log, and once quorum is lost, hosts cannot renew their leases to run HA VMs.
+/// cannot write its log, so full disks could cost the cluster its quorum. Hosts could then no
+/// longer renew the leases that their HA VMs need.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// Bytes written between checks of free disk space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
@@ -131,7 +132,7 @@ fn hash_content(tee: &mut TeeReader) -> Result<Digest, BlobError> {
     }
 }
 
-/// A reader over the uploaded bytes that also writes them to a file.
+/// Reads the uploaded bytes and copies them to a file, like `tee`.
 struct TeeReader {
     chunks: mpsc::Receiver<Bytes>,
     current: Bytes,

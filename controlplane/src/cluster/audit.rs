@@ -1,7 +1,7 @@
 //! Records denied API and join requests as audit events.
 //!
-//! Audit events are replicated, so they are rate-limited to one per second and member. Each event
-//! includes the number of denials suppressed before it.
+//! Every audit event is a Raft write, so each member records at most one per second. Further
+//! denials are only counted, and the next event reports the count.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,8 +17,8 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Time to wait for an audit event to commit. If the event is lost, the denied request still
 /// appears in this member's log output.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of characters in an audit event's description of a denied request, which contains
-/// a client-supplied URL path.
+/// Maximum number of characters in the description of a denied request. The limit is needed because
+/// the client controls the URL path in that description.
 const ACTION_CHARS_MAX: usize = 200;
 
 /// Records denied requests in the background.

@@ -1,13 +1,13 @@
 //! Batches concurrent requests.
 //!
-//! Waking another thread or calling another member costs far more than adding one request to a
-//! batch. The task that collects a batch therefore first yields, so that all runnable tasks can
-//! queue their requests, and batches grow with load.
+//! Waking another thread or calling another member is expensive, so requests share that cost.
+//! Before a task collects a batch, it yields to let other tasks queue their requests. Batches thus
+//! grow with load.
 //!
-//! Clients of one batch get their responses together and tend to send their next requests together.
-//! To keep the fastest client from repeatedly using a Raft round trip for a single request, each
-//! batch waits briefly to reach a target size derived from the previous batch. A single sequential
-//! client never waits.
+//! The clients in a batch tend to send their next requests at almost the same time. Without a
+//! delay, the first of these requests would use a whole Raft round trip alone. Each batch therefore
+//! waits briefly until it is nearly as large as the previous one. A single sequential client never
+//! waits.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,9 +21,8 @@ use tokio::time::timeout;
 const BATCH_MAX: usize = 512;
 /// Maximum number of queued requests. Further requests are rejected as busy.
 const WAITING_MAX: usize = 2_048;
-/// Upper limit on the number of requests that a new batch waits for, which is otherwise three
-/// quarters of the previous batch's size. At this limit the cost of a Raft round trip is already
-/// amortized.
+/// A new batch waits until it is three quarters as large as the previous one, or has this many
+/// requests. Waiting for more would barely reduce the cost per request.
 const TARGET_SIZE_MAX: usize = 64;
 /// Maximum time to delay a batch while waiting for more requests. Tokio rounds timers up to whole
 /// milliseconds.
@@ -40,8 +39,8 @@ pub(crate) trait BatchService: Send + Sync + 'static {
     /// bytes.
     fn bytes(request: &Self::Request) -> usize;
 
-    /// Processes a batch and returns one response per request, in order. No request joins the batch
-    /// after this call starts.
+    /// Processes a batch and returns one response per request, in order. All requests in the batch
+    /// were submitted before this call.
     fn serve(&self, batch: Vec<Self::Request>) -> impl Future<Output = Vec<Self::Response>> + Send;
 }
 
@@ -66,11 +65,9 @@ struct PendingRequests<S: BatchService> {
     /// requests.
     batches: usize,
     is_gathering: bool,
-    /// Number of queued requests to wait for, for at most `LINGER`, before processing the next
-    /// batch.
+    /// The next batch starts once this many requests are queued, or after `LINGER`.
     target_size: usize,
-    /// Dropped when `target_size` requests are queued, which wakes the task that collects the next
-    /// batch.
+    /// Dropping this sender tells the batching task that `target_size` requests are queued.
     filled_tx: Option<oneshot::Sender<()>>,
 }
 

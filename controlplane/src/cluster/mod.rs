@@ -43,8 +43,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between two reads of the cluster state by a background task.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of proposal batches, and of read batches, pending at the Raft driver. Equals the
-/// API's connection limit, so that no connection has to wait for another connection's batch.
+/// Maximum number of batches pending at the Raft driver, counted separately for proposals and
+/// reads. It equals the API's connection limit, so every connection can have its own batch in
+/// progress.
 const BATCHES_MAX: usize = 1_024;
 /// The `Retry-After` value for unavailable and busy errors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -287,7 +288,8 @@ impl ClusterHandle {
         rejected.into_iter().filter_map(response).collect()
     }
 
-    /// Sets a command's timestamp, so that all commands of a term use the leader's clock.
+    /// Overwrites a forwarded command's timestamp with the leader's current time, so that all
+    /// timestamps in a Raft term come from one clock.
     fn stamp(&self, command: &[u8]) -> Result<Vec<u8>, String> {
         let mut envelope = Envelope::decode(command).map_err(|error| error.to_string())?;
         envelope.at = self.clock.timestamp();
@@ -411,7 +413,7 @@ impl BatchService for ProposalService {
     }
 }
 
-/// Batches linearizable reads: one ReadIndex request serves all reads that started before it.
+/// Batches linearizable reads, so that the reads in a batch share one ReadIndex request.
 struct ReadService(RaftHandle);
 
 impl BatchService for ReadService {
@@ -511,8 +513,8 @@ fn unavailable(reason: String) -> ClusterError {
     ClusterError::Unavailable { reason, retry_after: RETRY_AFTER }
 }
 
-/// Generates a random idempotency key. No other request can reuse the key, so the request
-/// fingerprint that detects reuse is left as zeros.
+/// Generates a random idempotency key. Its fingerprint is left as zeros. A fingerprint only detects
+/// two different requests with the same key, which cannot happen with a random key.
 pub fn fresh_key() -> RequestKey {
     RequestKey { id: RequestId::from_uuid(Uuid::new_v4()), fingerprint: Digest([0; 32]) }
 }

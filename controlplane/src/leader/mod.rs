@@ -1,5 +1,5 @@
-//! The leader's event loop: processes agent messages, grants leases, runs the controllers, sends
-//! desired sets and reconciles Raft membership.
+//! The leader's event loop. It processes agent messages, grants host leases, runs the controllers,
+//! sends each host its desired state and updates the Raft membership.
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
@@ -77,7 +77,7 @@ pub struct LeaderLoop {
     pub raft: RaftHandle,
     pub peers: PeerSessions,
     pub clock: Clock,
-    /// Signs the desired sets that agents store in their journals.
+    /// The cluster CA. It signs the desired state that is sent to each host's agent.
     pub authority: Arc<ClusterAuthority>,
     /// Time without messages after which a host is disconnected or a member unreachable.
     pub unreachable_after: Duration,
@@ -89,11 +89,13 @@ struct LeaderTerm<'a> {
     term: Term,
     fleet: FleetController,
     autopilot: Autopilot,
-    /// The session and generation of the last desired set sent to each host.
+    /// For each host, the desired state that was last sent, as (session id, generation of the
+    /// state).
     last_sent: BTreeMap<HostId, (u64, Generation)>,
     /// The pending quorum check of leadership, if any.
     confirming: JoinSet<bool>,
-    /// Whether an agent message requires a reconciliation pass, not just a lease renewal.
+    /// Set when an agent's message requires the controllers to run. A heartbeat that only renews a
+    /// lease does not set it.
     needs_reconcile: bool,
 }
 
@@ -310,7 +312,8 @@ impl LeaderTerm<'_> {
             .clamp(Duration::from_millis(10), RECONCILE_INTERVAL_MAX)
     }
 
-    /// Sends the full desired set to each connected host that lacks the newest generation.
+    /// Sends each connected host its complete desired state, unless the current version was already
+    /// sent over the same session.
     fn send_desired_sets(&mut self, state: &State) {
         for session in self.leader.peers.sessions() {
             let Peer::Host(id) = session.peer() else { continue };
@@ -327,9 +330,9 @@ impl LeaderTerm<'_> {
     }
 }
 
-/// Logs an error if this member's clock is far behind the cluster time, the newest timestamp in the
-/// replicated state. Cluster time never goes backwards, so after a leader with a fast clock it
-/// stays ahead until real time catches up.
+/// Logs an error if this member's clock is far behind the newest timestamp in the replicated state.
+/// This can happen if an earlier leader's clock was ahead, because replicated timestamps never go
+/// backwards.
 fn check_clock(local: Timestamp, cluster: Timestamp) {
     if cluster - local > SKEW_MAX {
         let (local, cluster) = (UtcTime(local), UtcTime(cluster));
@@ -352,8 +355,8 @@ async fn confirmed(raft: RaftHandle) -> bool {
     timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()
 }
 
-/// Signs a host's desired set and queues it for sending to the agent. Returns `false` if the next
-/// reconciliation pass should retry.
+/// Signs a host's desired state and queues it for the host's agent. Returns `false` if the caller
+/// should try again later.
 fn send_desired_set(
     session: &Session,
     authority: &ClusterAuthority,

@@ -1,7 +1,8 @@
 //! Updates the cluster state from the agents after the control plane was restored from a backup.
 //!
-//! The leader asks each reconnecting host for its last desired set and merges that set into the
-//! cluster state through Raft. A host receives no new desired set until the merge is complete.
+//! Each agent keeps the last desired state that it received, which may be newer than the backup.
+//! When a host reconnects, the leader fetches that copy and merges it into the cluster state. The
+//! host receives no new desired state until the merge is complete.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -79,8 +80,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
             let due = due.filter(|(host, _)| pending.insert(*host));
             tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
         }
-        // Wait for running resyncs only until the next check for reconnected hosts, so that an
-        // unresponsive host does not delay the others.
+        // Stop waiting at `poll_at` to look for newly connected hosts. Otherwise one unresponsive
+        // host would delay their resync.
         while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
             pending.remove(&host);
         }
@@ -88,7 +89,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     }
 }
 
-/// Returns the session's host if it is unknown or has not been resynced since the restore.
+/// Returns the host id and session if the peer is a host that needs a resync. This includes hosts
+/// that are missing from the restored state.
 fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     let Peer::Host(id) = session.peer() else { return None };
     state.host(id).is_none_or(|host| host.status.needs_resync).then_some((id, session))
@@ -110,8 +112,8 @@ impl HostResyncer {
         host
     }
 
-    /// Merges one host's last desired set into the restored cluster state, and returns the host's
-    /// number of VMs.
+    /// Fetches the desired state that a host last received, and merges it into the restored cluster
+    /// state. Returns the number of VMs on the host.
     async fn resync(&self, host: HostId, session: &Session) -> Result<usize, ResyncError> {
         let pending =
             timeout(RESPONSE_TIMEOUT, session.call(TrafficClass::Command, &CallRequest::HostState))

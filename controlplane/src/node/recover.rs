@@ -1,8 +1,11 @@
 //! `novacron-controlplane recover`: forces a single-member cluster after permanent loss of quorum.
 //!
-//! It works on a stopped member's data directory and refuses if any other member is reachable. The
-//! log is atomically replaced by a snapshot in which this member is the only voter and the others
-//! are revoked. The term jumps far ahead, so agents that reach both groups follow the new one.
+//! The command works on a stopped member's data directory. It refuses to run if any other member is
+//! reachable. It atomically replaces the log with a snapshot in which this member is the only voter
+//! and the others are revoked.
+//!
+//! It also raises the Raft term by a large amount. Agents follow the highest term, so they prefer
+//! this member even if the old members come back.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,11 +32,11 @@ use crate::raft::{
     LoadedLog, LogStore as _, SegmentStore, StoreError, StoredSnapshot, replay_entry,
 };
 
-/// Recovery raises the Raft term to the next multiple of this number, so that surviving members of
-/// the old group cannot catch up through elections.
+/// Recovery raises the Raft term to the next multiple of this number. The large jump keeps the new
+/// term above that of the old members, even if they go on holding elections.
 const TERM_JUMP: u64 = 1_000_000;
-/// Number of Raft log indexes that recovery skips to avoid reusing any: more than the old group can
-/// have written while this member was absent.
+/// Recovery advances the Raft log index by this amount. The other members may have written entries
+/// that this member never saw, and their indexes must not be reused.
 const INDEX_JUMP: u64 = 1_000_000_000;
 /// Timeout for connecting to another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -154,8 +157,9 @@ impl QuorumRecovery {
         let command = ClusterCommand::Recover { survivor: self.own, last: *last }.into();
         self.state.apply(index, &Envelope::system(*now, command))?;
         let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
-        // Clear the saved member addresses before replacing the log. A crash between the two steps
-        // is harmless, because the old cluster state still lists the other members.
+        // Clear the member addresses that were saved at join time, then replace the log. After a
+        // crash in between, this member can still find its peers, because the old log also has
+        // their addresses.
         bootstrap::clear_contacts(&config.data_dir)?;
         Ok(self.store.install_snapshot(&snapshot, hard_state)?)
     }
@@ -204,8 +208,8 @@ async fn probe(
 ) -> Option<String> {
     match endpoint.connect(*address, Some(Peer::Member(*id))).await {
         Ok(_) => Some(format!("{name} is reachable at {address}")),
-        // If the peer's certificate is untrusted, a different member has taken over the address, so
-        // the probed member counts as unreachable.
+        // An untrusted certificate means that another server now uses the address. Treat the probed
+        // member as unreachable.
         Err(ConnectError::Unreachable { .. } | ConnectError::Untrusted { .. }) => None,
         Err(error) => Some(format!("{name} is reachable: {error}")),
     }

@@ -1,7 +1,8 @@
 //! Marker file that stops a removed member from running again.
 //!
-//! Removed members could otherwise form their own quorum, such as the old majority after a forced
-//! recovery. The first rejection by a peer is therefore persisted, and the process exits.
+//! A member writes the file and exits as soon as a peer tells it that it was removed. This prevents
+//! split brain: a forced recovery can remove a majority of the members, which could otherwise
+//! restart and elect their own leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ pub struct MemberRemoved {
 
 const FILE: &str = "removed";
 
-/// Durably records that member `by` rejected the member in `dir` as removed.
+/// Durably writes the removal marker file in `dir`. `by` is the peer that told this member of its
+/// removal.
 pub(crate) fn write_marker(dir: &Path, by: MemberId) -> io::Result<()> {
     novacron_atomic_file::replace(
         &dir.join(FILE),

@@ -1,8 +1,9 @@
-//! Restores a lost control plane from a backup, as the first member of a new Raft group.
+//! Restores a lost control plane from a backup. This machine becomes the first member of a new Raft
+//! group.
 //!
-//! The cluster id, CA and tokens are preserved. Member ids, terms and indexes restart beyond any
-//! value that the old members can have reached, so hosts that reach both groups follow the new one.
-//! The identity file is written last, as in bootstrap.
+//! The cluster id, CA and tokens are preserved. Member ids, terms and log indexes start higher than
+//! any that the old group can have used. Hosts therefore prefer the new group even if the old one
+//! comes back. The identity file is written last and marks the restore as complete.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -28,8 +29,8 @@ use crate::config::Config;
 use crate::node::bootstrap::{self, BootstrapError};
 use crate::raft::replay_entry;
 
-/// Name of the admin user that a restore creates, or issues a new token for, because all earlier
-/// tokens may be lost.
+/// A restore issues a new token for the admin user with this name, because the operator may have
+/// lost all earlier tokens. The user is created if necessary.
 const ADMIN: &str = "restorer";
 /// Maximum size of the CA file in a backup. A typical one is 1 KiB.
 const AUTHORITY_BYTES_MAX: u64 = 64 << 10;

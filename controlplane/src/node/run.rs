@@ -43,8 +43,8 @@ use crate::threads;
 
 /// Minimum interval between snapshots during a burst of writes. Hand-tuned.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
-/// Number of log entries kept although a snapshot covers them, so that slightly lagging members
-/// need no snapshot transfer.
+/// Number of log entries that compaction keeps before the snapshot index. A slightly lagging member
+/// can catch up from them without a snapshot transfer.
 const KEEP_ENTRIES: u64 = 2_000;
 /// Timeout for Raft shutdown, which waits up to a second for a leadership transfer.
 const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -265,8 +265,8 @@ async fn wait_for_removal(links: JoinHandle<Option<MemberId>>) -> MemberId {
     }
 }
 
-/// Maintains an outbound session to each other member. Returns a peer's id if it rejects this
-/// member as revoked.
+/// Maintains an outbound session to each other member. If a peer reports that this member has been
+/// revoked, returns that peer's id.
 async fn maintain_links(
     endpoint: Endpoint,
     sessions: Arc<SessionServer>,

@@ -1,14 +1,16 @@
 //! The Raft driver, which owns the raft-rs node and the replicated state.
 //!
-//! One call of [`Driver::turn`] drains the inbox, collects finished fsyncs, processes raft-rs's
-//! `Ready` ([`ready`]), applies committed entries, responds to waiting clients and publishes the
-//! new state ([`publish`]). It reads no clock and no RNG, so either a task ([`Driver::run`]) or the
-//! simulator ([`manual`]) can call it.
+//! One call of [`Driver::turn`] drains the inbox, collects finished fsyncs and processes raft-rs's
+//! `Ready` ([`ready`]). It then applies committed entries, publishes the new state ([`publish`])
+//! and responds to waiting clients. It reads no clock and no RNG, so either a task
+//! ([`Driver::run`]) or the simulator ([`manual`]) can call it.
 //!
-//! Entries and votes are written in the background. Messages that acknowledge them are held until
-//! the fsync ([`in_flight`]), while a leader replicates in parallel with its own write. Queued
-//! requests ([`batch_queue`]) share one fsync or one `ReadIndex` round ([`rounds`]), which goes
-//! to the fastest quorum immediately and to the other members later ([`thrifty`]).
+//! Entries and votes are written in the background, and acknowledged only after the fsync
+//! ([`in_flight`]). A leader sends entries to followers without waiting for its own fsync.
+//!
+//! Requests are batched ([`batch_queue`]) to share one fsync or one `ReadIndex` request
+//! ([`rounds`]). The leader sends each batch first to the fastest followers that complete a quorum,
+//! and to the others later ([`thrifty`]).
 //!
 //! Any disk error stops the driver, because a retried fsync can report success after data was lost.
 
@@ -74,9 +76,9 @@ const INBOX_MAX: usize = 8_192;
 const BATCH_MAX: usize = 1_024;
 /// Maximum size of the entries in one append message. A larger entry is sent alone.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
-/// Maximum number of unacknowledged append messages per member, enough to keep a high-latency link
-/// busy. A vote message on the same stream waits behind at most 4 MiB of appends, a third of a
-/// second at 100 Mbit/s.
+/// Maximum number of unacknowledged append messages per member. This allows 4 MiB in flight, enough
+/// to keep a high-latency link busy. Vote messages share the stream, so the appends can delay a
+/// vote by a third of a second at 100 Mbit/s.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 /// Maximum total size of uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
@@ -93,7 +95,7 @@ pub struct DriverOptions {
     pub member: MemberId,
     /// Raft tick interval on a LAN. It grows with the round-trip time between members.
     pub tick: Duration,
-    /// Shortest election timeout, in ticks. The other members' timeouts are staggered above it.
+    /// Minimum election timeout in ticks. Voters with higher IDs use progressively longer timeouts.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     /// How long after a heartbeat this member refuses to vote, which lets the leader serve reads
@@ -104,8 +106,8 @@ pub struct DriverOptions {
     pub snapshot_every: u64,
     /// Minimum time between snapshots, unless the WAL reaches its size limit.
     pub snapshot_pause: Duration,
-    /// Number of log entries kept although a snapshot covers them, so that slightly lagging
-    /// followers need no snapshot transfer.
+    /// Number of log entries that compaction keeps before the snapshot index. A slightly lagging
+    /// follower can catch up from them without a snapshot transfer.
     pub keep_entries: u64,
     /// Random value per process start. Makes `ReadIndex` contexts unique and jitters the election
     /// timeout.
@@ -192,7 +194,7 @@ pub enum DriverError {
     Store(#[from] StoreError),
     #[error("cannot decode the stored Raft snapshot")]
     Snapshot(#[source] RecordError),
-    /// An intact entry holds a command that this release cannot decode.
+    /// A log entry passed its checksum, but this release cannot decode its command.
     #[error(
         "cannot apply log entry {index}: it was written by a newer release; upgrade this member"
     )]
@@ -311,8 +313,8 @@ impl<O: Outbound> Driver<O> {
     async fn event_loop(&mut self) -> Result<(), DriverError> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         while let Some(next) = self.turn(Instant::now())? {
-            // Reset a running timer only to an earlier deadline: waking the driver too early is
-            // harmless, and each reset may cost a system call.
+            // Resetting the timer may cost a system call, so skip the reset if the deadline has
+            // moved later. The timer then fires early, which is harmless.
             if timer.is_elapsed() || next < timer.deadline().into_std() {
                 timer.as_mut().reset(next.into());
             }
@@ -491,8 +493,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Returns whether `message` acknowledges log entries or a `ReadIndex` heartbeat that a quorum
-    /// has not acknowledged yet.
+    /// Returns whether `message` is a response that the leader still needs to reach a quorum,
+    /// either to commit entries or to confirm a `ReadIndex` request.
     fn is_awaited(&self, message: &eraftpb::Message) -> bool {
         let raft = &self.node.raft;
         match message.get_msg_type() {
@@ -512,8 +514,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Reports the result of each received snapshot to its sender. Accepted snapshots are already
-    /// durable.
+    /// Tells the sender of each received snapshot whether it was installed. Installed snapshots
+    /// have been fsynced by the time this is called.
     fn respond_to_snapshots(&mut self) {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         for (body, done) in self.received_snapshots.drain(..) {
@@ -528,10 +530,12 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Proposes a membership change, or ignores it if that is unsafe or redundant.
+    /// Proposes a Raft membership change, unless it is already in effect.
     ///
-    /// The latest configuration is known only after an entry of the current term has committed. The
-    /// previous change must also have finished, because the caller may be repeating it.
+    /// The change is also ignored in these cases:
+    /// - This member is not the leader.
+    /// - No entry of the current term has committed yet, so the known membership may be outdated.
+    /// - An earlier change is still in progress, and this call may be a duplicate of it.
     fn change_membership(&mut self, change: MembershipChange) {
         let raft = &self.node.raft;
         let is_changing = raft.has_pending_conf() || self.is_joint();
@@ -546,8 +550,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Transfers leadership. Ignored on a follower, where raft-rs would forward it under another
-    /// member's ID.
+    /// Starts a leadership transfer if this member is the leader. On a follower, raft-rs would
+    /// forward the request to the leader with the wrong sender ID.
     fn transfer_leadership(&mut self, to: MemberId) {
         if self.is_leader() {
             self.node.transfer_leader(to.0);
@@ -621,7 +625,8 @@ fn raft_config(options: &DriverOptions, memory: &MemoryLog) -> Config {
         check_quorum: true,
         pre_vote: true,
         read_only_option: ReadOnlyOption::Safe,
-        // `CommitBroadcast` decides when to send the commit index.
+        // Disable raft-rs's automatic broadcast of the commit index. `CommitBroadcast` schedules it
+        // instead.
         skip_bcast_commit: true,
         ..Config::default()
     }

@@ -23,8 +23,8 @@ use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply}
 use super::store::{StoreError, StoredSnapshot};
 use crate::raft::status::{RaftStatus, WriteResult};
 
-/// A proposal with at least this many commands is replicated without waiting for earlier proposals
-/// to commit. Processing this many commands costs about as much as the extra Raft round trip.
+/// A proposal with at least this many commands is replicated immediately, without waiting for
+/// earlier proposals to commit. It is large enough to justify its own Raft round trip.
 const LARGE_BATCH: usize = 24;
 
 /// Why a snapshot from another member was rejected.

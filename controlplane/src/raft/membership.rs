@@ -1,9 +1,10 @@
 //! Raft membership changes: adding, promoting and removing voters and learners.
 //!
-//! raft-rs stores a change as protobuf in the entry's data, which only the proposing leader parses.
-//! The entry's context carries the same change in our own encoding, and applying reads only the
-//! context. The protobuf parser therefore never sees bytes from the network or the disk. An entry
-//! with an empty context leaves a joint configuration.
+//! A log entry stores each change twice. Its `data` field holds raft-rs's protobuf, which only the
+//! proposing leader parses. Its `context` field holds our own encoding, which members read to apply
+//! the change. The protobuf parser therefore never sees bytes from the network or the disk.
+//!
+//! An empty `context` marks the entry that ends joint consensus.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::MemberId;

@@ -27,8 +27,8 @@ pub struct RaftMetrics {
     pub leader_changes: Counter,
     /// Proposals and reads rejected because too many were pending.
     pub rejected: Counter,
-    /// Time of the latest snapshot in seconds since the Raft driver started, stored plus one so
-    /// that zero can mean no snapshot.
+    /// Zero if no snapshot has been taken. Otherwise, one plus the seconds from the Raft driver's
+    /// start to the latest snapshot.
     snapshot_at: AtomicU64,
 }
 

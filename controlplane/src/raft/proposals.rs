@@ -61,7 +61,8 @@ pub(super) struct PendingRequests {
     /// Reads awaiting a `ReadIndex` response, keyed by the ID of the `ReadIndex` request that they
     /// share.
     reads: HashMap<ReadContext, Vec<ReadReply>>,
-    /// Finished proposals, held until the state that reflects them is published.
+    /// Results of finished proposals. They are sent only after the new cluster state is published,
+    /// so that a caller can read its own write.
     applied: Vec<ProposalResponses>,
 }
 
@@ -74,15 +75,16 @@ pub(super) type ReadReply = oneshot::Sender<Result<LogIndex, ReadRejection>>;
 pub(super) struct ProposalResponses {
     reply: ProposeReply,
     each: Vec<Option<Result<WriteResult, ProposeRejection>>>,
-    /// Indexes into `each` of the commands that are in the Raft log but not yet applied.
+    /// Positions in the `each` vector that have no result yet, because their commands have not been
+    /// applied.
     open: VecDeque<usize>,
 }
 
 #[derive(Debug)]
 struct PendingProposal {
     responses: ProposalResponses,
-    /// Term and log index of this proposal's next unapplied command; its remaining commands follow
-    /// consecutively. The pair identifies a log entry uniquely (Raft's log matching property).
+    /// Term and log index of this proposal's next unapplied command. In Raft, these two values
+    /// identify an entry uniquely. The proposal's later commands are at the following indexes.
     entry: (Term, LogIndex),
     since: Instant,
 }
@@ -149,7 +151,8 @@ impl PendingRequests {
         self.reads.values().map(Vec::len).sum()
     }
 
-    /// Drops cancelled reads, which would otherwise leak if their response was lost.
+    /// Removes reads whose callers have stopped waiting. Otherwise a lost `ReadIndex` response
+    /// would leave them in memory indefinitely.
     pub(super) fn drop_cancelled_reads(&mut self) {
         for replies in self.reads.values_mut() {
             replies.retain(|reply| !reply.is_closed());
@@ -166,8 +169,8 @@ impl PendingRequests {
         written: WriteResult,
     ) -> Option<Duration> {
         let entry = (term, written.index);
-        // Fail proposals that still wait for an earlier term or index: another leader has
-        // overwritten their log entries.
+        // Entries are applied in order. If a pending proposal's entry precedes this one, another
+        // leader must have overwritten it, so fail that proposal.
         while self.proposals.front().is_some_and(|waiter| waiter.entry < entry) {
             self.finish_oldest();
         }

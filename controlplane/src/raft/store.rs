@@ -71,7 +71,8 @@ pub fn replay_entry(state: &mut State, entry: &RaftEntry) -> Result<(), DecodeCo
         return Ok(());
     }
     let envelope = Envelope::decode(&entry.data)?;
-    // Applying is deterministic, so a command rejected here was also rejected originally.
+    // Ignore a rejection. The state machine is deterministic, so the running cluster rejected this
+    // command too.
     let _ = state.apply(entry.index, &envelope);
     Ok(())
 }
@@ -86,8 +87,8 @@ pub struct LoadedLog {
 }
 
 impl LoadedLog {
-    /// Validates and combines the parts of a log. Entries covered by the snapshot are dropped and
-    /// count as committed, because the stored commit index may lag.
+    /// Validates and combines the parts of a log. Drops the entries that the snapshot covers.
+    /// Raises the commit index to the snapshot's index if it is lower.
     ///
     /// # Errors
     /// A description of the inconsistency, such as a gap or a decreasing term.

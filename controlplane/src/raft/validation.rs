@@ -14,11 +14,13 @@ use raft::eraftpb::{self, MessageType};
 
 use super::convert;
 
-/// Highest Raft term accepted from a peer, which rules out overflow. The limit cannot be relative
-/// to this member's term, because a restored cluster starts near term 2^51 (microseconds
-/// since 1970) while joining members start at 0.
+/// Highest Raft term accepted from a peer. The limit prevents integer overflow.
+///
+/// It is absolute, because huge term jumps can be legitimate. A restore sets the term to the
+/// microseconds since 1970, about 2^51, while a joining member starts at term 0.
 const TERM_MAX: Term = Term(1 << 60);
-/// Maximum number of members in a configuration, allowing for members that are being removed.
+/// Maximum number of members in a Raft configuration. It is twice the cluster's member limit,
+/// because removed members stay in the configuration for a while.
 const CONFIGURED_MAX: usize = 2 * MEMBERS_MAX;
 
 /// Validates messages against this member's ID and log.
@@ -79,7 +81,8 @@ impl MessageValidator {
         ensure(to == self.member, "is for another member")?;
         ensure(from != self.member && from != MemberId(0), "has an invalid sender")?;
         ensure(term <= TERM_MAX, "has an excessive term")?;
-        // raft-rs treats a message with term 0 as local.
+        // raft-rs skips its term checks for a message with term 0. Only `ReadIndex` requests
+        // legitimately have that term.
         ensure(
             (term == Term(0)) == (kind == RaftMessageKind::ReadIndex),
             "has a missing or unexpected term",
@@ -160,8 +163,9 @@ fn message_from_wire(message: RaftMessage, kind: MessageType) -> eraftpb::Messag
     out
 }
 
-/// Maps the message kinds that members exchange, and returns `None` for local ones. Forwarded
-/// proposals are excluded because raft-rs would parse protobuf from them.
+/// Converts a message kind to its raft-rs type. Returns `None` for raft-rs's internal kinds, which
+/// a peer must not send. Also returns `None` for proposals, to keep network data away from
+/// raft-rs's protobuf parser.
 fn kind_from_wire(kind: RaftMessageKind) -> Option<MessageType> {
     use MessageType as M;
     Some(match kind {

@@ -84,8 +84,10 @@ enum WalState {
 }
 
 impl SegmentStore {
-    /// Creates the WAL of a new member. [`Self::open`] never creates one, because a member whose
-    /// WAL is missing may already have voted.
+    /// Creates the WAL of a new member.
+    ///
+    /// [`Self::open`] never creates a missing WAL. An existing member with an empty WAL would
+    /// forget its vote, and could vote twice in one term.
     ///
     /// # Errors
     /// [`StoreError`] if the directory cannot be locked or written.
@@ -161,8 +163,8 @@ impl SegmentStore {
         }
     }
 
-    /// Writes the initial files. The segment goes last, because its presence marks the WAL as
-    /// complete.
+    /// Writes the files of a new WAL. The segment file is written last, because its presence shows
+    /// that initialization finished.
     fn initialize(
         &mut self,
         log: u64,

@@ -1,8 +1,8 @@
-//! Per-host bandwidth profiles by hour of the week, used to predict a path that has no recent
-//! measurement.
+//! Bandwidth profiles: the typical bandwidth to each host for each hour of the week. A profile
+//! supplies the prediction when there is no recent measurement.
 //!
-//! A member samples its own sessions while they are network-limited and stores one small file per
-//! host. Profiles are not replicated; a lost profile is learned again.
+//! A member samples a session only while its traffic saturates the link. It stores one small file
+//! per host. Profiles are not replicated; a lost profile is learned again.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,8 @@ impl BandwidthProfiles {
         HostProfile::open(self.dir.join(host.to_string()), self.clock)
     }
 
-    /// Periodically deletes the profiles of removed hosts. Runs until dropped.
+    /// Periodically deletes the bandwidth profiles of removed hosts. Runs until the future is
+    /// dropped.
     pub async fn sweep(self, cluster: ClusterHandle) {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         // Skip the timer's immediate first tick: at startup the cluster state may be incomplete,
@@ -118,7 +119,7 @@ impl HostProfile {
         }
     }
 
-    /// Records `bandwidth` if the session is network-limited.
+    /// Adds `bandwidth` to the host's profile if it was measured on a saturated link.
     fn sample(&mut self, at: Timestamp, prediction: &Prediction, bandwidth: Bitrate) {
         if matches!(prediction.reason, PredictionBasis::Measured(_)) && bandwidth > Bitrate::ZERO {
             let profile =

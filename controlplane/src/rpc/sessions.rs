@@ -53,7 +53,8 @@ pub struct SessionServer {
     pub cluster_info: watch::Receiver<ClusterInfo>,
     pub bandwidth_profiles: BandwidthProfiles,
     pub mesh: RaftMesh,
-    /// Runtime for Raft messages and forwarded proposals. Other work uses `runtime`.
+    /// The tokio runtime for Raft messages and forwarded proposals. All other tasks run on
+    /// `self.runtime`.
     pub raft_runtime: Runtime,
     pub runtime: Runtime,
 }
@@ -212,8 +213,8 @@ impl SessionServer {
                         self.metrics.push(host, batch);
                         continue;
                     }
-                    // The telemetry decoder is out of sync, because the agent dropped an earlier
-                    // message when its send queue was full. Skip the undecodable samples.
+                    // Skip this batch of samples. It was delta-encoded against an earlier batch,
+                    // which the agent dropped from its full send queue.
                     Err(BatchError::OutOfSync) => continue,
                     Err(error) => return violation(session, &error.to_string()),
                 },
@@ -238,7 +239,7 @@ impl SessionServer {
         }
     }
 
-    /// Sends an agent the leader and the member addresses whenever they change.
+    /// Notifies an agent whenever the Raft leader or the list of member addresses changes.
     async fn send_cluster_info(&self, session: &Session) -> SessionError {
         let mut cluster_info = self.cluster_info.clone();
         let mut sent = ClusterInfo::default();

@@ -28,8 +28,8 @@ const BYTES_MAX: usize = 128 << 20;
 /// Maximum VM samples per response; larger ranges are downsampled. At up to 66 bytes each they fit
 /// a 4 MiB frame.
 const RESPONSE_SAMPLES_MAX: usize = 40_000;
-/// Metric samples dated further in the future than this are given this member's current time
-/// instead.
+/// How far a metric sample's timestamp may be ahead of this member's clock. A later timestamp is
+/// replaced with the current time.
 const CLOCK_AHEAD_MAX: Millis = Millis(60_000);
 
 /// Handle to this member's metric samples. Cheap to clone.
@@ -58,8 +58,8 @@ impl MetricStore {
         self.locked().push(host, batch, oldest);
     }
 
-    /// Returns a host's samples from `since` on, oldest first and downsampled to fit a frame.
-    /// `None` if the host has no samples.
+    /// Returns a host's metric samples from time `since` onwards, oldest first. They are
+    /// downsampled to fit in one protocol frame. Returns `None` if the host has no samples.
     pub fn range(&self, host: HostId, since: Timestamp) -> Option<HostMetrics> {
         let since = since.max(self.oldest());
         let inner = self.locked();

@@ -109,8 +109,8 @@ fn old_majority_exits_after_forced_recovery() {
     fleet.start(1);
     fleet.client.only(fleet.api(1));
     fleet.client.call("POST", "/users", Some(&user("bob")));
-    // Restart members 2 and 3, which together form a quorum of the membership from before the
-    // recovery.
+    // Restart members 2 and 3, which the recovery removed. They must exit, even though they form a
+    // quorum of the old membership.
     for number in [2, 3] {
         fleet.start(number);
     }
@@ -146,7 +146,8 @@ fn members_can_join_a_restored_cluster() {
     fleet.restore(2, &backup, &key);
     fleet.add(3, None);
     fleet.add(4, None);
-    // Kill the restored member, so that the next write commits only if both new members take part.
+    // Kill member 2, which was restored from the backup. The next write then needs both members 3
+    // and 4 for a quorum.
     fleet.kill(2);
     fleet.client.remove(fleet.api(2));
     fleet.client.call(

@@ -33,19 +33,22 @@ fn controlplane(config: &Path, arguments: &[&str]) -> Output {
 fn pre_release_data_directory_is_refused_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (config, data) = (dir.path().join("member.toml"), dir.path().join("data"));
-    // The member must fail before it binds these addresses, which this machine does not have.
+    // These addresses cannot be bound on this machine. The member must reject its data directory
+    // before it tries to bind them.
     let addresses = "listen = '192.0.2.1:7410'\napi_listen = '192.0.2.1:7411'";
     fs::write(&config, format!("name = 'm1'\ndata_dir = {data:?}\n{addresses}")).unwrap();
     let init = ["init", "--cluster-name", "lab"];
     let output = controlplane(&config, &init);
     assert!(output.status.success(), "{output:?}");
 
-    // The pre-release hard state backup differs only in its magic byte.
+    // Make the data directory look like that of a pre-release build. It is enough to change the
+    // magic byte of `mark`, the backup copy of the Raft hard state.
     let backup = log_path(&data).join("mark");
     let mut record = fs::read(&backup).unwrap();
     record[0] = PRE_RELEASE_MAGIC;
     fs::write(backup, record).unwrap();
-    // Opening the log would recreate this file.
+    // Delete the lock file. Opening the WAL recreates it, so the test notices if a command opens
+    // the WAL.
     fs::remove_file(log_path(&data).join("lock")).unwrap();
     let before = contents(&data);
 

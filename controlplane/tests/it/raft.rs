@@ -220,8 +220,8 @@ async fn membership_change_survives_crash() {
     group.write(2).await;
 }
 
-/// Starts three members with a one-hour minimum snapshot interval, so that every snapshot after the
-/// first is postponed as in a write burst.
+/// Starts three members that wait at least an hour between Raft snapshots. Every snapshot after the
+/// first is therefore postponed, as it would be during a burst of writes.
 async fn group_in_a_burst() -> RaftGroup {
     let mut group = RaftGroup::new();
     group.net.inner.lock().unwrap().snapshot_pause = Duration::from_secs(3600);

@@ -1,4 +1,4 @@
-//! Access to the system clocks. No other daemon module reads them.
+//! Access to the system clocks. The daemons read the time only through this module.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -11,9 +11,10 @@ pub fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Returns whether systemd started this process directly, and therefore also manages its companion
-/// services. It checks the PID because child processes, even whole containers, inherit systemd's
-/// variables.
+/// Returns whether this process runs as a systemd service.
+///
+/// The presence of `SYSTEMD_EXEC_PID` is not enough, because child processes and even containers
+/// inherit the variable. Its value must match this process's PID.
 pub fn is_service() -> bool {
     let started = std::env::var("SYSTEMD_EXEC_PID").ok().and_then(|pid| pid.parse().ok());
     started == Some(std::process::id())
@@ -28,8 +29,8 @@ pub fn alive() {
     notify(&[NotifyState::Watchdog]);
 }
 
-/// Feeds the systemd watchdog while `alive` completes in time, so that a hung daemon is restarted.
-/// Never returns.
+/// Periodically runs the health check `alive`, and notifies the systemd watchdog if the check
+/// finishes in time. systemd therefore restarts a hung daemon. Never returns.
 pub async fn feed_watchdog<F>(mut alive: impl FnMut() -> F)
 where
     F: Future<Output = ()>,

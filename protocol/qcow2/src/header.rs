@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 
 use crate::{InvalidDisk, MAGIC};
 
-/// Length of a version 3 header through `incompatible_features`. A version 2 header has 72 bytes.
+/// Number of header bytes to parse: up to the end of the version 3 field `incompatible_features`. A
+/// version 2 header has only 72 bytes.
 pub(crate) const LEN: u64 = 80;
 const CLUSTER_BITS: RangeInclusive<u64> = 9..=21;
 /// Incompatible feature bit: the data is in an external file.

@@ -37,7 +37,7 @@ pub(crate) fn required_len<E>(
     let mut tables: Vec<_> =
         entries.map(|(entry, at)| (entry & OFFSET, at * bytes_per_l2_table)).collect();
     tables.retain(|(at, _)| *at != 0);
-    // Read the L2 tables in file order, because seeks can be expensive for the reader.
+    // Read the L2 tables in file order, because seeks can be expensive for the `read_at` callback.
     tables.sort_unstable();
     for (at, guest_at) in tables {
         disk.scan_l2_table(at, guest_at)?;
@@ -49,8 +49,8 @@ struct TableScanner<'a, R> {
     header: &'a Header,
     read_at: R,
     file_len: u64,
-    /// Number of bytes of qcow2 tables that may still be read before the disk counts as damaged.
-    /// Valid tables do not overlap, so their total size cannot exceed the file size.
+    /// Remaining budget, in bytes, for reading qcow2 tables. Valid tables do not overlap, so their
+    /// total size cannot exceed the file size. A disk that exceeds the budget is damaged.
     unread: u64,
     /// Minimum file length according to the tables read so far.
     required_len: u64,
@@ -182,7 +182,8 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let (raw, disk) = (dir.path().join("raw"), dir.path().join("disk"));
-        // Use content with an odd size, a hole and a compressible half.
+        // Build a raw disk from zeros, pseudo-random bytes and a compressible run of one byte. Its
+        // size is not a multiple of the sector size.
         let noise = (0..1_000_001_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 23) as u8);
         let mut content = vec![0; 3 << 20];
         content.extend(noise);

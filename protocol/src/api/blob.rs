@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ByteCount, Digest};
 
-/// Request body of `POST /blobs/missing`, which lists the blobs that a member lacks.
+/// Request body of `POST /blobs/missing`. Asks a member which of the given blobs it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

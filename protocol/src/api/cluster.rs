@@ -16,7 +16,8 @@ pub struct ClusterView {
     /// The Raft leader; `null` if the responding member knows of none.
     pub leader: Option<MemberRef>,
     pub term: Term,
-    /// The responding member. `committed` and `applied` refer to its Raft log.
+    /// The member that answered this request. The `committed` and `applied` fields are indexes into
+    /// its Raft log.
     pub member: MemberRef,
     pub committed: LogIndex,
     pub applied: LogIndex,
@@ -28,8 +29,8 @@ pub struct ClusterView {
     pub protocol: Option<ProtocolVersions>,
 }
 
-/// Protocol versions, which show the progress of a rolling upgrade. Requests that need a newer
-/// version than `cluster` are rejected.
+/// Protocol versions of the cluster and of one member. They can differ during a rolling upgrade. A
+/// request is rejected if it needs a version above `cluster`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProtocolVersions {

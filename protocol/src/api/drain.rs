@@ -60,7 +60,7 @@ pub enum DrainAction {
     Live,
     /// The VM is not running, so only its disks are copied to another host.
     Cold,
-    /// The VM is migrated after another operation finishes.
+    /// Another operation is in progress, so the drain migrates the VM later.
     Later,
     /// The VM cannot be migrated until an operator intervenes.
     Stays,

@@ -1,4 +1,4 @@
-//! Statistics of a member's DWCP transport sessions.
+//! Statistics of a member's sessions over DWCP, NovaCron's QUIC-based transport.
 
 use std::net::SocketAddr;
 
@@ -87,7 +87,7 @@ pub struct DwcpClass {
     pub queued_bytes: u64,
     /// Predicted number of bytes that this traffic class can send in the next second.
     pub allocated_bytes: u64,
-    /// Why the stream scheduler last let this traffic class send.
+    /// The reason for the transport's most recent decision to send data of this traffic class.
     pub sent_because: Option<String>,
     /// Why this traffic class is not sending at the moment.
     pub held_because: String,

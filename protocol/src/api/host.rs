@@ -112,8 +112,8 @@ pub struct HostView {
     pub spec: HostSpec,
     pub connectivity: Connectivity,
     pub connectivity_since: UtcTime,
-    /// Version of the agent. Like `hypervisor` and `capacity`, `null` until the agent first
-    /// connects.
+    /// Software version of the agent. This field, `hypervisor` and `capacity` are `null` until the
+    /// agent first connects.
     pub agent_version: Option<String>,
     pub hypervisor: Option<String>,
     /// The drain operation in progress, if any.

@@ -56,8 +56,9 @@ pub struct LocalVm {
     pub name: Name,
     pub state: VmState,
     pub target: TargetState,
-    /// Whether `target` is a local override that the control plane has not accepted yet.
+    /// Whether an operator set `target` directly on this host, and the control plane has not
+    /// accepted the change yet.
     pub overridden: bool,
-    /// Why the VM has not reached its target state; empty otherwise.
+    /// Why the VM has not reached its target state. Empty if it has.
     pub reason: String,
 }

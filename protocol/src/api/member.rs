@@ -64,8 +64,8 @@ pub struct LeadershipTransferred {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AutopilotSettings {
-    /// Removes members that are unreachable for this long (1 minute to 1 year), provided that three
-    /// voters remain. `null` disables automatic removal.
+    /// Time after which an unreachable member is removed, from 1 minute to 1 year. A member is
+    /// removed only if at least three voters remain. `null` disables automatic removal.
     pub remove_dead_after_ms: Option<Millis>,
 }
 

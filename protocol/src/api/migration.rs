@@ -26,8 +26,8 @@ pub struct MigrateVm {
 pub struct MigrationPlan {
     pub from: HostRef,
     pub to: HostRef,
-    /// Amounts to transfer, bandwidth and dirty rate at the start of the migration. The figures
-    /// ignore compression, so the estimated duration is an upper bound.
+    /// Inputs of the estimate: the amount of data to transfer, the bandwidth and the dirty rate.
+    /// Compression is ignored, so the estimated duration is an upper bound.
     pub progress: MigrationProgress,
     /// Estimated duration and downtime; `null` if the migration would not converge.
     pub forecast: Option<MigrationForecast>,

@@ -52,14 +52,14 @@ impl<S> ResourceManifest<S> {
 pub struct KindInfo {
     /// Singular name, such as `vm`.
     pub name: String,
-    /// Path segment of the kind's routes, such as `vms`.
+    /// Plural name, such as `vms`, as used in URL paths.
     pub plural: String,
     /// Actions that the resource kind supports. A kind that supports `update` can be changed with a
     /// manifest.
     pub verbs: Vec<ResourceVerb>,
 }
 
-/// A standard action on a resource kind.
+/// A generic API action, such as list or create, that a resource kind may support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

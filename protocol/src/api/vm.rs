@@ -54,8 +54,8 @@ pub enum StartChoice {
 pub struct StopVm {
     #[serde(default)]
     pub mode: StopChoice,
-    /// How long the guest may take to power off before it is forced off, up to 10 minutes; 10 s when
-    /// not given.
+    /// Time that the guest gets to shut down before it is forced off. Defaults to 10 s; the maximum
+    /// is 10 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within_ms: Option<Millis>,
 }

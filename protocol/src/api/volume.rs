@@ -20,7 +20,8 @@ pub struct VolumeView {
     pub labels: Labels,
     pub spec: VolumeSpec,
     pub host: HostRef,
-    /// The VM that attaches this volume at its next start.
+    /// The VM whose spec refers to this volume, if any. The volume is attached when that VM next
+    /// starts.
     pub vm: Option<VmRef>,
 }
 

@@ -37,10 +37,11 @@ impl CodecError {
     }
 }
 
-/// Runs bincode with an allocation limit of at least 64 times the input size.
+/// Decodes with bincode, and limits how much memory the decoder may allocate.
 ///
-/// The densest types (Raft entries, events) take about 20 times their encoded size in memory. A
-/// short message from an unauthenticated peer can allocate at most 1 MiB.
+/// The limit is at least 64 times the input size. Valid input needs at most about 20 times its size
+/// (Raft entries, events). Unauthenticated peers may send only short messages, for which the limit
+/// is 1 MiB.
 fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize), CodecError> {
     const SMALL: usize = HELLO_BYTES_MAX * ALLOCATION_PER_BYTE;
     const MEDIUM: usize = FRAME_BYTES_MAX * ALLOCATION_PER_BYTE;
@@ -52,8 +53,8 @@ fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize),
     } else if bytes.len() <= FRAME_BYTES_MAX {
         bincode::decode_from_slice(bytes, config.with_limit::<MEDIUM>())
     } else {
-        // The high allocation limit is safe, because inputs larger than a frame are checksummed and
-        // come from the local disk or the leader's Raft snapshot.
+        // An input larger than a protocol frame is trusted: it is checksummed, and comes from the
+        // local disk or the leader's Raft snapshot. A high allocation limit is therefore safe.
         bincode::decode_from_slice(bytes, config.with_limit::<LARGE>())
     };
     decoded.map_err(CodecError::malformed::<T>)

@@ -84,7 +84,8 @@ pub fn encode_nested<T: Serialize>(value: &T, out: &mut impl Encoder) -> Result<
     encode(value).map_err(|error| EncodeError::OtherString(error.to_string()))?.encode(out)
 }
 
-/// Reads length-prefixed CBOR from a bincode stream, whose allocation limit bounds its size.
+/// Reads a length-prefixed CBOR value from a bincode stream. bincode's allocation limit bounds the
+/// size of the value.
 ///
 /// # Errors
 /// If the stream is truncated or [`decode`] fails.
@@ -118,8 +119,9 @@ macro_rules! impl_tagged {
     )+};
 }
 
-/// Defines a struct that has all its fields in JSON, but in CBOR only those that are `required` or
-/// differ from `defaults`. serde's `skip_serializing_if` cannot distinguish the two formats.
+/// Defines a struct whose CBOR encoding omits fields that equal their value in `defaults`. Fields
+/// listed in `required` are never omitted. The JSON encoding contains all fields. serde's
+/// `skip_serializing_if` cannot do this, because it applies to both formats.
 ///
 /// `defaults` must agree with the fields' `#[serde(default)]` values.
 macro_rules! sparse_struct {

@@ -58,11 +58,11 @@ pub fn downtime_max(rounds: u32) -> Duration {
     })
 }
 
-/// Returns whether a migration certainly cannot converge without throttling the guest.
+/// Returns `true` if a migration is certain not to converge unless the guest is throttled.
 ///
-/// The guest may rewrite the same pages, so the check assumes only one second's worth of dirty
-/// memory. If sending even that amount takes longer than the maximum downtime of 3 s, the migration
-/// can never switch over.
+/// In the best case the guest keeps rewriting the same pages. The final round then has to send only
+/// the memory dirtied in one second. The migration diverges if even that takes longer than the
+/// maximum downtime of 3 s.
 pub fn diverges(dirty_rate: Bitrate, bandwidth: Bitrate) -> bool {
     dirty_rate * Duration::from_secs(1) / bandwidth > downtime_max(u32::MAX)
 }
@@ -162,8 +162,9 @@ mod tests {
         assert_eq!(idle, expected);
         assert_eq!((idle.downtime, idle.slowdown_percent), (Millis(0), 0));
 
-        // The pre-copy rounds take 128 + 32 + 8 + 2 + 0.5 + 0.125 s. The final round takes 31 ms,
-        // which is within the allowed downtime.
+        // The guest dirties memory at a quarter of the link rate, so the pre-copy rounds take 128 +
+        // 32 + 8 + 2 + 0.5 + 0.125 s. The next round takes 31 ms, which is within the allowed
+        // downtime.
         let works = progress(2).forecast().unwrap();
         assert_eq!((works.left.0, works.downtime.0, works.slowdown_percent), (170_656, 31, 0));
     }

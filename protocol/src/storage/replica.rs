@@ -1,6 +1,6 @@
 //! Disk replicas: copies of a VM's disks on another host, used for failover.
 //!
-//! The desired sets of the sending and the receiving host both list the replica. The agents
+//! The control plane tells one host to send the replica and another to store it. Their agents
 //! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
 
 use std::fmt;
@@ -34,7 +34,7 @@ pub enum ReplicationSide {
     Receiver { from: Option<HostId> },
 }
 
-/// An agent's report on a replica in its desired set.
+/// An agent's report on a disk replica that its host sends or stores.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct ObservedReplica {
     pub vm: VmId,
@@ -54,7 +54,7 @@ pub enum ReplicaStatus {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReplicaFile {
     pub role: ReplicaFileRole,
-    /// Storage pool in which the file is placed on failover.
+    /// Storage pool that will hold this file if the VM fails over to the replica's host.
     pub pool: Option<Name>,
 }
 

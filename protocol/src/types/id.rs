@@ -38,7 +38,7 @@ macro_rules! uuid_id {
                 Uuid::from_bytes(self.0)
             }
 
-            /// The id's sixteen bytes, for keys and hashes.
+            /// Returns the 16 bytes of the UUID.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 &self.0
             }
@@ -133,7 +133,8 @@ macro_rules! counter {
 }
 
 counter! {
-    /// Version number of a host's desired set. An agent rejects sets older than its current one.
+    /// Version number of a host's desired state. An agent rejects a version older than the one that
+    /// it already has.
     Generation = "generation";
     /// Index of a Raft log entry. Also serves as the version of the cluster state after that entry
     /// is applied, and as a cursor into the event history.

@@ -48,7 +48,8 @@ macro_rules! serde_as_text_or_bytes {
 }
 pub(crate) use {serde_as_text, serde_as_text_or_bytes};
 
-/// Visitor that parses a string, or passes a byte string of length `N` to a constructor.
+/// A serde visitor that deserializes a `T` from text or from `N` raw bytes. The wrapped function
+/// converts the raw bytes.
 pub(crate) struct TextOrBytes<T, const N: usize>(pub(crate) fn([u8; N]) -> T);
 
 impl<T: FromStr<Err: Display>, const N: usize> Visitor<'_> for TextOrBytes<T, N> {

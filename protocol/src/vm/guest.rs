@@ -20,7 +20,8 @@ pub struct GuestIdentity {
 }
 
 impl GuestIdentity {
-    /// Builds an identity from raw guest data, truncating it and removing control characters.
+    /// Sanitizes the values reported by a guest agent. Truncates the names and removes their
+    /// control characters. Drops loopback and link-local addresses.
     pub fn identity(hostname: &str, os: &str, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         let is_link_local = |address: &IpAddr| match address {
             IpAddr::V4(address) => address.is_link_local(),

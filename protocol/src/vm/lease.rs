@@ -24,7 +24,8 @@ pub const TTL: Duration = Duration::from_secs(20);
 /// destroys a domain in well under a second.
 pub const FENCE_MARGIN: Duration = Duration::from_secs(5);
 
-/// How long before lease expiry the fencer kills protected VMs, bypassing the agent and libvirt.
+/// How long before lease expiry the fencer kills the VMs that need the lease. The fencer is a
+/// watchdog process that works without the agent and libvirt.
 pub const KILL_MARGIN: Duration = Duration::from_secs(1);
 
 /// Tolerated clock rate difference between machines, in permille. For comparison, a quartz
@@ -38,8 +39,8 @@ pub const EXPIRED_AFTER: Duration = Duration::from_millis(TTL.as_secs() * (1000 
 /// Maximum heartbeat interval, chosen so that a lease survives several lost heartbeats.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the expiry time of a VM's lease: [`TTL`] after the last renewal or after the VM started
-/// to need a lease, whichever is later.
+/// Returns the time at which a VM's lease expires: [`TTL`] after the later of the two arguments.
+/// `protected_since` is the time at which the VM began to need a lease.
 pub fn expiry(renewed_at: Option<Duration>, protected_since: Option<Duration>) -> Duration {
     renewed_at.max(protected_since).map_or(Duration::ZERO, |begin| begin + TTL)
 }

@@ -1,4 +1,4 @@
-//! VM policies for network partitions, host failure and drift.
+//! VM policies for network partitions, host failure and power state changes made outside NovaCron.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,7 +20,8 @@ pub enum OnDisconnect {
     Keep,
     /// The VM is stopped after the control plane has been unreachable for this long.
     StopAfter(Millis),
-    /// The VM is forced off before another host may start it.
+    /// The host forces the VM off before the host's lease expires, so that another host can safely
+    /// start the VM.
     Fence,
 }
 
@@ -48,7 +49,8 @@ pub enum OnDrift {
     /// The agent restores the VM's target state.
     #[default]
     Reconcile,
-    /// The observed state becomes the target state. A crashed guest is still restarted.
+    /// NovaCron accepts the outside change, and makes the VM's new power state its target state. A
+    /// crashed guest is still restarted.
     Adopt,
 }
 

@@ -1,4 +1,5 @@
-//! The signed form of a desired set, as sent to an agent and stored in its journal.
+//! A host's desired state with a signature. The leader sends this form to the agent, which stores
+//! it on disk.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,14 @@ use crate::encoding::tagged;
 use crate::limits::FRAME_BYTES_MAX;
 use crate::{Digest, HostId, VmId};
 
-/// An encoded [`DesiredSet`] and the cluster CA's signature over it.
+/// An encoded [`DesiredSet`], signed by the cluster CA.
 ///
-/// The signature covers the bytes as the leader encoded them. The agent verifies and stores those
-/// bytes, because another release may encode the same value differently. VMs are encoded separately
-/// so that the journal rewrites only those that changed.
+/// The agent verifies and stores the exact bytes that the leader sent. Re-encoding could invalidate
+/// the signature, because releases may encode the same value differently. Each VM is encoded
+/// separately, so the agent needs to write only changed VMs to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SignedDesiredSet {
-    /// CBOR encoding of the desired set without its VMs.
+    /// CBOR encoding of the [`DesiredSet`] with an empty `vms` list.
     pub header: Vec<u8>,
     /// CBOR encoding of each [`DesiredVm`](super::DesiredVm).
     pub vms: BTreeMap<VmId, Vec<u8>>,
@@ -28,7 +29,7 @@ pub struct SignedDesiredSet {
 const ENCODES: &str = "a desired set always encodes";
 
 impl SignedDesiredSet {
-    /// Encodes `set`, leaving the signature empty.
+    /// Encodes a host's desired state without signing it. The `signature` field is left empty.
     pub fn unsigned(set: &DesiredSet) -> Self {
         let header = DesiredSet { vms: Vec::new(), replicas: set.replicas.clone(), ..*set };
         Self {

@@ -266,16 +266,15 @@ impl VmSpec {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
     }
 
-    /// Returns whether the changes from the spec `before` apply immediately, through a live update
-    /// or only at the VM's next start. The slowest change decides. Returns `None` if the specs are
-    /// equal.
+    /// Returns when the changes from `before` to this spec take effect, or `None` if the specs are
+    /// equal. If the changed fields take effect at different times, returns the latest.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
         let effect = self.changed_fields(before).map(Self::effect_of).max()?;
         let needs_restart = effect == ChangeEffect::Live && self.exceeds_hotplug_limits(before);
         Some(if needs_restart { ChangeEffect::NextStart } else { effect })
     }
 
-    /// Returns the number of bytes that the spec adds to a desired set.
+    /// Returns the size in bytes of the spec's CBOR encoding.
     pub fn encoded_len_max(&self) -> usize {
         tagged::encoded_len(self)
     }

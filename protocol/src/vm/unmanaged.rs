@@ -17,8 +17,8 @@ pub struct UnmanagedDomain {
     pub cpus: VcpuCount,
     pub memory: ByteCount,
     pub disks: Vec<UnmanagedDisk>,
-    /// The equivalent VM spec, with disks in the same order, or the unsupported features that block
-    /// adoption.
+    /// Whether NovaCron can take over this domain. `Ok` holds the equivalent VM spec, with its
+    /// disks in the order of `disks`. `Err` lists the domain's unsupported features.
     pub adoption: Result<Box<VmSpec>, Vec<String>>,
 }
 

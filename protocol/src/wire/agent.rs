@@ -32,7 +32,7 @@ pub enum FromAgent {
     CompressedTelemetry(Vec<u8>),
     /// Sets the bandwidth cap for the member's traffic to this host on this session.
     RateMax(Option<Bitrate>),
-    /// Status of all disk replicas in the host's desired set, sorted by VM id. Sent after a
+    /// Status of each disk replica that the host sends or stores, sorted by VM id. Sent after a
     /// [`Self::Report`], in traffic class `command`.
     Replicas(Vec<ObservedReplica>),
 }
@@ -125,20 +125,20 @@ pub struct Heartbeat {
     /// Time at which the heartbeat was sent, on the agent's monotonic clock. The leader echoes the
     /// value in its lease renewal without interpreting it.
     pub sent: Millis,
-    /// Generation of the desired set in the agent's journal.
+    /// Version of the host's desired state that the agent has stored on disk.
     pub generation: Generation,
     pub hypervisor: HypervisorHealth,
     pub summary: HostSummary,
 }
 
-/// The observed state of all VMs in a host's desired set.
+/// The observed state of all VMs assigned to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HostReport {
-    /// Generation of the desired set that the agent has journaled and acts on.
+    /// Version of the host's desired state that the agent has stored on disk and is applying.
     pub generation: Generation,
     /// Observed VMs, sorted by id.
     pub vms: Vec<ObservedVm>,
-    /// Active local overrides, sorted by VM id.
+    /// VM target states that an operator has set directly on the host, sorted by VM id.
     pub overrides: Vec<(VmId, LocalOverride)>,
 }
 
@@ -151,8 +151,8 @@ pub enum ToAgent {
     /// The members that the agent should connect to. Sent on connect and on change, in traffic class
     /// `command`.
     Members(Vec<MemberAddress>),
-    /// The host's desired set, signed with the cluster CA's key. Sent by the leader, in traffic
-    /// class `command`.
+    /// The host's complete desired state, signed with the cluster CA's key. Sent by the leader, in
+    /// traffic class `command`.
     Desired(SignedDesiredSet),
     /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
     /// [`lease`](crate::vm::lease) from that time.

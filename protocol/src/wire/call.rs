@@ -55,7 +55,8 @@ pub enum CallRequest {
     ConsoleHistory { vm: VmId, attempt: u32 },
     /// Fetches the progress of a migration from its source agent.
     Migration { vm: VmId },
-    /// Fetches an agent's desired set and VM states, to resync the control plane after a restore.
+    /// Fetches a host's desired and observed state from its agent. The control plane uses them to
+    /// catch up after it is restored from a backup.
     HostState,
     /// Lists a VM's snapshots on its agent.
     Snapshots { vm: VmId },
@@ -63,25 +64,27 @@ pub enum CallRequest {
     Console { vm: VmId, port: ConsoleKind },
     /// Asks an agent to create, grow or delete a volume.
     Volume(VolumeRequest),
-    /// Fetches the delta signature of the pages that the migration destination cached when the VM
-    /// last ran there, so that the source can skip those pages.
+    /// Asks the migration destination which guest memory pages it has cached from the VM's last run
+    /// there. The response holds hashes of those pages, so that the source can skip them.
     MigrationCache { vm: VmId, attempt: u32 },
-    /// Like [`Self::MigrationSocket`], for a stream deduplicated against the migration cache.
+    /// Opens a tunnel like [`Self::MigrationSocket`], but the stream omits memory pages that the
+    /// destination has cached.
     DeduplicatedSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
     /// Asks a member which of these VMs still exist.
     ExistingVms { vms: Vec<VmId> },
     /// Fetches a screenshot of a guest's display from its agent.
     Screenshot { vm: VmId },
-    /// Lists the libvirt domains of an agent, except the `known` ones.
+    /// Lists the libvirt domains on an agent's host, except those whose UUID is in `known`.
     Domains { known: Vec<VmId> },
-    /// Asks an agent to prepare an unmanaged domain's disks for adoption as VM `name`. Responds
-    /// with that domain, which is not modified.
+    /// Asks an agent to prepare the disks of an unmanaged libvirt domain, so that NovaCron can take
+    /// it over as VM `name`. The domain itself is not modified. The response describes the domain.
     Adopt { vm: VmId, name: Name },
     /// Fetches the host name, OS and addresses reported by a VM's guest agent.
     Guest { vm: VmId },
     /// Sends a VM's UEFI NVRAM to the migration destination. The content follows.
     Nvram { vm: VmId, attempt: u32 },
-    /// Asks a member whether a VM's migration may throttle the guest without limit.
+    /// Asks a member whether this VM's migration may use unlimited vCPU throttling
+    /// (`auto_converge`).
     AutoConvergeAllowed { vm: VmId },
     /// Asks the source agent for the measurements from which a migration dry run estimates duration
     /// and downtime.
@@ -98,26 +101,29 @@ pub enum CallRequest {
     SnapshotOffset { digest: Digest },
     /// Asks a replica host for the age of its replica of a VM.
     Replica { vm: VmId },
-    /// Asks a replica host for the delta signature of its copy of `file`, so that only changed data
-    /// needs to be sent. `len` is the current size of the original file.
+    /// Asks the host that stores a disk replica for the block hashes of its copy of `file`. The
+    /// caller then sends only changed data. `len` is the current size of the caller's file.
     ReplicaBase { vm: VmId, file: ReplicaFile, len: ByteCount },
     /// Sends `file` to a replica host. A `novacron-hde` delta stream follows.
     ReplicaFile { vm: VmId, file: ReplicaFile, len: ByteCount, digest: Digest },
-    /// Commits `files` as the replica of the VM's disks at time `at`. Files not sent since the last
-    /// commit are unchanged.
+    /// Completes an update of a VM's disk replica. The replica then consists of `files` and
+    /// reflects the disks at time `at`. A listed file that was not sent in this update keeps its
+    /// previous content.
     CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
-    /// Like [`Self::MemoryConsumed`], for the multifd channel `number`.
+    /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
+    /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
-    /// Subscribes to the hashes (8 bytes each, big-endian) of pages that the destination appends to
-    /// its migration cache after it has answered [`Self::MigrationCache`].
+    /// Subscribes to additions to the destination's cache of guest memory pages. The stream carries
+    /// the hash (8 bytes, big-endian) of each page added since the response to
+    /// [`Self::MigrationCache`].
     CacheExtension { vm: VmId, attempt: u32 },
 }
 
 /// Whether a migration destination is ready to receive a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum DestinationStatus {
-    /// The destination has created empty disks backed by the VM's image. Each pair is the name of a
-    /// storage location and its path on the destination.
+    /// The destination has created the VM's disks, as empty overlays where they are based on an
+    /// image. The list maps the name of each storage location to its path on the destination.
     Ready(Vec<(String, String)>),
     /// The destination is still preparing; the source should retry shortly.
     Preparing,
@@ -146,12 +152,13 @@ pub enum CallResponse {
     DestinationStatus(DestinationStatus),
     /// Migration progress; `None` if no transfer is running.
     Migration(Option<MigrationProgress>),
-    /// The host's inventory, desired set and VM states, with which the control plane resyncs after
-    /// a restore.
+    /// The host's inventory, desired state and observed VM states, in response to
+    /// [`CallRequest::HostState`].
     HostState(Box<HostState>),
     /// The snapshots of a VM.
     Snapshots(Vec<VmSnapshot>),
-    /// The `novacron-hde` delta signature of a migration cache or replica file follows.
+    /// A delta signature follows on the stream. It holds the block hashes of cached guest memory or
+    /// of a replica file, in `novacron-hde` format.
     DeltaSignature { signature_len: u64 },
     /// The queried VMs that still exist.
     ExistingVms(Vec<VmId>),
@@ -165,7 +172,8 @@ pub enum CallResponse {
     AutoConvergeAllowed(bool),
     /// Number of Raft snapshot bytes that the member already has.
     SnapshotOffset { len: u64 },
-    /// Time since the replica was last committed; `None` if there is no complete replica.
+    /// Time since the last completed update of the VM's disk replica; `None` if there is no
+    /// complete replica.
     Replica { age: Option<Millis> },
 }
 
@@ -180,7 +188,8 @@ pub enum ProposalResult {
     Rejected(CallRejection),
 }
 
-/// A host's inventory, journaled desired set and VM states, used to resync after a restore.
+/// A host's inventory, desired state and observed VM states, as known to its agent. The control
+/// plane uses them to catch up after it is restored from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct HostState {
     pub inventory: HostInventory,
@@ -195,10 +204,11 @@ pub struct HostState {
 pub struct HostStateError;
 
 impl HostState {
-    /// Validates the agent's data so that it is safe to store in the replicated state.
+    /// Validates this host state, which comes from an agent, before it is stored through Raft.
     ///
     /// # Errors
-    /// If a list is unsorted or too long, a spec is invalid, or `states` does not match the VMs.
+    /// If a list is unsorted or too long, a spec is invalid, or `states` does not have one entry
+    /// per VM.
     pub fn check(&self) -> Result<(), HostStateError> {
         let vms = &self.desired.vms;
         let is_bounded = vms.len() <= VMS_PER_HOST_MAX && vms.is_sorted_by(|a, b| a.id < b.id);

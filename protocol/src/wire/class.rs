@@ -12,7 +12,7 @@ use strum::{Display, IntoStaticStr, VariantArray};
 pub enum TrafficClass {
     /// Latency-critical traffic: heartbeats, leases and Raft.
     Lease,
-    /// Desired sets, reports and RPCs.
+    /// Control traffic: the desired state of hosts, agents' status reports and RPCs.
     Command,
     Event,
     Console,
@@ -26,8 +26,8 @@ impl TrafficClass {
     pub const ALL: [Self; Self::VARIANTS.len()] =
         *Self::VARIANTS.first_chunk().expect("same length");
 
-    /// Returns whether the class has strict priority over the classes that share the remaining
-    /// bandwidth.
+    /// Returns whether this traffic class is urgent. Urgent classes always send first, and the
+    /// other classes share the remaining bandwidth.
     pub const fn is_urgent(self) -> bool {
         matches!(self, Self::Lease | Self::Command)
     }

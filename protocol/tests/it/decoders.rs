@@ -269,8 +269,8 @@ proptest! {
 }
 
 proptest! {
-    /// VM placement relies on the `encoded_len_max` size bounds to keep a host's desired set small
-    /// enough for one protocol frame.
+    /// `encoded_len_max` must never underestimate. VM placement uses it to ensure that a host's
+    /// desired state fits in one protocol frame.
     #[test]
     fn encoded_size_bounds_hold(set in arbitrary::desired_set()) {
         for vm in &set.vms {

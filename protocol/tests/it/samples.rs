@@ -1,7 +1,7 @@
 //! One named sample of every variant of every message.
 //!
-//! [`samples!`] expands to a `match` without a wildcard, so a new variant does not compile until it
-//! has a sample, and thereby golden bytes.
+//! [`samples!`] expands to an exhaustive `match`, so a new variant does not compile until it has a
+//! sample. The golden tests therefore cover the encoding of every variant.
 
 use std::net::SocketAddr;
 

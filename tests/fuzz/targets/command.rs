@@ -1,4 +1,5 @@
-//! Fuzzes Raft commands. Each command that decodes is applied twice.
+//! Fuzzes the decoding and applying of Raft commands. Each decoded command is applied to an empty
+//! cluster state, then again to the resulting state.
 
 #![no_main]
 

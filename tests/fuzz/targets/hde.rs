@@ -1,5 +1,6 @@
-//! Fuzzes the HDE decoders: compressed, delta and deduplicated streams, signatures and telemetry.
-//! The first byte selects the decoder and the chunk size.
+//! Fuzzes the decoders of the compression crate `novacron-hde`. They read compressed, delta and
+//! deduplicated streams, delta signatures and telemetry. The first input byte selects the decoder
+//! and the chunk size.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes the CBOR decoder with VM specs, desired sets and host inventories.
+//! Fuzzes the CBOR decoding of `VmSpec`, `DesiredSet` and `HostInventory`.
 
 #![no_main]
 

@@ -160,11 +160,11 @@ impl Checks {
         notes.into_iter().try_for_each(|note| self.logs.observe(place, note))
     }
 
-    /// Checks a member's cluster state after it has applied a Raft entry or snapshot. `entry` is
-    /// the term of the applied entry, or `None` for a snapshot.
+    /// Checks a member's cluster state after the member has applied a Raft entry or snapshot.
+    /// `entry` holds the entry's Raft term, or `None` for a snapshot.
     ///
     /// # Errors
-    /// The first invariant that the state violates.
+    /// If the state violates an invariant. Only the first violation is returned.
     pub fn observe_state(
         &mut self,
         place: usize,

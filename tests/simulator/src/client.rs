@@ -32,7 +32,7 @@ pub enum ClientRequest {
 pub enum ClientReply {
     Written(WriteResult),
     State(Box<State>),
-    /// Rejected because the command is newer than the cluster version.
+    /// The command was rejected, because it needs a newer protocol version than the cluster uses.
     TooNew,
     /// The member could not complete the request, which may or may not have taken effect.
     Unavailable,
@@ -41,12 +41,13 @@ pub enum ClientReply {
 /// Describes a client request's intended effect to the invariant checks.
 #[derive(Debug, Clone)]
 pub enum ClientIntent {
-    /// A request to create, delete or look up a user whose name several clients compete for.
+    /// A request to create, delete or look up the user `name`. Several clients use the same names,
+    /// so their requests conflict.
     Name { name: String, op: RegisterOp },
     /// A request about VMs or hosts.
     Fleet {
         operation: Option<OperationId>,
-        /// A VM that the request may stop.
+        /// The VM, if any, that may stop as a result of this request.
         halts: Option<VmId>,
     },
 }
@@ -134,7 +135,8 @@ impl Client {
         self.pending.as_ref().map(|pending| &pending.intent)
     }
 
-    /// Retries the pending request or starts a new one. No request starts after `last`.
+    /// Retries the pending request or starts a new one. `last` is the simulation time at which the
+    /// client stops starting new requests.
     pub fn poll(&mut self, now: Duration, members: usize, last: Duration) -> ClientStep {
         self.turn += 1;
         if self.pending.is_none() {
@@ -215,8 +217,8 @@ impl Client {
     }
 }
 
-/// Returns whether the request accesses a user name. Only such requests time out; requests about
-/// VMs are retried until they get a response.
+/// Returns whether the request creates, deletes or looks up a user. The client gives up on these
+/// requests after a timeout. It retries all others until they get a response.
 fn is_name_request(pending: &mut PendingRequest) -> bool {
     matches!(pending.intent, ClientIntent::Name { .. })
 }

@@ -1,4 +1,4 @@
-//! The simulated environment: clocks, disks, the network, releases, faults and tracing.
+//! The simulated environment: clocks, disks, the network, software upgrades, faults and tracing.
 
 pub mod clock;
 pub mod disk;

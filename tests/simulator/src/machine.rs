@@ -1,6 +1,7 @@
-//! A simulated host: the real agent core, its journal and an in-memory hypervisor.
+//! A simulated host: the agent's real reconciler, its journal and an in-memory hypervisor.
 //!
-//! The journal, the fencer, the domains and hypervisor calls in progress survive agent restarts.
+//! An agent restart preserves the journal, the domains and unfinished hypervisor calls. It also
+//! preserves the fencer, the watchdog that kills VMs when the host's lease runs out.
 
 mod fencer;
 mod hypervisor;
@@ -32,8 +33,8 @@ pub struct Machine {
     /// Number of times that the agent has started.
     pub incarnation: u32,
     pub turns: u64,
-    /// Value of `incarnation` (the agent's start count) at the last power cut. Unfinished work from
-    /// that agent process or an earlier one is discarded.
+    /// The agent's start count (`incarnation`) when the host last lost power. Used to discard
+    /// asynchronous work that began before the power cut.
     power_cut_in: u32,
     /// Whether the host is permanently off.
     is_lost: bool,
@@ -67,8 +68,7 @@ pub enum AgentWork {
 /// The output of one iteration of an agent's event loop.
 #[derive(Debug, Default)]
 pub struct AgentTurn {
-    /// Asynchronous work that the agent has just started, each item with the simulated time that it
-    /// takes.
+    /// Asynchronous tasks that the agent started in this iteration, as (simulated duration, task).
     pub started: Vec<(Duration, AgentWork)>,
     /// Outgoing messages, each with the index of the receiving member.
     pub messages: Vec<(usize, FromAgent)>,
@@ -104,7 +104,8 @@ impl Machine {
         self.agent.is_some()
     }
 
-    /// Whether the agent is stopped and the host is not permanently lost.
+    /// Whether the agent can be started: it is not running, and its host has not failed
+    /// permanently.
     pub fn can_start(&self) -> bool {
         self.agent.is_none() && !self.is_lost
     }
@@ -144,7 +145,8 @@ impl Machine {
         self.is_lost = true;
     }
 
-    /// Runs the fencer once. Returns whether it killed a VM.
+    /// Kills the running VMs whose lease has expired or is about to. Returns whether any VM was
+    /// killed.
     pub fn fence(&mut self, now: Duration) -> bool {
         let overdue = self.fencer.overdue(now).filter(|vm| self.hypervisor.is_on(*vm));
         let overdue: Vec<VmId> = overdue.collect();
@@ -159,13 +161,13 @@ impl Machine {
         self.fencer.leases()
     }
 
-    /// Whether lease expiry or a failover justifies stopping `vm`.
+    /// Whether the host may stop `vm` without a client request, because its lease is running out or
+    /// it has failed over.
     pub fn may_halt(&self, now: Duration, vm: VmId) -> bool {
         self.fencer.may_halt(now, vm)
     }
 
-    /// Returns the generation of the agent's current desired set, or `None` if the agent is
-    /// stopped.
+    /// Returns the version of the agent's desired state, or `None` if the agent is stopped.
     pub fn generation(&self) -> Option<Generation> {
         self.agent.as_ref().map(|agent| agent.core.generation())
     }
@@ -195,8 +197,8 @@ impl Machine {
         }
     }
 
-    /// Runs one iteration of the agent's event loop. `session` returns the id of the session with a
-    /// member.
+    /// Runs one iteration of the agent's event loop. The `session` callback maps a member to the id
+    /// of the agent's session with that member.
     pub fn turn(&mut self, now: Duration, session: impl Fn(MemberId) -> Option<u64>) -> AgentTurn {
         self.turns += 1;
         let mut turn = AgentTurn { next: Duration::MAX, ..AgentTurn::default() };
@@ -228,9 +230,9 @@ impl Machine {
         turn
     }
 
-    /// Completes an agent's asynchronous work. `started_in` identifies the agent process that
-    /// started the work. If that process has died, the work may still take effect, but its result
-    /// is not delivered.
+    /// Completes an asynchronous task of the agent. `started_in` is the agent's start count when
+    /// the task began. If the agent has stopped since then, the task may still take effect, but the
+    /// agent gets no result.
     pub fn finish(
         &mut self,
         now: Duration,

@@ -62,7 +62,7 @@ enum Event {
     Start(usize),
     Arrive(Box<Packet>),
     StartAgent(usize),
-    /// A host's fencer checks its leases.
+    /// A host checks its lease, and kills its high-availability VMs if the lease has expired.
     Fence(usize),
     /// An agent's timer fires. The event is ignored if the agent's event loop has run since the
     /// timer was set.
@@ -82,7 +82,7 @@ enum Event {
         incarnation: u32,
         attempt: u32,
     },
-    /// Queued messages between an agent and a member reach their delivery time.
+    /// The simulated network delivers queued messages between an agent and a member.
     Deliver {
         pair: SessionKey,
         session: u64,

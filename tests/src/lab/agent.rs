@@ -113,8 +113,8 @@ impl Host {
     pub fn power_off(&mut self) -> Result<()> {
         self.space.kill_all()?;
         self.agent.kill()?;
-        // A real reboot invalidates the lease by changing the kernel's boot ID. A simulated reboot
-        // does not, so delete the lease file.
+        // Delete the host's lease file to mimic a reboot. A real reboot changes the kernel's boot
+        // ID, which invalidates the file.
         let _ = fs::remove_file(self.data.join("lease.bin"));
         self.libvirtd.as_mut().map_or(Ok(()), Libvirtd::kill)
     }

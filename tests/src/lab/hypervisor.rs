@@ -22,7 +22,7 @@ pub enum Driver {
     Qemu,
     /// libvirt's built-in test driver, which has the real API but runs no guests.
     LibvirtTest,
-    /// The agent's simulated driver.
+    /// The simulated hypervisor that is built into the agent.
     Simulated,
 }
 

@@ -1,7 +1,8 @@
-//! Removes labs on Ctrl-C or SIGTERM.
+//! Removes test fleets on Ctrl-C or SIGTERM.
 //!
-//! A dedicated thread waits for the signal. After it arrives, [`check`] prevents new processes from
-//! starting; teardown finds any racing process through its namespace.
+//! A dedicated thread waits for the signal. After the signal, [`check`] prevents new processes from
+//! starting. A process that was just starting is still killed, because teardown kills every process
+//! in the fleet's namespaces.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};

@@ -140,7 +140,8 @@ impl HostNamespace {
         fs::create_dir_all(cache)?;
         let cached = "/var/cache/libvirt";
         fs::create_dir_all(cached)?;
-        // Unmount inherited namespace handles, which would keep other namespaces alive.
+        // The new mount namespace inherits the mounts in `/run/netns`. Unmount them, or they would
+        // keep deleted network namespaces alive.
         let mut script = format!("set -e; umount {NETNS_DIR}/* 2>/dev/null || true; ");
         for (private, public) in PRIVATE_DIRS {
             script += &format!("mount --bind {} {public}; ", quoted(&dir.join(private))?);

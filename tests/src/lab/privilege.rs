@@ -7,11 +7,11 @@ use anyhow::{Context, Result, bail};
 
 use super::process;
 
-/// Whether this process is root, or a copy run under `sudo` has already done its work.
+/// Outcome of acquiring root privileges.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Privilege {
-    /// This process is root.
+    /// This process already runs as root.
     Root,
     /// The program was re-run under `sudo` and succeeded.
     Delegated,

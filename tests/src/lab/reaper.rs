@@ -1,7 +1,8 @@
-//! Reaps the lab's orphaned processes, in particular QEMU.
+//! Reaps the test fleet's orphaned processes, in particular QEMU.
 //!
-//! QEMU daemonizes, so PID 1 would inherit it. In a container or small VM, PID 1 may reap only
-//! every other second. libvirt waits for that, which would add to the downtime of each migration.
+//! QEMU daemonizes, so PID 1 would normally reap it. In a container or small VM, PID 1 may take two
+//! seconds to do so. libvirt waits until QEMU is reaped, so this delay would add to the downtime of
+//! each migration.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
@@ -33,8 +34,8 @@ pub(super) fn start() {
     });
 }
 
-/// Locks the set of PIDs that their `Daemon` handle reaps, and that the orphan-reaping thread must
-/// therefore skip.
+/// Locks the set of PIDs that the orphan-reaping thread must skip. Each of these processes is
+/// reaped by its own `Daemon` handle.
 pub(super) fn owned_pids() -> MutexGuard<'static, BTreeSet<u32>> {
     static OWNED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
     OWNED.lock().unwrap_or_else(PoisonError::into_inner)

@@ -34,7 +34,8 @@ pub(super) fn make_state_dir(lab: &str) -> Result<()> {
 /// # Errors
 /// If a namespace or the data directory cannot be removed.
 pub fn down(lab: &str) -> Result<()> {
-    // Remove host namespaces first, because their veth peers are in `nc-<lab>`.
+    // Remove the hosts' namespaces first, because their veth pairs are attached to the bridge in
+    // the fleet's main namespace.
     let mut namespaces = NetNamespace::existing(|name| network::lab_of(name) == Some(lab))?;
     namespaces.reverse();
     for namespace in &namespaces {

@@ -26,16 +26,17 @@ pub enum CpuLoad {
     High,
 }
 
-/// A QEMU fleet that tests use one after another. It is removed when no test is waiting for it.
+/// A QEMU test fleet that several tests use in turn. The fleet is removed when no test is waiting
+/// for it.
 ///
-/// A test may leave VMs, images and cordons behind, but must undo any other change.
+/// Between tests, VMs and images are deleted and hosts are uncordoned automatically. A test must
+/// undo any other change itself.
 #[derive(Debug)]
 pub struct SharedLab {
     name: &'static str,
     hosts: u8,
     waiting: AtomicUsize,
-    /// Between tests, holds the running fleet and the file lock that counts it against the limit on
-    /// concurrent tests.
+    /// The running fleet while no test uses it, and its file lock from [`acquire_slot`].
     idle: Mutex<Option<(Lab, File)>>,
 }
 
@@ -133,8 +134,9 @@ fn reset(lab: &Lab) -> Result<()> {
     fleet.wait_complete(lab.plan.members, lab.plan.hosts, RESET_TIMEOUT)
 }
 
-/// Waits until another test with this `load` may run, and returns a file lock to hold while it
-/// runs. Each load class has one lock file per CPU, so the limit also applies across processes.
+/// Waits for a free test slot and returns its locked file. Keep the file open while the test runs.
+///
+/// Each [`CpuLoad`] level has one slot per CPU. File locks make this limit apply across processes.
 fn acquire_slot(load: CpuLoad) -> Result<File> {
     fs::create_dir_all(LOCK_DIR)?;
     loop {

@@ -138,8 +138,8 @@ fn restart(lab: &mut Lab, killed: Killed) -> Result<()> {
     }
 }
 
-/// Waits until the fleet matches the expected state in `model`. A safety violation, such as a
-/// request applied twice, never resolves and is reported as a timeout.
+/// Waits until the fleet matches the expected state in `model`. A bug such as a request applied
+/// twice causes a permanent mismatch, so the wait times out.
 fn settle(lab: &Lab, fleet: &Fleet, model: &mut Model, operations_before: usize) -> Result<()> {
     let settled = wait::until("the fleet to match the model", LIMIT, || {
         let mut judge = model.clone();

@@ -23,7 +23,8 @@ use rustix::process::Signal;
 enum HostFault {
     Power,
     Partition,
-    /// The agent is dead, so the fencer has to stop the VM.
+    /// The host is partitioned and its agent is killed, so the separate fencing daemon must stop
+    /// the VM.
     AgentCrashAndPartition,
     /// The agent is stopped with SIGSTOP.
     AgentHangAndPartition,
@@ -76,7 +77,8 @@ fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
     })
 }
 
-/// While HA is disarmed, a VM fails over only after `host confirm-down`.
+/// After `ha disarm` disables automatic failover, a VM fails over only when the operator runs `host
+/// confirm-down`.
 fn confirm_down_while_disarmed(lab: &mut Lab) -> Result<()> {
     let fleet = lab.fleet();
     let host =

@@ -14,9 +14,12 @@ use novacron_tests::wait;
 const VM: &str = "outfit";
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Spec of the test VM, whose guest prints the hardware that it finds and pings each host through
-/// three NICs. Host N has 10.0.0.N on `br0`, 10.0.1.N on the libvirt network, and 10.0.2.N on its
-/// default bridge, whose name differs per host.
+/// Spec of the test VM. The guest prints its hardware and pings each host through three NICs.
+///
+/// Host N has three addresses:
+/// - 10.0.0.N on `br0`
+/// - 10.0.1.N on the libvirt network
+/// - 10.0.2.N on its default bridge, which has a different name on each host
 const SPEC: &str = r#"
 name = "outfit"
 image = "tiny"
@@ -126,8 +129,8 @@ fn takes_disks_of_other_buses(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Checks that snapshots and reverts made unsafe by CPU hotplug or a detached disk are rejected,
-/// and that the snapshots can still be deleted.
+/// Checks that two unsafe operations are rejected: taking a snapshot after CPU hotplug, and
+/// reverting after a disk was detached. Deleting the snapshots must still work.
 fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     let run = |line: &str| fleet.cli.run(&line.split(' ').collect::<Vec<_>>());
     let refused = |line: &str, why: &str| {

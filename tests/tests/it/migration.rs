@@ -45,8 +45,8 @@ fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
             let vm = fleet.vm(VM)?;
             ensure!(host_of(&vm)? != from, "migration {round} ended on the same host");
             assert_runs_once(lab, &vm)?;
-            // The migration source sends its part of the console log last, so wait until the log
-            // has the output from both hosts.
+            // The source host transfers the VM's earlier console output at the very end of the
+            // migration. Wait until the log has output from both hosts.
             let console = wait::until("the console of both hosts", LIMIT, || {
                 let console = fleet.console(VM)?;
                 let ticks = ticks(&console);
@@ -89,7 +89,8 @@ fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
         fleet.cli.run(&["vm", "delete", VM])?;
         for host in &lab.hosts {
             assert_eq!(host.domains()?, [], "{}", host.name());
-            // The previous host deletes its migration cache entry asynchronously.
+            // A host caches a VM's data after the VM migrates away. The host deletes this cache
+            // asynchronously, so wait.
             wait::for_true(&format!("{} to remove the VM's files", host.name()), LIMIT, || {
                 Ok(host.files_about(&uuid)?.is_empty())
             })?;
@@ -248,7 +249,8 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         wait_settled(&fleet, VM)?;
         let to = host_of(&fleet.vm(VM)?)?;
         ensure!(to != from);
-        // On the return migration, memory pages are deduplicated against the disk data just sent.
+        // Migrate the VM back. This exercises deduplication of memory pages that match disk blocks
+        // already sent.
         limit_bandwidth(lab, &to, 100)?;
         fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
         wait_settled(&fleet, VM)?;

@@ -1,5 +1,6 @@
-//! A host that boots while partitioned restarts its VMs and accepts local overrides, which the
-//! control plane adopts after reconnecting.
+//! Tests a host that boots while cut off from the control plane. The host restarts its VMs and
+//! accepts `novacron --local` commands. After the host reconnects, the control plane keeps these
+//! local changes.
 
 use std::time::{Duration, Instant};
 

@@ -54,7 +54,8 @@ fn partitioned_host_keeps_its_vms_and_catches_up() -> Result<()> {
         assert!(unknown, "{:?}", kept.observed);
         assert_eq!(fleet.host("h2")?.connectivity, Connectivity::Connected);
 
-        // Requests for the host's VMs are accepted, and new VMs are placed on other hosts.
+        // The control plane still accepts requests for VMs on the partitioned host. It places new
+        // VMs on other hosts.
         fleet.cli.run(&["vm", "stop", "--force", STOPPED, "--detach"])?;
         fleet.cli.run(&["vm", "delete", DELETED, "--detach"])?;
         fleet.create("elsewhere", "sector")?;

@@ -38,7 +38,7 @@ fn host_rejoins_under_its_old_id() -> Result<()> {
         wait_for(lab, Connectivity::Connected)?;
         ensure!(fleet.host("h1")?.meta.id == before.meta.id && fleet.hosts()?.len() == 2);
 
-        // After losing its data directory, the host joins from scratch and still keeps its ID.
+        // A host that lost its data directory gets its old ID back by joining with a rejoin token.
         switch_off(lab)?;
         fs::remove_dir_all(lab.hosts[0].data())?;
         let token = agent::rejoin_token(&lab.cli(), "h1")?;

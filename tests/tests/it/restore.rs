@@ -74,7 +74,8 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         ensure!(domains == untouched, "hypervisor state changed during the restore");
         restored.create("new", "tiny")?;
 
-        // Two old members form a quorum and elect a leader, but no host may connect to them.
+        // Restart two members of the cluster from before the restore. They elect their own leader,
+        // but the hosts must stay with the restored cluster.
         for member in &mut lab.members[1..] {
             member.daemon.start()?;
         }
@@ -117,7 +118,7 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
         );
         let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
         ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
-        // Creating another VM proves that the image was restored from the backup.
+        // The image `tiny` must have been restored too, so creating a VM from it must succeed.
         fleet.create("web-2", "tiny")?;
         Ok(())
     })

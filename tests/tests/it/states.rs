@@ -191,7 +191,8 @@ fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
     Ok(lines.iter().map(|line| words(line)).collect())
 }
 
-/// Undoes the cordon, suspended daemon, ignored shutdown or partition that kept the VMs in `state`.
+/// Removes the condition that the test set up to hold the VMs in `state`, such as a partition or a
+/// suspended daemon.
 fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
     for host in &lab.hosts {
         match state {
@@ -219,7 +220,7 @@ fn power_off_guests(host: &Host) -> Result<()> {
 fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let untouched = match state {
         VmStatus::Deleting => None,
-        // The test's `leave` step has powered off the guests that were stopping.
+        // These VMs end up stopped, because `leave()` has powered off their guests.
         VmStatus::Stopping => Some(VmStatus::Stopped),
         state if is_steady(state) || state == VmStatus::Failed => Some(state),
         _ => Some(VmStatus::Running),
@@ -270,8 +271,8 @@ fn signal_libvirtd(host: &Host, signal: Signal) -> Result<()> {
     host.libvirtd.as_ref().context("the host has a libvirtd")?.signal(signal)
 }
 
-/// Whether a VM stays in `state` without an injected fault, so that the CLI can wait for operations
-/// to finish.
+/// Whether `state` is stable, so that the test needs no injected fault to hold a VM in it. Only
+/// then can the CLI wait for an operation to finish.
 fn is_steady(state: VmStatus) -> bool {
     matches!(state, VmStatus::Running | VmStatus::Paused | VmStatus::Stopped)
 }
@@ -290,8 +291,8 @@ fn words(words: &[&str]) -> Vec<String> {
 
 const IMAGE: &str = "sector";
 const SNAPSHOT: &str = "before";
-/// Example reason for a failed VM in the golden table. It is stripped from expected messages,
-/// because real VMs fail for another reason.
+/// Placeholder failure reason in the table of expected error messages. The test removes it before
+/// comparing messages, because the VMs in this test fail for a different reason.
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);

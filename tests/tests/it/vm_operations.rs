@@ -443,7 +443,8 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// With `on_drift = 'adopt'`, power state changes made with `virsh` become the VM's target.
+/// With `on_drift = 'adopt'`, a power state set with `virsh` is not reverted. It becomes the VM's
+/// desired state.
 fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let file = lab.dir().join("lenient.toml");
     fs::write(&file, "name = 'lenient'\nimage = 'tiny'\nmemory = '128MiB'\non_drift = 'adopt'")?;

@@ -1,5 +1,6 @@
-//! Tests the fencer with the kernel's `softdog` watchdog. The host under test is a QEMU VM, so the
-//! watchdog can safely reset it.
+//! Tests the fencing daemon, which kills a host's high-availability VMs when the host's lease
+//! expires. If the daemon fails, the kernel's `softdog` watchdog must reset the host. The host
+//! under test is a QEMU VM, so a reset is harmless.
 //!
 //! The script `guest/fenced-host` sets up each scenario. Times are measured on the VM's clock.
 
@@ -58,7 +59,7 @@ fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
 
 #[test]
 fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
-    // PID 1 ignores SIGKILL, so it stands in for an unkillable guest.
+    // Simulate an unkillable guest with a QEMU PID file that names PID 1, which ignores SIGKILL.
     run_scenario(
         "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $fencer; at 30",
         MachineRun::expect_reset,
@@ -89,8 +90,9 @@ impl MachineRun {
         pack.args(["-ec", PACK, "pack"]).args([&binaries.agent, &guest.initrd]).current_dir(&root);
         process::output(&mut pack)?;
 
-        // Lease deadlines are in real time, so other tests' guests must not starve this QEMU of
-        // CPU. Linux autogrouping divides CPU time by session, so `setsid` gives QEMU a full share.
+        // This test is timing-sensitive, so QEMU needs enough CPU time while other tests run. Linux
+        // autogrouping divides CPU time equally between sessions, so `setsid` gives QEMU its own
+        // session.
         let mut qemu = Command::new("setsid");
         qemu.args(["--wait", "sh", "-c", PRIORITIZE, "sh", "timeout"]);
         qemu.args(["--foreground", &LIMIT_S.to_string(), "qemu-system-x86_64"]);
@@ -109,7 +111,7 @@ impl MachineRun {
         Ok(())
     }
 
-    /// Checks that the watchdog reset the machine at the end of the lease.
+    /// Checks that the watchdog reset the host at about the time when the host's lease expired.
     fn expect_reset(&self) -> Result<()> {
         let console = &self.console;
         ensure!(console.contains("softdog: Initiating system reboot"), "no reset:\n{console}");
@@ -121,8 +123,8 @@ impl MachineRun {
     }
 }
 
-/// Writes one lease file for each second of uptime at which the scenario's lease might start, each
-/// in a subdirectory named after the second.
+/// Prepares a lease file for every possible lease start time, because the VM's boot time varies.
+/// Subdirectory `N` holds a lease that starts at `N` seconds of uptime.
 fn write_leases(dir: &Path) -> Result<()> {
     let vm = ProtectedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
     for second in 0..LIMIT_S {

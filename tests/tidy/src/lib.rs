@@ -108,8 +108,8 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
         &code_of(text),
         &[(" raft::", RULE), ("(raft::", RULE), ("<raft::", RULE), ("&raft::", RULE)],
     );
-    // Ignore lines that refer to this workspace's own `raft` modules, whose paths always have a
-    // prefix such as `crate::`.
+    // A path such as `crate::raft::` names a module of this workspace, not the raft-rs crate.
+    // Ignore lines with such paths.
     let own = ["crate::raft::", "self::raft::", "crate::", "protocol::raft::"];
     let line = |number: usize| text.lines().nth(number - 1).unwrap_or_default();
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()

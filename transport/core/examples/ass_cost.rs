@@ -70,8 +70,8 @@ fn round(case: &Case) -> f64 {
     for class in case.busy {
         ass.handle_queued(now, *class, 1 << 50, None);
     }
-    // Simulated time advances fast enough that the rate caps are evaluated but never block a
-    // traffic class.
+    // Advance time fast enough that no traffic class reaches its rate cap. The benchmark still
+    // includes the cost of checking the caps.
     let step = Duration::from_micros(10);
     let start = Instant::now();
     for decision in 0..DECISIONS {

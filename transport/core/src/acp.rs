@@ -1,4 +1,4 @@
-//! ACP, the sans-I/O congestion controller of DWCP.
+//! ACP, the sans-I/O congestion controller of DWCP (NovaCron's QUIC-based transport).
 //!
 //! Like BBR, ACP models a path by its bottleneck rate and its base RTT. Unlike BBR, it does not
 //! probe by overshooting. It keeps a standing queue of about a millisecond, enough to keep the
@@ -314,7 +314,7 @@ impl Acp {
         }
     }
 
-    /// Re-enters startup at the fraction `share` of the previous rate.
+    /// Re-enters slow start, beginning at `share` times the previous send rate.
     fn restart(&mut self, now: Duration, share: f64) {
         let window =
             (self.rate * share * self.base().as_secs_f64()).max((WINDOW_INITIAL * self.mtu) as f64);
@@ -390,15 +390,15 @@ const WINDOW_MAX: f64 = (1_u64 << 30) as f64;
 /// RTT assumed before the first sample. Lower than RFC 9002's 333 ms, to suit paths within one
 /// country.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
-/// Minimum base RTT at which packets are paced. On shorter paths, the 1 ms timer resolution would
-/// limit the send rate, so the sender relies on ACK clocking unless ACKs are queued on the reverse
+/// Minimum base RTT for pacing. At lower RTTs, the 1 ms timer resolution would limit the send rate,
+/// so the sender relies on ACK clocking. The sender still paces if ACKs are queued on the reverse
 /// path.
 const PACED_RTT_MIN: Duration = Duration::from_micros(1_000);
 /// Headroom for delayed and aggregated ACKs: the congestion window is enlarged by the bytes sent in
 /// this time at the current rate.
 const SLACK: Duration = Duration::from_millis(4);
-/// Factor by which the recorded maximum of bytes acknowledged per ACK frame decays in each control
-/// interval, so that a peak fades after about ten intervals.
+/// Decay factor per control interval for the size of the largest recent ACK burst. A burst is
+/// forgotten after about ten intervals.
 const ACK_BURST_DECAY: f64 = 0.9;
 /// Maximum bytes added to the congestion window to allow for ACK aggregation. Equals four GSO
 /// batches; packet batching in the hosts does not cause larger ACK bursts.
@@ -407,6 +407,6 @@ const ACK_BURST_BYTES_MAX: f64 = 262_144.0;
 const START_PACING: f64 = 1.1;
 /// Pacing gain while competing with loss-based flows. Matches Linux's `tcp_pacing_ca_ratio`.
 const COMPETE_PACING: f64 = 1.2;
-/// Fraction of the previous rate to resume at after an outage. The path is usually unchanged, and
-/// starting at half its rate costs only one RTT.
+/// After an outage, sending resumes at this fraction of the previous rate. The path is usually
+/// unchanged, and slow start then regains the full rate in one RTT.
 const RESUME_SHARE: f64 = 0.5;

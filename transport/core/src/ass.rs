@@ -1,28 +1,23 @@
 //! ASS, the adaptive stream scheduler, selects the traffic class that sends next on a connection.
 //!
-//! ```text
-//!             ┌ lease ───┐ lease first; yields to command after 64 KiB
-//!  1. urgent ─┤          ├──┐
-//!             └ command ─┘  │ urgent first; yields to shared after 64 KiB
-//!             ┌ due ─────┐  ├──> site cap ──> grant
-//!  2. shared ─┤          ├──┘
-//!             └ fair ────┘ due messages first; yield after 256 KiB
-//! ```
+//! The `lease` and `command` classes are *urgent*. All other classes are *shared*.
 //!
-//! - **Bounded priority.** While a shared class waits, urgent classes send at most 64 KiB plus four
-//!   bytes per shared byte. Shared classes thus keep a fifth of the link under any load. The same
-//!   rule applies between `lease` and `command`.
-//! - **Fair shares.** Shared classes divide the remainder by weight, using start-time fair queueing
-//!   (Goyal, Vin and Cheng, SIGCOMM 1996). An idle class accumulates at most one quantum of credit.
-//! - **Deadlines.** A class with a message near its deadline is served first, earliest deadline
-//!   first, and is charged for it. Other waiting classes keep 5 % of the non-urgent bandwidth.
-//! - **Caps.** Token buckets enforce per-class and site caps to within 2 % in any second.
+//! 1. **Priority.** Urgent classes send first. While a shared class waits, they may send 64 KiB,
+//!    plus four bytes for each byte that shared classes send. Shared classes thus keep a fifth of
+//!    the link. `lease` has priority over `command` by the same rule.
+//! 2. **Deadlines.** Shared classes with a message near its deadline send next, earliest deadline
+//!    first. These bytes count against the class's fair share. Such classes yield after 256 KiB,
+//!    and the other shared classes keep 5 % of the non-urgent bandwidth.
+//! 3. **Fair shares.** Shared classes divide the remaining bandwidth by weight, using start-time
+//!    fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). An idle class saves up at most one turn.
 //!
-//! The driver reports events through `handle_*`. When it can send, it calls [`Ass::poll_grant`],
-//! sends at most the granted bytes, reports them with [`Ass::handle_sent`], and repeats. If it
-//! cannot use a grant, it must call [`Ass::handle_blocked`] or [`Ass::handle_dropped`], or it
-//! receives the same grant again. [`Ass::poll_timeout`] returns when a capped class may resume.
-//! Every call takes constant time and does not allocate.
+//! Token buckets enforce each class's rate cap and the combined cap to within 2 % in any second.
+//!
+//! The QUIC driver reports events through `handle_*`. It calls [`Ass::poll_grant`] for a *grant*:
+//! permission for one class to send a number of bytes. It reports the bytes sent with
+//! [`Ass::handle_sent`]. If it cannot use a grant, it must call [`Ass::handle_blocked`] or
+//! [`Ass::handle_dropped`]. Otherwise it receives the same grant again. [`Ass::poll_timeout`]
+//! returns when a capped class may resume. Every call takes constant time and does not allocate.
 
 use std::time::Duration;
 
@@ -48,8 +43,9 @@ use priority::PriorityBudget;
 use queue::ClassQueue;
 use set::ClassSet;
 
-/// Maximum bytes per scheduling decision for the `lease` and `command` traffic classes, and for the
-/// highest-weight class when several classes compete under fair queueing.
+/// Maximum bytes that a traffic class may send in one turn while classes compete. Under fair
+/// queueing, only the highest-weight class gets the full amount. The limit always applies to
+/// `lease` and `command` traffic.
 pub const QUANTUM_BYTES: u64 = 16 << 10;
 /// Maximum bytes per scheduling decision when only one non-urgent traffic class is ready to send.
 /// Equals one send batch of the QUIC driver.
@@ -57,8 +53,8 @@ pub const QUANTUM_ALONE_BYTES: u64 = 64 << 10;
 /// Consecutive bytes that the urgent traffic classes (`lease` and `command`) may send while a
 /// lower-priority class waits.
 pub const URGENT_RUN_BYTES: u64 = 64 << 10;
-/// Consecutive bytes that messages near their deadline may send while other non-urgent traffic
-/// classes wait.
+/// Messages near their deadline may overtake other non-urgent traffic for at most this many
+/// consecutive bytes.
 pub const DUE_RUN_BYTES: u64 = 256 << 10;
 /// Bandwidth assumed until [`Ass::handle_bandwidth`] is called. The value is low, so that messages
 /// with deadlines get priority too early rather than too late.
@@ -77,7 +73,7 @@ pub struct Ass {
     /// Bytes that the `lease` and `command` traffic classes may still send ahead of other waiting
     /// classes.
     urgent: PriorityBudget,
-    /// Bytes that messages near their deadline may still send ahead of the fair queueing order.
+    /// Remaining byte budget for sending messages out of turn to meet their deadlines.
     due: PriorityBudget,
     pace: SendRate,
     /// Time at which to check next for messages that are near their send deadline, in nanoseconds.
@@ -206,8 +202,8 @@ impl Ass {
             grain = grain.min(bucket.min_grant_bytes());
         }
         if let Some(site) = &self.site {
-            // If the combined rate cap of all classes has too few tokens, wait for a refill instead
-            // of letting another traffic class overtake the selected one.
+            // If the connection's total rate cap is reached, all traffic classes wait. The selected
+            // class thus keeps its turn.
             let available = site.available(now);
             if available < grain.min(site.min_grant_bytes()) {
                 self.resume_at = site.ready_at(grain);
@@ -392,8 +388,8 @@ impl Ass {
         Some((class, GrantReason::Share { weight, of }, quantum))
     }
 
-    /// Counts sent bytes against the traffic class's fair share, and against the limits on how much
-    /// priority traffic may overtake other classes.
+    /// Updates the priority budgets and the fair queueing state after a traffic class has sent
+    /// `bytes`.
     fn charge(&mut self, PendingGrant { grant, ready, due }: PendingGrant, bytes: u64) {
         let class = grant.class;
         let shared = ready.and(ClassSet::SHARED);

@@ -13,8 +13,9 @@ pub struct QueueLimits {
     pub queue_messages: usize,
     /// Capacity of the send queue in bytes. One maximum-size frame always fits.
     pub queue_bytes: usize,
-    /// Capacity of the receive queue in bytes, which the last frame may exceed. When it is full,
-    /// the class's stream is not read, so flow control blocks only that class.
+    /// Capacity of the receive queue in bytes. The queue may exceed it by one frame. While the
+    /// queue is full, the receiver stops reading this traffic class's stream. Other classes are
+    /// unaffected.
     pub inbox_bytes: usize,
 }
 

@@ -25,15 +25,15 @@
 
 use std::time::Duration;
 
-/// Response timeout of a new connection before it tries TCP: three times QUIC's first timeout, and
-/// early enough to connect within four seconds.
+/// How long a new connection waits for a response over UDP before it tries TCP. This is three times
+/// QUIC's first timeout, and still allows connecting within four seconds.
 const CONNECT_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Response timeout of an established or tunnelled session. It outlasts a brief radio outage but
-/// leaves time to open a tunnel before the idle timeout.
+/// How long an established or tunnelled session waits for a response before it opens a new TCP
+/// tunnel. This is longer than a brief wireless outage, but well below QUIC's idle timeout.
 const SESSION_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// Delay between attempts to open a tunnel.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
-/// RTT below which the peer counts as local and the TCP fast path is used.
+/// Below this RTT, bulk transfers switch from UDP to plain TCP to save CPU time.
 const FAST_PATH_RTT_MAX: Duration = Duration::from_millis(2);
 /// Initial interval between UDP probes. It doubles up to [`PROBE_MAX`] while UDP stays blocked.
 const PROBE_FIRST: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ pub enum PacketTransport {
     Tunnel,
 }
 
-/// I/O that the driver must perform for [`Fallback`].
+/// Network operation that [`Fallback`] asks its caller to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallbackAction {
     /// Open a TLS tunnel and report the result with `handle_opened` or `handle_closed`.
@@ -108,7 +108,7 @@ impl Fallback {
         Self { may_open_fast_path: true, ..Self::default() }
     }
 
-    /// Returns whether RTT samples can still trigger the TCP fast path.
+    /// Returns whether the session still needs RTT samples to decide about switching to plain TCP.
     pub fn wants_rtt(&self) -> bool {
         self.may_open_fast_path
     }
@@ -135,8 +135,8 @@ impl Fallback {
     /// Records a packet received from the peer.
     pub fn handle_received(&mut self, transport: PacketTransport) {
         self.has_received = true;
-        // The peer reverts to UDP if the fast path fails, so UDP packets do not prove that the fast
-        // path works.
+        // While the session uses plain TCP, only TCP packets count as responses. A UDP packet may
+        // mean that TCP failed and the peer switched back.
         if self.state != FallbackState::FastPath || transport == PacketTransport::Tunnel {
             self.unacked_since = None;
         }
@@ -167,7 +167,7 @@ impl Fallback {
         self.unacked_since = None;
     }
 
-    /// Records that the tunnel or fast path failed to open or was closed.
+    /// Records that the session's TCP connection failed to open or was closed.
     pub fn handle_closed(&mut self, now: Duration) {
         self.state = match self.state {
             FallbackState::Opening | FallbackState::Tunnelled { .. } => {
@@ -181,7 +181,8 @@ impl Fallback {
     /// Processes expired timers.
     pub fn handle_timeout(&mut self, now: Duration) {
         match self.state {
-            // Middleboxes also drop TCP state, so reopen an unresponsive tunnel.
+            // Open a new TCP tunnel if the peer stops responding. Do so even if a tunnel exists,
+            // because a middlebox may have silently dropped it.
             FallbackState::Direct | FallbackState::Tunnelled { .. }
                 if self.response_deadline().is_some_and(|at| at <= now) =>
             {

@@ -24,23 +24,25 @@ mod sequencer;
 
 pub use sequencer::{ReadyMessages, SequenceError, Sequencer};
 
-/// Largest hedged message. It fits in one packet, with headers, on any path.
+/// Maximum size of a message that is sent twice to mask packet loss. Such a message fits in one
+/// packet on any path.
 pub const COPY_BYTES_MAX: usize = 1 << 10;
-/// Maximum number of hedged copies waiting to be sent. While the queue is full, messages are sent
-/// only once.
+/// Maximum number of message duplicates waiting to be sent. At this limit, new messages are not
+/// duplicated.
 pub const COPIES_WAITING_MAX: usize = 64;
-/// Minimum delay between a message and its hedged copy. It is about the length of a loss burst in a
-/// switch, so that one burst rarely drops both.
+/// Minimum delay between sending a message and sending its duplicate. A burst of packet loss in a
+/// switch lasts about this long, so it rarely hits both.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// How long hedging stays active after a loss or path change. At 0.1 % loss and 100 packets per
-/// second, a loss occurs every 10 s.
+/// How long urgent messages are sent twice after a packet loss or path change. The period spans the
+/// gaps between losses on a slightly lossy path: 10 s at 0.1 % loss and 100 packets per second.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
-/// Bytes of regular traffic needed to earn one byte of hedged traffic (5 %).
+/// One byte of message duplicates may be sent per this many bytes of regular traffic. This limits
+/// the overhead to 5 %.
 const TRAFFIC_PER_COPY: u64 = 20;
-/// Initial and maximum byte budget for hedged copies: the size of sixteen 1 KiB messages.
+/// Initial and maximum byte budget for sending message duplicates, about sixteen 1 KiB messages.
 const CREDIT_MAX_BYTES: u64 = 16 << 10;
-/// Bytes added to the budget for hedged copies per second regardless of traffic, so that an idle
-/// session's heartbeats can also be sent twice.
+/// The budget for message duplicates grows by this many bytes per second, even without traffic. An
+/// idle session can thus still send its heartbeats twice.
 const CREDIT_PER_SECOND_BYTES: u64 = 1 << 10;
 /// Per-datagram overhead: IP, UDP and QUIC headers and the AEAD tag.
 const OVERHEAD_BYTES: u64 = 64;
@@ -50,15 +52,15 @@ const OVERHEAD_BYTES: u64 = 64;
 pub struct Hedge<M> {
     waiting: VecDeque<PendingCopy<M>>,
     delay: Duration,
-    /// Time at which hedging stops unless another packet is lost.
+    /// Urgent messages are sent twice until this time. Each packet loss extends it.
     active_until: Duration,
     lost_packets: u64,
-    /// Bytes that may still be sent as hedged copies, multiplied by [`TRAFFIC_PER_COPY`].
+    /// Remaining budget for message duplicates. Sending one byte costs [`TRAFFIC_PER_COPY`] units.
     credit: u64,
     credited_at: Duration,
 }
 
-/// A hedged copy of a message, to be sent as a datagram.
+/// A duplicate of an urgent message, sent as a datagram in case the original is lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UrgentCopy<M> {
     pub class: TrafficClass,
@@ -73,8 +75,8 @@ struct PendingCopy<M> {
 }
 
 impl<M: AsRef<[u8]>> Hedge<M> {
-    /// Creates the hedging state for a new connection. Hedging starts active because the loss rate
-    /// is unknown.
+    /// Creates the state for a new connection. Urgent messages are initially sent twice, because
+    /// the loss rate is unknown.
     pub fn new(now: Duration) -> Self {
         Self {
             waiting: VecDeque::with_capacity(COPIES_WAITING_MAX),
@@ -86,34 +88,35 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         }
     }
 
-    /// Records that message `seq` of `class` was sent on its stream. While hedging is active, a
-    /// small urgent message is queued to be sent again as a datagram.
+    /// Records that message `seq` of `class` was sent on its stream. On a new or recently lossy
+    /// path, also queues a duplicate if the message is small and urgent.
     pub fn handle_sent(&mut self, now: Duration, class: TrafficClass, seq: u64, message: M) {
         let is_small = message.as_ref().len() <= COPY_BYTES_MAX;
         let has_capacity = self.waiting.len() < COPIES_WAITING_MAX;
         if !(class.is_urgent() && is_small && has_capacity && now < self.active_until) {
             return;
         }
-        // Keep hedged copies in the order of their originals, even if a lower RTT has just
-        // shortened the hedging delay.
+        // Never schedule a duplicate before the previous one. That could otherwise happen when the
+        // RTT falls and `self.delay` shrinks.
         let after = self.waiting.back().map_or(Duration::ZERO, |last| last.due_at);
         let due_at = after.max(now + self.delay);
         let copy = UrgentCopy { class, seq, message };
         self.waiting.push_back(PendingCopy { due_at, copy });
     }
 
-    /// Records `bytes` of regular traffic, which adds 5 % of that amount to the budget for hedged
-    /// copies.
+    /// Records `bytes` of regular traffic. The budget for message duplicates grows by 5 % of
+    /// `bytes`.
     pub fn handle_traffic(&mut self, bytes: u64) {
         self.earn(bytes);
     }
 
-    /// Updates the hedging delay from the smoothed RTT.
+    /// Sets the delay between a message and its duplicate, based on the smoothed RTT.
     pub fn handle_srtt(&mut self, srtt: Duration) {
         self.delay = DELAY_MIN.max(srtt / 8);
     }
 
-    /// Updates the connection's total of lost packets. An increase activates hedging.
+    /// Updates the connection's count of lost packets. After a new loss, urgent messages are sent
+    /// twice for a while.
     pub fn handle_lost_packets(&mut self, now: Duration, total: u64) {
         if total > self.lost_packets {
             self.active_until = now + ACTIVE_PERIOD;
@@ -121,13 +124,14 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         self.lost_packets = total;
     }
 
-    /// Activates hedging after a path change, since the new path's loss rate is unknown.
+    /// Records a path change. Urgent messages are then sent twice for a while, because the new
+    /// path's loss rate is unknown.
     pub fn handle_new_path(&mut self, now: Duration) {
         self.active_until = now + ACTIVE_PERIOD;
     }
 
-    /// Returns the next hedged copy that is due to be sent. Copies that exceed the byte budget for
-    /// hedging are dropped.
+    /// Returns the next message duplicate to send now. Duplicates that exceed the byte budget are
+    /// dropped.
     pub fn poll_copy(&mut self, now: Duration) -> Option<UrgentCopy<M>> {
         self.earn_for(now);
         while self.waiting.front().is_some_and(|waiting| waiting.due_at <= now) {
@@ -141,7 +145,7 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         None
     }
 
-    /// Returns when the next hedged copy is due.
+    /// Returns when the next message duplicate must be sent.
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.waiting.front().map(|waiting| waiting.due_at)
     }

@@ -22,7 +22,7 @@ use crate::backoff::Backoff;
 /// reconnect loop with a peer that accepts and immediately closes.
 pub const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// I/O that the driver must perform for a link.
+/// Network operation that [`ReconnectingLink`] asks its caller to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkAction {
     /// Start connecting, and report the result with `handle_dialled` or `handle_failed`.
@@ -31,7 +31,7 @@ pub enum LinkAction {
     Disconnect,
 }
 
-/// Connection state of a link.
+/// State of the connection to one control-plane member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkPhase {
     Idle,
@@ -96,8 +96,7 @@ impl ReconnectingLink {
         }
     }
 
-    /// Starts a new connection attempt if the reconnect backoff has expired. Earlier calls have no
-    /// effect.
+    /// Starts a new connection attempt if the reconnect backoff has expired.
     pub fn handle_timeout(&mut self, now: Duration) {
         if let LinkPhase::Waiting { until } = self.state
             && now >= until

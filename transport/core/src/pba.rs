@@ -1,17 +1,18 @@
 //! PBA, predictive bandwidth allocation: forecasts a path's bandwidth for the next seconds and
 //! divides it between traffic classes.
 //!
-//! ```text
-//! samples ─> seconds ─> experts ─> mixture ─> band ─> prediction ─> budgets
-//!            (1 Hz)     (14)       (1 s, 5 s)  (80 %)     ^   ^
-//!                                     bandwidth profile ──┘   └── site caps
-//! ```
+//! 1. Delivery rate samples are aggregated into one value per second.
+//! 2. Each of 14 simple forecasters ("experts") predicts the bandwidth.
+//! 3. Their results are combined into forecasts for 1 s and 5 s ahead, each with an 80 % prediction
+//!    interval.
+//! 4. The forecast is limited by the site's rate caps and divided into byte budgets per class.
 //!
 //! [`Pba`] models one path. Call [`Pba::handle_sample`] one to ten times per second with the
-//! delivery rate from congestion control, and [`Pba::predict`] at any time. About once an hour,
-//! pass the site's [`BandwidthProfile`] entry to [`Pba::handle_typical`]; it serves as the forecast
-//! for an idle path. The predictor never blocks or allocates and uses at most [`PATH_BYTES_MAX`]
-//! bytes.
+//! delivery rate from congestion control. Call [`Pba::predict`] at any time. About once an hour,
+//! pass the site's typical bandwidth from [`BandwidthProfile`] to [`Pba::handle_typical`]. That
+//! value is the forecast for an idle path.
+//!
+//! The predictor never blocks or allocates, and uses at most [`PATH_BYTES_MAX`] bytes.
 
 use std::time::Duration;
 
@@ -57,7 +58,8 @@ pub enum LimitedBy {
     Network,
 }
 
-/// Memory limit for one predictor. A member holds one for each of up to 10,000 hosts.
+/// Memory limit for one bandwidth predictor. It is small because a control-plane member keeps a
+/// predictor per host, for up to 10,000 hosts.
 pub const PATH_BYTES_MAX: usize = 2 << 10;
 
 /// Forecast horizons in seconds. Other horizons are interpolated.
@@ -66,8 +68,8 @@ pub const HORIZONS: [u32; 2] = [1, 5];
 const PENDING: usize = 5;
 /// Time constant with which an old measurement decays towards the typical bandwidth.
 const MEASUREMENT_DECAY: Duration = Duration::from_secs(60);
-/// How long an application-limited delivery rate serves as a lower bound on the predicted
-/// bandwidth: the 5 s forecast horizon plus one sampling interval.
+/// A rate achieved without saturating the path is a lower bound on the bandwidth. The bound expires
+/// after this time: the longest forecast (5 s) plus one sampling interval.
 const LOWER_BOUND_TTL: Duration = Duration::from_secs(6);
 /// Bandwidth assumed without any data. Matches the stream scheduler's default.
 const ASSUMED: Bitrate = Bitrate::mbit(1);
@@ -78,7 +80,7 @@ pub struct Pba {
     seconds: SampleAggregator,
     experts: Experts,
     horizons: [HorizonPredictor; HORIZONS.len()],
-    /// Recent forecasts, indexed by second modulo [`PENDING`].
+    /// Ring buffer of the bandwidth forecasts made in the last [`PENDING`] seconds.
     records: [Option<ForecastRecord>; PENDING],
     /// Time of the latest bandwidth measurement, on the predictor's wrapping counter of seconds.
     second: u32,
@@ -199,7 +201,8 @@ impl Pba {
             Some(ForecastRecord { second: self.second, forecasts, intervals });
     }
 
-    /// Returns the prediction for `lead_time` after the measurement in `record`.
+    /// Predicts the bandwidth from the forecasts in `record`. `lead_time` is how far to look ahead,
+    /// counted from when those forecasts were made.
     fn forecast(&self, record: &ForecastRecord, lead_time: Duration) -> Prediction {
         let [near, far] = &record.intervals;
         let [near_at, far_at] = HORIZONS.map(f64::from);

@@ -15,7 +15,8 @@ use crate::rope::Rope;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DecodedPiece {
     Bytes(Bytes),
-    /// `byte` repeated `len` times. Zeros can be written as a hole.
+    /// `byte` repeated `len` times. If `byte` is zero, the caller may leave a hole in a sparse
+    /// file.
     Fill {
         len: usize,
         byte: u8,
@@ -55,7 +56,7 @@ pub struct StreamDecoder {
 enum DecodeState {
     Preamble,
     Header,
-    /// Passing through a raw block with this many bytes remaining.
+    /// Reading an uncompressed block, of which this many bytes remain.
     RawBody(usize),
     Payload(BlockHeader),
     End,
@@ -72,7 +73,8 @@ impl std::fmt::Debug for StreamDecoder {
 }
 
 impl StreamDecoder {
-    /// Creates a decoder for at most `content_max` uncompressed bytes, without a delta base.
+    /// Creates a decoder for a stream without delta encoding. The stream may decompress to at most
+    /// `content_max` bytes.
     pub fn new(content_max: u64) -> Self {
         Self::with_base(content_max, 0)
     }

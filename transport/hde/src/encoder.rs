@@ -75,13 +75,14 @@ pub enum PushError {
 /// Granularity in bytes at which runs of one repeated byte are detected. Shorter runs do not
 /// justify a separate block.
 const RUN_UNIT: usize = 32 << 10;
-/// Target transmission time of a raw block, which amortizes per-block overhead on fast links.
+/// Uncompressed blocks are sized to take this long to send. Fast links thus get larger blocks and
+/// less per-block overhead.
 const PASS_SECONDS: f64 = 2e-3;
 /// Below this bandwidth, high-entropy blocks are still compressed in case they duplicate earlier
 /// data.
 const SLOW_LINK_BYTES_PER_S: f64 = 12.5e6;
-/// Compressed-to-original size ratio below which a random-looking block is assumed to repeat
-/// earlier data.
+/// A random-looking block that compresses to less than this fraction of its size is assumed to
+/// repeat earlier data.
 const COMPRESSIBLE_RATIO: f64 = 0.9;
 /// While the link is busy, the encoder waits for at least this much input.
 const LEN_MIN: usize = BLOCK_SIZES[1];

@@ -12,8 +12,9 @@ use crate::codec::{CODEC_COUNT, Codec, PRIORS, RAW};
 #[derive(Debug, Clone)]
 pub(crate) struct CodecEstimator {
     seconds: KalmanFilter,
-    /// Compression ratio as odds, `ratio / (1 - ratio)`. On this scale codecs differ by a roughly
-    /// constant factor, even for nearly incompressible data.
+    /// Estimates `ratio / (1 - ratio)`, where `ratio` is compressed size divided by original size.
+    /// On this scale, two codecs differ by a roughly constant factor, even for nearly
+    /// incompressible data.
     odds: KalmanFilter,
 }
 
@@ -66,17 +67,18 @@ fn seconds_by_odds(codec: Codec) -> f64 {
 static SECONDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
 static ODDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| {
     covariance(|codec| match codec {
-        // zstd -7 uses another algorithm than LZ4, and zstd 2 a larger window than zstd 1, so the
-        // compression ratios within these pairs are less correlated.
+        // These two levels differ more from the next faster codec. The step from LZ4 to zstd -7
+        // changes the algorithm. The step from zstd 1 to zstd 2 enlarges the window.
         Codec::Zstd(-7 | 2) => 0.3,
         Codec::Zstd(-3..=1) => 0.1,
         _ => 0.03,
     })
 });
 
-/// Builds the initial covariance matrix of the codec estimates. Each codec is modelled as the next
-/// faster codec plus random noise of standard deviation `step_std_dev`, so adjacent levels are the
-/// most correlated.
+/// Builds the initial covariance matrix of the codec estimates.
+///
+/// The model is a random walk over the codecs, from fastest to slowest. `step_std_dev` gives the
+/// standard deviation of each step. Adjacent codecs are therefore the most correlated.
 fn covariance(step_std_dev: impl Fn(Codec) -> f64) -> Covariance {
     let mut shared = CONTENT_STD_DEV * CONTENT_STD_DEV;
     let variances = PRIORS.map(|prior| {

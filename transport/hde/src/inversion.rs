@@ -1,9 +1,11 @@
-//! Detects level inversion: content on which higher zstd levels compress worse than level 1.
+//! Detects content on which higher zstd levels compress worse than level 1 ("level inversion").
 //!
-//! Level 1 uses only long matches. Where short matches are coincidental, as in text full of UUIDs,
-//! its output is an eighth smaller than that of levels 2 to 15. The estimator sees only the level
-//! in use, so while the link has a backlog, an occasional block is also compressed at a second
-//! level for comparison.
+//! Level 1 uses only long matches, while higher levels also use short ones. In text full of UUIDs,
+//! short matches occur by chance and hurt compression. Level 1's output is then an eighth smaller
+//! than that of levels 2 to 15.
+//!
+//! Measuring only the level in use cannot reveal this effect. An occasional block is therefore also
+//! compressed at a second level, while enough data is queued to keep the link busy.
 
 use crate::codec::Codec;
 
@@ -25,9 +27,8 @@ const STRONG: Codec = Codec::Zstd(6);
 /// disabled. A single result may come from one unusual file, and changing the level discards zstd's
 /// window.
 const WINS_MIN: u32 = 2;
-/// Minimum input bytes between trial compressions that compare zstd 1 with a higher level. The
-/// interval doubles after each comparison, and returns to this value when zstd 1 first gives the
-/// smaller output.
+/// Minimum input bytes between two comparisons of zstd 1 with a higher level. The interval doubles
+/// after each comparison. It is reset to this minimum when zstd 1 starts to compress better.
 const INTERVAL_BYTES_MIN: u64 = 512 << 10;
 const INTERVAL_BYTES_MAX: u64 = 8 << 20;
 
@@ -39,7 +40,8 @@ impl InversionDetector {
         codec <= BASELINE || self.wins < WINS_MIN || is_stale
     }
 
-    /// Returns the codec to compare with `codec`, if a comparison is due at offset `content_bytes`.
+    /// Returns a second zstd level to try on the block at stream offset `content_bytes`, for
+    /// comparison with `codec`. Returns `None` if no comparison is due.
     pub(crate) fn alternative(&self, codec: Codec, content_bytes: u64) -> Option<Codec> {
         let interval = match self.wins {
             0 => self.compared_at_bytes.max(INTERVAL_BYTES_MIN),

@@ -179,9 +179,10 @@ fn window_log(level: i8) -> u32 {
     }
 }
 
-/// Returns the base-2 logarithm of zstd's hash table size, or 0 for zstd's default. For short
-/// input, the default is two table entries per input byte, and clearing them takes as long as
-/// compressing. One entry per four bytes compresses equally well.
+/// Returns the base-2 logarithm of zstd's hash table size, or 0 for zstd's default.
+///
+/// Short input gets one table entry per four bytes. zstd's default of two entries per byte
+/// compresses no better, and clearing that table takes as long as the compression itself.
 fn hash_log(level: i8, remaining: Option<u64>) -> u32 {
     let default_log = match level {
         ..=2 => return 0,

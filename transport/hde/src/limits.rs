@@ -4,13 +4,14 @@
 pub const BLOCK_BYTES_MAX: usize = 4 << 20;
 /// Maximum compressed size of a block. Larger payloads are rejected.
 pub const PAYLOAD_BYTES_MAX: usize = BLOCK_BYTES_MAX + PAYLOAD_OVERHEAD_BYTES;
-/// Bytes by which a zstd payload may exceed its content, for incompressible blocks within a stream.
+/// Maximum bytes by which zstd may enlarge an incompressible block.
 pub const PAYLOAD_OVERHEAD_BYTES: usize = 1 << 10;
 /// Capacity of the encoder's input buffer: two blocks. [`crate::StreamEncoder::push`] fails beyond
 /// it.
 pub const PENDING_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX;
-/// Maximum compressed bytes queued for the link before compression pauses. They last one second at
-/// 64 Mbit/s, which keeps the link busy while a slow zstd level compresses the next block.
+/// Compression pauses when this many compressed bytes are waiting to be sent. Sending them takes
+/// one second at 64 Mbit/s. The link thus stays busy while a slow zstd level compresses the next
+/// block.
 pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Memory limit of one compressor. Levels that need more are not used.
 pub const COMPRESSOR_BYTES_MAX: usize = 72 << 20;
@@ -22,8 +23,8 @@ pub const RECEIVER_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX + (1 << WINDOW_LOG_MAX
 /// Maximum number of chunk hashes that a delta receiver sends. They take 32 MiB and cover the pages
 /// of a 16 GiB guest. Larger data uses larger chunks or is only partly deduplicated.
 pub const SIGNATURE_HASHES_MAX: usize = 4 << 20;
-/// Maximum pages that a receiver may announce after sending its initial page hashes: 1 GiB of
-/// pages, whose index costs the sender 9 MB of memory.
+/// Maximum number of newly cached pages that a receiver may report during a transfer. This equals 1
+/// GiB of pages. The sender needs 9 MB of memory to index their hashes.
 pub const EXTENSION_PAGES_MAX: usize = 256 << 10;
 /// Maximum size of an encoded signature, reached with content-defined chunks.
 pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;

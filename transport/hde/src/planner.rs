@@ -1,9 +1,11 @@
 //! Selects the codec and size of the next block.
 //!
-//! Compression, transmission and decompression form a pipeline limited by its slowest stage. For
-//! each codec, the planner estimates when the peer would have the upcoming content, from the
-//! codec's cost and ratio, the link's backlog, and the history lost by changing the zstd level. It
-//! picks the fastest. A long backlog thus selects stronger levels, and an idle link faster ones.
+//! Compression, transmission and decompression form a pipeline limited by its slowest stage. The
+//! planner picks the codec with the shortest estimated delivery time. The estimate uses the codec's
+//! speed and ratio, and the bytes waiting to be sent. Changing the zstd level has an extra cost,
+//! because it discards zstd's window.
+//!
+//! A long send queue leaves time for stronger compression. An idle link favours faster codecs.
 
 use std::time::Duration;
 
@@ -72,17 +74,17 @@ pub(crate) const BLOCK_SIZES: [usize; 5] =
     [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// Blocks smaller than this are too unrepresentative to update the estimates.
 const SAMPLE_BYTES_MIN: f64 = (16 << 10) as f64;
-/// Limit on compressed bytes waiting for the link, as a fraction of the bytes that the stream has
-/// produced so far. Short streams therefore keep a small queue.
+/// The send queue may hold this fraction of the stream's compressed output so far. Short streams
+/// therefore keep a small queue.
 const QUEUE_SHARE: f64 = 0.5;
-/// Minimum send queue limit, in seconds of transmission time. The limit grows as the stream gets
-/// longer, so that the link stays busy while slow zstd levels compress a block.
+/// The send queue may always hold enough data to keep the link busy for this many seconds. Longer
+/// streams get a larger queue, which leaves time for slow zstd levels.
 const QUEUE_SECONDS_MIN: f64 = 0.02;
 const QUEUE_SECONDS_MAX: f64 = 4.0;
 /// Fixed processing time per block in seconds, which is significant at gigabytes per second.
 const BLOCK_SECONDS: f64 = 20e-6;
-/// Safety factor on the estimated compression time. It favours faster codecs, because leaving the
-/// link idle costs more time than slightly better compression saves.
+/// Safety factor on the estimated compression time. It favours faster codecs: a codec that is too
+/// slow leaves the link idle, which outweighs its slightly smaller output.
 const CPU_MARGIN: f64 = 1.2;
 /// Safety factor on compression time when changing the zstd level. It prevents flapping between
 /// fast levels, whose differences are within the noise.
@@ -95,8 +97,8 @@ const TABLE_SHARE: f64 = 2.0;
 const TABLE_BYTES_PER_S: f64 = 3.3e9;
 /// Average fraction of the data in the zstd window that recurs later in the stream.
 const DUPLICATE_SHARE: f64 = 0.05;
-/// Assumed fraction of a short stream's earlier data that later blocks reference. It caps the
-/// estimated cost of restarting the compressor.
+/// Upper bound on the estimated cost of restarting the compressor, as a fraction of the input bytes
+/// so far. A short stream has little compression history to lose.
 const HISTORY_SHARE: f64 = 1.0 / 3.0;
 /// Maximum number of future input bytes that codec selection assumes when it estimates transfer
 /// time.
@@ -154,8 +156,9 @@ impl BlockPlanner {
         best.1
     }
 
-    /// Estimates the seconds to deliver `ahead` bytes with codec `at` in blocks of `len`. The
-    /// slowest of compression, transmission and decompression determines the result.
+    /// Estimates the seconds needed to deliver the next `ahead` input bytes in blocks of `len`
+    /// bytes. `at` is the codec's index in [`PRIORS`]. The slowest of compression, transmission and
+    /// decompression determines the result.
     fn seconds(
         &self,
         at: usize,
@@ -169,14 +172,14 @@ impl BlockPlanner {
         let decompressing = PRIORS[at].decompress_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
-        // `restarts` counts how often the codec starts without earlier data to reference, `tables`
-        // is the time in seconds to initialize zstd's match tables, and `margin` is the safety
-        // factor on compression time.
+        // - `restarts`: how often the compressor starts with an empty window.
+        // - `tables`: seconds needed to initialize zstd's match tables.
+        // - `margin`: safety factor on the compression time.
         let (restarts, tables, margin) = match codec {
             Codec::Raw => (0.0, 0.0, CPU_MARGIN),
             Codec::Lz4 => (ahead / len, 0.0, CPU_MARGIN),
-            // The current zstd level needs no safety factor on its compression time, because a
-            // faster level can still be selected if the link goes idle.
+            // Apply no safety factor to the zstd level already in use. If that level proves too
+            // slow to keep the link busy, a later block can switch to a faster one.
             Codec::Zstd(_) if progress.active_codec == Some(codec) => (0.0, 0.0, 1.0),
             // Ignore the time to initialize zstd's match tables for the first block, because that
             // cost is spread over the whole stream.
@@ -189,8 +192,9 @@ impl BlockPlanner {
             }
         };
         let history = history_value_bytes(codec, progress.content_bytes as f64);
-        // A restarted compressor cannot reference earlier data, so it must send recurring patterns
-        // again. Estimate their size from how much worse the stream's first block compressed.
+        // A restarted compressor cannot reference earlier data, so its output is larger. The
+        // stream's first block had no earlier data either. Estimate the extra bytes as that block's
+        // compressed size minus its expected size at `ratio`.
         let repeated = self.first_bytes - ratio * BLOCK_SIZES[0] as f64;
         let lost = restarts * (history * ratio).max(repeated) / bytes_per_s;
         let blocks = BLOCK_SECONDS * ahead / len;
@@ -204,9 +208,10 @@ impl BlockPlanner {
         compressed.max(sent).max(decompressed)
     }
 
-    /// Returns a second codec to try on this block for comparison, if a comparison is due. To keep
-    /// the link busy, the queued data must take over twice as long to send as both codecs take to
-    /// run.
+    /// Returns a second codec to try on this block, if a codec comparison is due.
+    ///
+    /// The extra work must not leave the link idle. Returns `None` unless both codecs can finish in
+    /// half the time needed to drain the send queue.
     pub(crate) fn alternative(
         &self,
         plan: BlockPlan,
@@ -272,9 +277,9 @@ pub(crate) fn block_size_max(codec: Codec) -> usize {
     }
 }
 
-/// Estimates the compression lost by restarting `codec` after `so_far` bytes, which discards the
-/// earlier data that it could reference. The result is an equivalent number of extra input bytes,
-/// calibrated on disk images.
+/// Estimates the cost of restarting `codec` after `so_far` input bytes. A restart empties the
+/// codec's window, so later data compresses worse. The cost is expressed as extra input bytes to
+/// transfer. The constants were calibrated on disk images.
 fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
     let kib = match codec {
         Codec::Raw => 0,
@@ -284,8 +289,8 @@ fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
         Codec::Zstd(..=16) => 200,
         Codec::Zstd(_) => 400,
     };
-    // Add the loss of long-distance matches, which only zstd 2 and above find because of their
-    // larger window.
+    // zstd levels 2 and above have a larger window, in which they also find distant duplicates. A
+    // restart loses these matches too.
     let copies = match codec {
         Codec::Zstd(2..) => DUPLICATE_SHARE * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
         _ => 0.0,

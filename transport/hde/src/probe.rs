@@ -20,7 +20,7 @@ pub(crate) struct EntropyProbe {
     /// Number of upcoming blocks that may skip the full entropy test and get only the cheap count
     /// of distinct bytes.
     skips_left: u32,
-    /// Number of blocks that skip the full entropy test after it next finds incompressible data.
+    /// Value that `skips_left` gets the next time a full entropy test finds incompressible data.
     next_skips: u32,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct EntropyProbe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockEntropy {
     Low,
-    /// Incompressible unless the block duplicates earlier data.
+    /// The block looks random. It can be compressed only if it repeats earlier data.
     High,
     /// Presumed incompressible without a full entropy test, because the preceding blocks were
     /// incompressible and a 64-byte sample looks random.
@@ -52,7 +52,7 @@ impl EntropyProbe {
         BlockEntropy::Low
     }
 
-    /// Resets the probe after a high-entropy block turned out to be compressible.
+    /// Stops skipping entropy tests, because a random-looking block turned out to be compressible.
     pub(crate) fn handle_repeats(&mut self) {
         *self = Self::default();
     }
@@ -95,15 +95,16 @@ pub(crate) fn run(content: &[u8], unit: usize) -> usize {
     unit * content.chunks(unit).take_while(whole).count()
 }
 
-/// Returns the offset of the first `unit`-sized run of one byte value, ignoring the first unit.
+/// Splits `content` into chunks of `unit` bytes and skips the first. Returns the offset of the next
+/// chunk whose bytes are all equal.
 pub(crate) fn next_run(content: &[u8], unit: usize) -> Option<usize> {
     let found = content.chunks_exact(unit).skip(1).position(is_run)?;
     Some(unit * (found + 1))
 }
 
 fn is_run(piece: &[u8]) -> bool {
-    // Comparing the slice with itself shifted by one uses `memcmp` and stops at the first
-    // difference.
+    // All bytes are equal if each equals its predecessor. This slice comparison checks that with
+    // one `memcmp`, which stops at the first difference.
     piece[1..] == piece[..piece.len() - 1]
 }
 

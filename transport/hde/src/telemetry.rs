@@ -141,7 +141,7 @@ impl BatchDecoder {
 
 impl BatchState {
     /// Encodes the telemetry batch `next`, or decodes a batch if `next` is `None`. Stores the
-    /// batch's values as the reference for the following deltas.
+    /// batch's values in `self`, because the following batch is encoded relative to them.
     fn code(
         &mut self,
         coder: &mut impl BitCoder,

@@ -1,11 +1,13 @@
 //! QUIC configuration: flow control windows, stream limits, timeouts and stateless reset keys.
 //!
-//! A slow reader can stall the message streams of the seven traffic classes and up to
-//! [`BODIES_MAX`] streamed RPC bodies. Each stream holds at most [`STREAM_WINDOW`] unread bytes in
-//! quinn-proto and as many in the driver. The connection window exceeds the sum of these stream
-//! windows, so a stalled bulk reader never blocks a command. The sum excludes bidirectional byte
-//! channels, so code that opens many channels must keep reading them. Windows are not preallocated;
-//! they bound the memory that an authenticated peer can consume.
+//! Unread bulk data must not use up the connection window and block commands. The connection window
+//! therefore exceeds the combined windows of seven message streams (one per traffic class) and
+//! [`BODIES_MAX`] streamed RPC bodies. Bidirectional byte channels are not included, so code that
+//! opens many channels must keep reading them.
+//!
+//! Each stream holds at most [`STREAM_WINDOW`] unread bytes in quinn-proto, and the same amount in
+//! the driver's buffers. Windows are not preallocated. They bound the memory that an authenticated
+//! peer can consume.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -27,16 +29,16 @@ use crate::pki::tls;
 /// Maximum number of streamed RPC bodies that one side of a session sends concurrently. Further
 /// bodies wait.
 pub(crate) const BODIES_MAX: usize = 8;
-/// Maximum concurrent RPCs per side of a session. The limit must fit a burst of Raft proposals
-/// forwarded to the leader, each of which stays open until it commits.
+/// Maximum concurrent RPCs per side of a session. The limit is high because Raft followers forward
+/// bursts of proposals to the leader. Each proposal occupies one RPC until it commits.
 pub(crate) const CALLS_MAX: u32 = 256;
-/// Per-stream receive window: 600 Mbit/s at 300 ms RTT. Out-of-order data moves to the driver and
-/// does not count.
+/// Per-stream receive window, large enough for 600 Mbit/s at 300 ms RTT. Out-of-order data does not
+/// use up the window, because the driver moves it from quinn-proto into its own buffers.
 const STREAM_WINDOW: u32 = 24 << 20;
 /// Per-connection receive window. The module documentation explains its size.
 const CONNECTION_WINDOW: u32 = 368 << 20;
-/// Per-connection limit on data after the oldest unacknowledged byte. It covers two seconds at 500
-/// Mbit/s, enough for a packet that is lost three times.
+/// Per-connection send window, counted from the oldest unacknowledged byte. It holds two seconds of
+/// data at 500 Mbit/s, so sending continues even if the same packet is lost three times.
 const SEND_WINDOW: u64 = 128 << 20;
 /// Maximum ACK delay requested from the peer. It is below QUIC's default of 25 ms, to recover tail
 /// losses sooner.
@@ -44,13 +46,15 @@ const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Maximum keep-alive interval. It is short enough to keep NAT mappings alive and to suit a peer
 /// with a shorter idle timeout.
 const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
-/// Size of the datagram buffers for hedged copies. The oldest are dropped first.
+/// Size of the QUIC datagram buffers, which hold redundant copies of urgent messages. A full buffer
+/// drops its oldest datagram.
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 /// Upper bound for path MTU discovery: the UDP payload of a 1,500-byte IPv4 packet.
 const MTU_MAX: u16 = 1_472;
 /// Receive window before authentication, enough for a hello or a join request.
 const UNAUTHENTICATED_WINDOW: u32 = 64 << 10;
-/// Maximum unidirectional streams: one per class, plus certificate updates.
+/// Maximum concurrent unidirectional streams. A session needs one per traffic class, and others for
+/// sending renewed certificates.
 const UNI_STREAMS_MAX: u32 = 16;
 /// RTT assumed before the first sample. It is below QUIC's 333 ms to retransmit a lost Initial
 /// sooner, at the cost of one spurious packet on slow paths.
@@ -94,8 +98,8 @@ pub(crate) fn endpoint_config(identity: &Identity) -> quinn::EndpointConfig {
     let digest = digest::digest(&digest::SHA256, secret);
     let id_key = digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-    // Accept packets above the Ethernet MTU from any peer. Only sessions for bulk transfers run MTU
-    // discovery up to this size.
+    // Allow packets above the Ethernet MTU. This setting applies to the whole endpoint, but only
+    // sessions for bulk transfers send such large packets.
     config.max_udp_payload_size(PACKET_BYTES_MAX).expect("the size is within QUIC's limits");
     // Allow frequent stateless resets, because hundreds of agents may need one at once after a
     // restart. Connection IDs are validated, so forged IDs do not trigger resets.

@@ -1,12 +1,12 @@
-//! Adapts the ACP congestion controller to quinn-proto's controller interface.
+//! Adapts ACP, NovaCron's congestion controller, to quinn-proto's controller interface.
 //!
-//! quinn-proto takes only a congestion window from its controller and does its own pacing. To use
-//! ACP's pacing, the driver asks ACP how many bytes it may send and takes only that many from
-//! quinn-proto. The window reported to quinn-proto acts as an on/off switch: one byte to block
-//! sending, or so large that quinn-proto's pacing is disabled.
+//! quinn-proto lets a controller set the congestion window, but not the pacing. The driver
+//! therefore does the pacing: it asks ACP for a byte budget and polls quinn-proto for only that
+//! many bytes. The window reported to quinn-proto is just an on/off switch. A one-byte window
+//! blocks sending. A huge window allows sending and disables quinn-proto's own pacing.
 //!
-//! While sending is blocked, quinn-proto still sends loss probes. It sends ACKs only if it has no
-//! other data queued, so the driver never leaves data queued in quinn-proto.
+//! While blocked, quinn-proto still sends loss probes, but it withholds ACKs if it has other data
+//! queued. The driver therefore never leaves data queued in quinn-proto.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,8 +26,8 @@ const WINDOW_OPEN: u64 = 1 << 40;
 /// Bytes that urgent traffic may send while congestion control blocks other data: enough for a few
 /// commands.
 const OVERDRAFT_BYTES: u64 = 4 << 10;
-/// Upper limit on the bytes of congestion window that the sender waits for before it sends a burst
-/// of packets.
+/// To save system calls, the sender waits until a burst of packets fits in the congestion window.
+/// It never waits for more than this many bytes of free window.
 const BURST_TARGET_BYTES: u64 = 48 << 10;
 /// Congestion window reported to quinn-proto to stop it from sending. quinn-proto does not allow
 /// zero.
@@ -60,12 +60,12 @@ impl ControllerFactory for AcpFactory {
 #[derive(Debug)]
 pub(super) struct PathCongestion {
     epoch: Instant,
-    /// Whether quinn-proto may send. quinn-proto reads this flag through its congestion window for
-    /// every packet, under the connection lock.
+    /// Whether quinn-proto may send. This flag selects the congestion window reported to
+    /// quinn-proto. It is read for every packet, under the connection lock.
     open: AtomicBool,
-    /// Whether the connection uses the TCP fast path, where TCP alone limits the send rate. ACP's
-    /// limit is ignored there, because delay between nearby hosts comes mostly from CPU scheduling,
-    /// which ACP would mistake for congestion.
+    /// Whether packets go through a plain TCP tunnel to a nearby host (the fast path). TCP alone
+    /// then limits the send rate. Our congestion controller is bypassed, because it would mistake
+    /// CPU scheduling delay for congestion.
     tcp_paced: AtomicBool,
     state: Mutex<CongestionState>,
 }
@@ -77,8 +77,8 @@ struct CongestionState {
     delivered_bytes: u64,
     /// Bytes of urgent data that may still be sent while congestion control blocks other data.
     overdraft: u64,
-    /// Whether the packets being sent exceed the congestion limit and are therefore subtracted from
-    /// `overdraft`.
+    /// Whether the current packets bypass congestion control. If so, their size is subtracted from
+    /// the `overdraft` allowance.
     in_overdraft: bool,
     /// The latest ACK, not yet reported to ACP. The peer's timestamp follows it in the same packet,
     /// and ACP needs both together.
@@ -94,7 +94,8 @@ struct PendingAck {
 }
 
 impl CongestionState {
-    /// Reports the pending ACK to ACP, with the peer's timestamp if it had one.
+    /// Reports the pending ACK to the congestion controller. `clock` is the peer's timestamp, if
+    /// one arrived with the ACK.
     fn flush_ack(&mut self, clock: Option<Duration>) {
         let Some(PendingAck { now, in_flight, newest }) = self.acked.take() else { return };
         if let Some((bytes, sent)) = newest {
@@ -137,7 +138,7 @@ impl PathCongestion {
         budget
     }
 
-    /// Sets whether only TCP's congestion control limits sending.
+    /// Sets whether to bypass our congestion controller and let the TCP tunnel limit the send rate.
     pub(super) fn set_tcp_paced(&self, enabled: bool) {
         self.tcp_paced.store(enabled, Ordering::Relaxed);
     }
@@ -151,8 +152,8 @@ impl PathCongestion {
         self.open.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that urgent traffic may send beyond the congestion limit, and allows
-    /// quinn-proto to send if any remain.
+    /// Returns how many more bytes urgent traffic may send beyond the congestion limit. Unblocks
+    /// quinn-proto if that number is not zero.
     pub(super) fn overdraft(&self) -> u64 {
         let mut state = self.lock();
         state.in_overdraft = true;
@@ -185,8 +186,9 @@ impl PathCongestion {
         at.map(|at| self.epoch + at)
     }
 
-    /// Carries the delivered byte count over from the previous path `old`, and reports the path
-    /// change to the congestion controller. `old` is `self` if only the peer's port changed.
+    /// Reports a path change to the congestion controller, and copies the count of delivered bytes
+    /// from the previous path `old`. If only the peer's port changed, `old` and `self` are the same
+    /// object.
     pub(super) fn take_over_from(&self, now: Instant, old: &Self) {
         let delivered_bytes = old.delivered_bytes();
         let mut state = self.lock();
@@ -226,8 +228,7 @@ impl PathCongestion {
     }
 }
 
-/// Returns the smallest burst worth a system call: at most one millisecond of bandwidth and a
-/// quarter of the window.
+/// Returns the minimum size in bytes of a packet burst. Smaller bursts would waste system calls.
 fn burst_min(acp: &Acp) -> u64 {
     let millisecond = acp.bandwidth() * Duration::from_millis(1);
     BURST_TARGET_BYTES.min(millisecond.0).min(acp.cwnd_bytes() / 4)

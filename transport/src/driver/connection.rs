@@ -104,7 +104,7 @@ pub(super) struct ConnectionState {
     /// Sends the next packet over UDP, to test whether UDP works again.
     pub(super) probing: bool,
     pub(super) ass: Ass,
-    /// Scheduling policy used by `ass` and `forecast`.
+    /// Traffic class settings for the stream scheduler and the bandwidth forecast.
     policy: SchedulerPolicy,
     pub(super) outgoing: SendQueues,
     pub(super) unsent: UnsentData,
@@ -117,7 +117,8 @@ pub(super) struct ConnectionState {
     /// Received datagrams, except timestamps.
     datagrams: VecDeque<Bytes>,
     pub(super) clock: timestamp::TimestampSender,
-    /// Packets of the current burst. `blocked_transmit` describes them if the socket was full.
+    /// Buffer for the packets being sent. If the socket is full, they stay here, and
+    /// `blocked_transmit` keeps their destination and size for the retry.
     pub(super) burst: Vec<u8>,
     pub(super) blocked_transmit: Option<Transmit>,
     pub(super) inbound: RecvBuffers,
@@ -198,15 +199,15 @@ impl ConnectionShared {
         let before = state.quic.stats().udp_rx.bytes;
         for event in events {
             state.handle_event(event);
-            // Record the close reason now, or a stateless reset right after the peer's close would
-            // replace it.
+            // Record the peer's close reason before handling the next packet. That packet could be
+            // a stateless reset, which would overwrite the reason.
             if state.quic.is_closed() && state.error.is_none() {
                 state.dispatch(Instant::now(), &self.notifiers);
             }
         }
-        // If the peer's address changed, start path validation immediately. The change may come
-        // from the peer's UDP probe, and its next packet through the TCP tunnel would switch the
-        // address back.
+        // If the peer's address changed, send immediately to start path validation. A peer that
+        // uses a TCP tunnel sends single UDP packets to test whether UDP works again. If we waited,
+        // its next TCP packet would change the address back.
         let is_new = state.remote != state.quic.remote_address();
         let is_short = state.quic.stats().udp_rx.bytes - before < COALESCE_BYTES_MAX;
         let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
@@ -218,8 +219,8 @@ impl ConnectionShared {
         } else if may_wait && state.path.is_tcp_paced() && state.delayed_ack.handle_packets(now) {
             state.dispatch(now, &self.notifiers);
         } else {
-            // Send ACKs, and data that the received ACKs unblocked, without waiting for the driver
-            // task.
+            // Send now instead of waiting for the driver task. The received packets may need an
+            // ACK, or may have freed space in the congestion window.
             self.transmit_now(state, BURSTS_ON_ARRIVAL);
         }
     }
@@ -239,8 +240,8 @@ impl ConnectionShared {
         }
     }
 
-    /// Wakes the driver to send after all runnable tasks have run, so that their writes share
-    /// packets and one system call.
+    /// Wakes the driver task, which yields before it sends. Writes that other tasks make meanwhile
+    /// then share packets and one system call.
     fn transmit_soon(&self, mut state: MutexGuard<'_, ConnectionState>) {
         state.coalescing = true;
         unlock_and_wake(state);
@@ -260,8 +261,8 @@ impl ConnectionShared {
         }
     }
 
-    /// Drives the connection until it has closed and drained. Returns early with a tokio runtime if
-    /// the driver task must move to that runtime.
+    /// Drives the connection until it has closed and drained, then returns `None`. Returns
+    /// `Some(runtime)` earlier if this task is asked to move to another tokio runtime.
     async fn drive(self: &Arc<Self>) -> Option<runtime::Handle> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -499,9 +500,8 @@ impl ConnectionState {
         {
             let due = due.map(|due| self.since(due));
             self.ass.handle_queued(self.since(now), class, chunk.len() as u64, due);
-            // The scheduler may have marked this traffic class as blocked by flow control because
-            // of another stream. Clear the mark; the next send attempt sets it again if this stream
-            // is blocked too.
+            // This stream may have flow control credit even if other streams of its traffic class
+            // have none. Tell the scheduler to try the class again.
             self.ass.handle_unblocked(class);
         }
         offer
@@ -575,8 +575,8 @@ impl ConnectionState {
             }
             StreamEvent::Finished { id } => self.notify_stream_done(id),
             StreamEvent::Stopped { id, error_code } => {
-                // Reset the stream, or it keeps counting against the stream limit (RFC 9000,
-                // section 3.5).
+                // Respond to `STOP_SENDING` with a reset (RFC 9000, section 3.5). Otherwise the
+                // stream would keep counting against the stream limit.
                 let dropped = self.outgoing.reset(&mut self.quic, id, error_code);
                 if let Some((class, bytes)) = dropped {
                     self.ass.handle_dropped(class, bytes);
@@ -597,7 +597,8 @@ impl ConnectionState {
         }
     }
 
-    /// Returns whether the driver must run before its timer fires.
+    /// Returns whether the driver task must be woken now, because it has work to do or its timer is
+    /// set too late.
     fn needs_turn(&mut self) -> bool {
         self.collect_endpoint_events();
         let must_switch = self.fallback.as_ref().is_some_and(|(fallback, _)| fallback.has_action());
@@ -677,7 +678,8 @@ impl ConnectionState {
         self.inbound.read(&mut self.quic, id, taken, reader)
     }
 
-    /// Returns the notification for when a send stream is fully acknowledged or stopped.
+    /// Returns a [`Notify`] that fires when the peer has acknowledged all of stream `id` or sent
+    /// `STOP_SENDING`.
     pub(super) fn stream_done(&mut self, id: StreamId) -> Arc<Notify> {
         Arc::clone(self.stream_done.entry(id).or_default())
     }

@@ -334,8 +334,8 @@ impl EndpointShared {
         deliver(state, PacketTransport::Udp, events);
     }
 
-    /// Returns the connection that a packet belongs to. Queues connection attempts and responds to
-    /// unknown connections.
+    /// Returns the connection that `packet` belongs to, and the event to deliver to it. Any other
+    /// packet yields `None`, but may queue a connection attempt or trigger a stateless response.
     fn route_packet(
         &self,
         state: &mut EndpointState,
@@ -396,8 +396,9 @@ impl ConnectionOwner for EndpointShared {
 
     fn route_tunnelled(&self, addr: SocketAddr, packets: Vec<BytesMut>) {
         let now = Instant::now();
-        // A handshake packet in a TCP tunnel suggests that UDP is blocked. The TCP fast path is an
-        // exception, because a peer opens it only after receiving our UDP packets.
+        // A QUIC handshake packet that arrives over TCP suggests that UDP is blocked. This does not
+        // apply to tunnels opened for speed (the fast path), because a peer opens those only after
+        // UDP has worked.
         let udp_may_be_blocked =
             packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
         let mut state = self.lock();
@@ -454,8 +455,8 @@ impl Drop for EndpointState {
     }
 }
 
-/// Returns whether a packet has a long header, as only handshake packets do (RFC 9000, section
-/// 17.2).
+/// Returns whether `packet` is part of the QUIC handshake. Only such packets have a long header
+/// (RFC 9000, section 17.2).
 fn is_handshake_packet(packet: &[u8]) -> bool {
     packet.first().is_some_and(|byte| byte & 0x80 != 0)
 }
@@ -482,8 +483,8 @@ mod tests {
         config.min_reset_interval(Duration::ZERO);
         config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
         let endpoint = QuicEndpoint::new(config, None, config::socket(any).unwrap()).unwrap();
-        // Each packet has an unknown connection ID and triggers a stateless reset. All are queued
-        // before the first is read.
+        // Send all packets before the endpoint's receive loop runs. Each has an unknown connection
+        // ID, so the endpoint must answer each with a stateless reset.
         let client = std::net::UdpSocket::bind(any).unwrap();
         for _ in 0..100 {
             client.send_to(&[0x40; 64], endpoint.local_addr().unwrap()).unwrap();

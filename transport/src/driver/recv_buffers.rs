@@ -12,9 +12,11 @@ use bytes::Bytes;
 use quinn::StreamId;
 use quinn_proto::{Chunks, ReadError};
 
-/// Maximum in-order bytes buffered per stream. The stream's flow control window allows the same
-/// amount again in quinn-proto. Out-of-order data counts only against the connection's buffer
-/// limit, so that the peer can keep sending during loss recovery.
+/// Maximum in-order bytes that the driver buffers per stream. quinn-proto may buffer the same
+/// amount in addition.
+///
+/// Out-of-order data is exempt, so that the peer can keep sending during loss recovery. Only the
+/// per-connection limit applies to that data.
 const READY_BYTES_MAX: usize = 24 << 20;
 /// Bytes handed to a reader per call.
 const READ_BYTES: usize = 64 << 10;
@@ -88,8 +90,8 @@ impl RecvBuffers {
         while moved < READ_BYTES {
             let buffer = self.streams.entry(id).or_default();
             let Some(chunk) = buffer.ready.pop_front() else {
-                // The buffer is empty, so fetch from quinn-proto. Data waits there before the
-                // stream's first read and after a buffer limit was reached.
+                // Our buffer is empty, but quinn-proto may still hold data. That happens on a
+                // stream's first read, or if our buffer was full when the data arrived.
                 credit |= self.fetch(quic, id);
                 if self.streams[&id].ready.is_empty() {
                     break;

@@ -1,8 +1,9 @@
 //! Routes an endpoint's outgoing packets to its UDP socket or to a TCP tunnel.
 //!
-//! Each tunnel is keyed by an address. On the client that is the dialled address, so QUIC sees no
-//! change. On the server it is a synthetic address from the discard prefix (RFC 6666), so QUIC
-//! treats a switch between TCP and UDP as a connection migration.
+//! A packet's destination address selects the tunnel. A client registers its tunnel under the
+//! server's real address, so its QUIC stack sees the same peer address over UDP and TCP. A server
+//! gives each tunnel a placeholder address from the IPv6 discard prefix (RFC 6666). The server's
+//! QUIC stack thus sees a switch between UDP and TCP as a connection migration.
 
 use std::collections::HashMap;
 use std::io;
@@ -109,7 +110,7 @@ impl PacketRouter {
         self.count.store(tunnels.len(), Ordering::Release);
     }
 
-    /// Closes a tunnel. Packets to `addr` use UDP again, unless a newer tunnel replaced it.
+    /// Closes `tunnel`. Packets to `addr` use UDP again, unless `addr` already has a newer tunnel.
     pub(super) fn remove_tunnel(&self, addr: SocketAddr, tunnel: &Arc<Tunnel>) {
         tunnel.close();
         let mut tunnels = self.tunnels.write().unwrap_or_else(PoisonError::into_inner);

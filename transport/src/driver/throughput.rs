@@ -1,9 +1,11 @@
-//! Measures the bandwidth of a saturated TCP fast path.
+//! Measures the bandwidth of a saturated plain TCP tunnel (the fast path).
 //!
-//! The congestion controller's (ACP's) bandwidth estimate converges slowly over TCP. On a slow
-//! local link, TCP buffers delay ACKs by almost a second and deliver them in batches, and ACP
-//! mistakes the rate within a batch for the link rate. While the TCP buffers are full, the long-run
-//! rate of acknowledged bytes equals the link rate.
+//! The congestion controller's own estimate converges slowly over TCP. On a slow local link, TCP
+//! buffers delay QUIC ACKs by almost a second and deliver them in batches. The controller mistakes
+//! the rate within a batch for the link rate.
+//!
+//! This module instead averages the acknowledged bytes over a longer time. While the TCP buffers
+//! are full, that average equals the link rate.
 
 use std::time::Duration;
 
@@ -11,8 +13,8 @@ use novacron_protocol::{Bitrate, ByteCount};
 
 use super::tunnel::TunnelMode;
 
-/// Duration of one throughput measurement. It exceeds CPU scheduling delays and, even at 8 Mbit/s,
-/// covers several ACKs of 64 KiB each.
+/// Duration of one throughput measurement, long enough to average out CPU scheduling delays. One
+/// ACK may acknowledge 64 KiB, so a measurement spans several ACKs even at 8 Mbit/s.
 const SPAN: Duration = Duration::from_millis(500);
 /// Minimum bytes in flight for the path to count as saturated.
 const FULL_BYTES: u64 = TunnelMode::Plain.queue_bytes_max() as u64;

@@ -4,10 +4,12 @@
 //!   u16 length (big-endian) | packet | u16 length | packet | ...
 //! ```
 //!
-//! The packets are QUIC's own, encrypted and authenticated from end to end; the outer TLS only
-//! helps them pass firewalls that block UDP. A tunnel is another path of the same connection, so
-//! streams, classes and scheduling are unaffected. Its buffers are small, so that unsent data stays
-//! with the scheduler.
+//! QUIC already encrypts and authenticates the packets. A tunnel adds TLS only to pass firewalls.
+//! To QUIC, a tunnel is another path of the same connection, so streams and their scheduling are
+//! unaffected.
+//!
+//! A tunnel's buffers are small. Unsent data thus waits in the stream scheduler, where urgent data
+//! can still overtake it.
 
 use std::io::{self, IoSlice, Write as _};
 use std::net::SocketAddr;
@@ -34,8 +36,8 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// `TCP_USER_TIMEOUT` for unacknowledged data. The kernel's default is about 15 minutes.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// Maximum tunnelled packet size. Large packets save per-packet CPU time; two must fit in the
-/// pacer's burst.
+/// Maximum size of a QUIC packet in a TCP tunnel. Larger packets save CPU time, but two packets
+/// must fit in the largest burst that pacing allows.
 pub(crate) const PACKET_BYTES_MAX: u16 = 32_000;
 
 /// Whether a tunnel uses TLS (the fallback for blocked UDP) or plain TCP (the fast path).
@@ -46,9 +48,11 @@ pub(super) enum TunnelMode {
 }
 
 impl TunnelMode {
-    /// Returns the byte limit for the tunnel's send queue, for unsent data in the kernel and for
-    /// one read. The send queue may exceed the limit by one burst of packets. A TLS tunnel buffers
-    /// one burst; plain TCP buffers more to reduce task wakeups.
+    /// Returns the tunnel's buffer size in bytes. It applies separately to the send queue, to
+    /// unsent data in the kernel and to each socket read. The send queue may exceed it by one burst
+    /// of packets.
+    ///
+    /// With TLS, the size equals one burst. Plain TCP uses a larger size to reduce task wakeups.
     pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
             Self::Tls => 64 << 10,
@@ -74,7 +78,8 @@ struct TunnelQueue {
     bytes: BytesMut,
     /// Whether the writer task is still sending data that it took from the queue.
     is_writing: bool,
-    /// Plain TCP only: a duplicate socket for writing directly while the queue is empty.
+    /// Second handle to the TCP socket, used to bypass the writer task while the queue is empty.
+    /// `None` for TLS tunnels.
     direct: Option<std::net::TcpStream>,
     closed: bool,
 }

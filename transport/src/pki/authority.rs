@@ -281,7 +281,7 @@ fn uri(text: String) -> SanType {
     SanType::URI(text.try_into().expect("a URI of ids is ASCII"))
 }
 
-/// Sets the validity period from `before` ago until `ttl` from now.
+/// Makes the certificate valid from `now - before` until `now + ttl`.
 fn set_validity(params: &mut CertificateParams, before: Duration, ttl: Duration) {
     let now = Duration::from_millis(clock::now().0);
     let epoch = date_time_ymd(1970, 1, 1);

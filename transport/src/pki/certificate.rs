@@ -79,7 +79,7 @@ pub enum CertificateError {
     WrongPeer { expected: String, found: Peer },
 }
 
-/// The TLS side on which a certificate is presented.
+/// Whether a certificate's owner is the TLS client or the TLS server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TlsRole {
     Client,

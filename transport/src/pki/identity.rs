@@ -176,8 +176,8 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// Verifies that `ca` signed `certificate`. Expiry is ignored by checking at the start of its
-/// validity.
+/// Verifies that `ca` signed `certificate`. Uses the certificate's `not_before` as the current
+/// time, so that an expired certificate passes too.
 fn verify_issuer(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,

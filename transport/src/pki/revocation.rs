@@ -14,13 +14,14 @@ pub struct RevokedSet {
     pub peers: BTreeSet<Peer>,
     /// Peers that rejoined with a new key, and when. Their older certificates are rejected.
     pub replaced: BTreeMap<Peer, Timestamp>,
-    /// Lowest valid member ID. Lower IDs belong to the control plane as it was before a restore
-    /// from backup.
+    /// Members with a lower ID are revoked. They were members before the control plane was restored
+    /// from a backup.
     pub first_member: MemberId,
 }
 
-/// Tolerance for certificate backdating and clock skew. When a peer rejoins with a new key, only
-/// its certificates that became valid more than this long before the rejoin are revoked.
+/// When a peer rejoins with a new key, its certificates from before the rejoin are revoked. The
+/// cutoff is moved back by this margin, so that backdating and clock skew cannot revoke the new
+/// certificate.
 const CLOCK_TOLERANCE: Millis = Millis(10 * 60 * 1000);
 
 impl RevokedSet {

@@ -13,7 +13,8 @@ use super::connection::PeerConnection;
 use super::inbox::Inbox;
 use crate::driver::hedge_datagram;
 
-/// Merges stream messages and their hedged copies into one ordered sequence per class.
+/// Delivers each message of a traffic class once and in order, whether it arrives on the QUIC
+/// stream, as a redundant datagram, or both.
 #[derive(Debug, Default)]
 pub(crate) struct HedgeMerger {
     classes: [Mutex<Sequencer<Bytes>>; TrafficClass::ALL.len()],

@@ -60,7 +60,7 @@ impl SessionReceiver {
         }
     }
 
-    /// Receives hedged copies of urgent messages.
+    /// Receives the datagrams that carry redundant copies of urgent messages.
     async fn copies(self: Arc<Self>) {
         while let Ok(datagram) = self.connection.quic.datagram().await {
             let pushed = self.merger.push_datagram(&self.connection, &self.inbox, datagram);

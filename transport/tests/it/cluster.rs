@@ -115,7 +115,7 @@ pub(crate) async fn next_rejected(endpoint: &Endpoint) -> RejectedPeer {
     }
 }
 
-/// A host's session to member 1, and the member's end of it.
+/// Both ends of a session between a host and a control-plane member.
 pub(crate) struct SessionPair {
     pub(crate) host: Session,
     pub(crate) member: Session,

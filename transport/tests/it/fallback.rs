@@ -35,8 +35,8 @@ struct FaultyProxy {
     forget_tcp_tx: watch::Sender<()>,
     /// Switches to a new source port towards the member, like a NAT rebinding.
     rebind_tx: watch::Sender<()>,
-    /// While true, the proxy withholds UDP packets to the host. When set to false, it delivers the
-    /// last two of them together.
+    /// While true, the proxy withholds UDP packets addressed to the host. When this becomes false,
+    /// the proxy delivers the last two withheld packets together.
     holding_tx: watch::Sender<bool>,
     /// Number of UDP packets to the host that the proxy has withheld so far.
     held: Arc<AtomicU64>,
@@ -103,7 +103,7 @@ impl PacketFilter {
     }
 }
 
-/// The last two packets held back from the host.
+/// The last two UDP packets that the proxy withheld instead of forwarding them to the host.
 struct HeldPackets {
     holding_rx: watch::Receiver<bool>,
     packets: VecDeque<Vec<u8>>,
@@ -305,8 +305,8 @@ async fn udp_probe_is_a_single_packet() {
     until(|| received() > 1 << 20).await;
     let before = stopped();
     until(|| stopped() > before).await;
-    // Wait for 256 KiB more over TCP: long enough for any further packets of this UDP probe to
-    // arrive, but shorter than the probe interval.
+    // The proxy has just dropped a UDP probe packet. Wait while 256 KiB arrive over TCP, to check
+    // that the probe had no further packets. This wait ends before the next probe is due.
     let then = received();
     until(|| received() > then + (256 << 10)).await;
     assert_eq!(stopped() - before, 1);
@@ -344,8 +344,8 @@ async fn nearby_bulk_session_uses_fast_path_until_it_fails() {
         until(|| setup.host.stats().transport == PacketTransport::Udp).await;
         let received = setup.host.stats().received_bytes;
         until(|| setup.host.stats().received_bytes > received + 20_000).await;
-        // Expect two TCP connections: one that tested whether the peer is nearby, and one for the
-        // fast path.
+        // Expect two TCP connections. The first measured the latency to the peer, and the second
+        // carried the session's packets.
         let connections = setup.network.tcp_connections.load(Ordering::Relaxed);
         assert_eq!(connections, 2, "the fast path must not be retried");
     })

@@ -91,8 +91,9 @@ async fn random_first_bytes_never_take_the_member_down() {
         for client in [&harness.client, &joiner] {
             for bytes in [bytes.clone(), frame(&bytes)] {
                 let connection = soon(client.begin_with(harness.server.local_addr(), &bytes)).await;
-                // The member discards a closed connection within milliseconds. A slow client then
-                // also receives a stateless reset, which quinn reports instead of the reason.
+                // The server forgets a closed connection within milliseconds, and answers later
+                // packets with a stateless reset. quinn may then report that reset to a slow client
+                // instead of the close reason.
                 if soon(connection.closed()).await == ConnectionError::Reset {
                     continue;
                 }

@@ -261,7 +261,8 @@ fn images_of_a_set_that_is_not_yet_acted_on_count_as_in_use() {
 /// An event in a random test history.
 #[derive(Debug, Clone)]
 enum TestEvent {
-    /// A new desired set that updates `vms` and drops the VM `leaves`.
+    /// The control plane sends a new desired set. `vms` lists the VMs to update, and `leaves` names
+    /// a VM to remove.
     Desired {
         raise: u64,
         vms: Vec<(u8, u8, bool, u32)>,
@@ -276,8 +277,8 @@ enum TestEvent {
     Unmanaged(u8),
     Task(u8, u8),
     Restart,
-    /// Runs this many simulation steps without faults. Otherwise few random event sequences would
-    /// get as far as starting a guest.
+    /// Runs the given number of simulation steps without faults. Without this event, few random
+    /// tests would get as far as starting a guest.
     FaultFree(u8),
 }
 
@@ -397,7 +398,8 @@ impl HostModel {
         });
         let vms: BTreeMap<VmId, DesiredVm> =
             self.accepted.vms.drain(..).chain(updates).map(|vm| (vm.id, vm)).collect();
-        // A VM dropped from the set never returns, because ids are not reused.
+        // Keep removed VMs out of all later desired sets, because the control plane never reuses a
+        // VM id.
         self.left.extend(leaves.map(|at| vm_id(at.into())));
         let vms = vms.into_values().filter(|vm| !self.left.contains(&vm.id)).collect();
         self.accepted = set(generation, vms);

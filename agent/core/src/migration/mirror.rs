@@ -1,16 +1,22 @@
 //! Decides when a migration's disk mirror must switch to write-blocking mode.
 //!
-//! QEMU mirrors guest writes in the background, and the memory transfer starts only when no disk
-//! data is pending. That never happens if the guest writes faster than the link, or writes a block
-//! in every round trip. In write-blocking mode, each guest write waits for the destination.
+//! QEMU mirrors guest writes in the background, and the memory transfer starts only once the mirror
+//! has caught up. The mirror never catches up if the guest writes faster than the link, or at least
+//! once per network round trip. Write-blocking mode solves this by making each guest write wait for
+//! the destination.
 //!
-//! The switch is irreversible, so a burst must not trigger it. Progress is evaluated in windows
-//! that cover at least one second, a sixteenth of the remaining data, and QEMU's in-flight buffer.
-//! The mirror lags in a window if the guest wrote more than half of the bytes sent, the same rule
-//! that QEMU uses for memory.
+//! The switch is irreversible, so a short burst of writes must not trigger it. Progress is
+//! therefore measured in windows. A window ends when all of these conditions hold:
 //!
-//! In the last minute of a migration the switch costs little, so [`WriteBlockingTrigger`] uses a
-//! lower threshold.
+//! - One second has passed.
+//! - A sixteenth of the remaining data was sent.
+//! - The data sent would fill QEMU's mirror buffer.
+//!
+//! The mirror counts as lagging if the guest wrote more than half as many bytes as were sent in the
+//! window. QEMU uses the same rule for memory.
+//!
+//! In the last minute of a migration, the switch slows the guest only briefly, so
+//! [`WriteBlockingTrigger`] uses a lower threshold.
 
 use std::time::Duration;
 
@@ -25,8 +31,8 @@ pub struct MirrorMonitor {
     /// Incremented for each measurement window in which the disk mirror lagged behind the guest's
     /// writes, and decremented for every other window.
     lags: u32,
-    /// Fewest disk bytes left to mirror at the end of any measurement window, and the number of
-    /// windows since that minimum.
+    /// The disk mirror's smallest backlog so far, and the number of measurement windows since it
+    /// was reached. Used to detect a stalled mirror.
     least: Option<(ByteCount, u32)>,
 }
 
@@ -42,19 +48,19 @@ pub enum MirrorLag {
 
 const WINDOW_MIN: Millis = Millis(1_000);
 const WINDOWS: u64 = 16;
-/// Bytes that QEMU's disk mirror copies between updates of its dirty byte count. A measurement
-/// window that covers fewer bytes could miss guest writes.
+/// Minimum bytes to send per measurement window. QEMU's disk mirror reports new guest writes only
+/// after copying this much, so a smaller window could miss them.
 const IN_FLIGHT_BYTES: ByteCount = ByteCount::mib(16);
-/// Number of measurement windows in which the disk mirror must lag before it switches to
-/// write-blocking mode. One is not enough, because the start of a second disk's mirror also looks
-/// like lag.
+/// The disk mirror switches to write-blocking mode after lagging in this many measurement windows.
+/// One window is not enough: when another disk starts mirroring, the added backlog looks like guest
+/// writes.
 const LAG_THRESHOLD: u32 = 2;
 const STALL_WINDOWS: u32 = 32;
 
 impl MirrorMonitor {
-    /// Records a migration progress sample; call this several times per second. Returns a status if
-    /// the sample ends a measurement window and the disk mirror keeps lagging behind the guest's
-    /// writes.
+    /// Records a migration progress sample; call this several times per second. At the end of each
+    /// measurement window, returns a [`MirrorLag`] if the disk mirror keeps falling behind the
+    /// guest's writes.
     pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<MirrorLag> {
         if now.disk_left == ByteCount::ZERO {
             *self = Self::default();
@@ -78,7 +84,8 @@ impl MirrorMonitor {
             _ => (now.disk_left, 0),
         };
         self.least = Some((least, stalled_windows));
-        // Once the memory transfer has started, the disk backlog matters only for the downtime.
+        // A disk mirror backlog prevents the memory transfer from starting. After that transfer has
+        // started, the backlog only adds to downtime, so a small one is tolerated.
         let blocks_memory = now.memory_sent == ByteCount::ZERO;
         if added.0 <= sent.0 / 2 || !(blocks_memory || now.disk_left > sent) {
             self.lags = self.lags.saturating_sub(1);
@@ -94,12 +101,15 @@ impl MirrorMonitor {
     }
 }
 
-/// Switches to write-blocking mode in the last minute of a migration if guest writes use a fifth of
-/// the link.
+/// Triggers the disk mirror's write-blocking mode in the last minute of a migration, if guest
+/// writes use at least a fifth of the link's bandwidth.
 ///
-/// A guest that uses the fraction `s` of the link prolongs the disk copy by a factor of up to `1 /
-/// (1 - s)`. Writes are measured at the guest's disks, because the mirror does not count writes to
-/// blocks it has yet to send, although such writes defeat deduplication.
+/// Writes that use the fraction `s` of the bandwidth make the disk copy take up to `1 / (1 - s)`
+/// times as long.
+///
+/// The write rate comes from the guest's disk statistics, because the mirror's statistics omit
+/// writes to blocks that are not sent yet. Those writes also cost bandwidth: the changed blocks no
+/// longer match the destination's cache.
 #[derive(Debug, Clone, Default)]
 pub struct WriteBlockingTrigger {
     /// Elapsed migration time and total bytes that the guest had written to disk at the previous
@@ -135,7 +145,8 @@ impl WriteBlockingTrigger {
         } else {
             Duration::ZERO
         };
-        // Compression and deduplication inflate the reported bandwidth, so cap it at the link rate.
+        // QEMU measures bandwidth before compression and deduplication, so its figure can be too
+        // high. Cap it at the link rate.
         let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * FINAL_PERIOD;
         // QEMU's disk mirror reports a total of zero bytes until it has scanned the disk.
         if now.disk_total == ByteCount::ZERO || !is_near || self.busy < BUSY_FOR {
@@ -153,8 +164,9 @@ impl WriteBlockingTrigger {
 mod tests {
     use super::*;
 
-    /// Returns the first second within an hour at which a mirror of `mib` MiB reports `expected`.
-    /// `each` gives the MiB sent and written per second.
+    /// Simulates mirroring a disk of `mib` MiB for up to an hour, and returns the second at which
+    /// the monitor first reports `expected`. For every second, `each` returns the MiB sent by the
+    /// mirror and the MiB written by the guest.
     fn first(expected: MirrorLag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
         let (mut mirror, mut total, mut left) = (MirrorMonitor::default(), mib, mib);
         (0..3_600).find(|&second| {
@@ -204,8 +216,9 @@ mod tests {
         assert_eq!(first(MirrorLag::Started, 256, |_| (0, 1)), None);
     }
 
-    /// Returns the sample (two per second) at which write-blocking triggers on a 10 MiB/s link.
-    /// `disk` and `memory` are in MiB; `each` gives the KiB written per sample.
+    /// Simulates a migration over a 10 MiB/s link, with two progress samples per second. Returns
+    /// the index of the sample that triggers write-blocking mode. `disk` and `memory` are sizes in
+    /// MiB. `each` returns the KiB that the guest writes during a sample.
     fn first_trigger(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
         let (mut trigger, mut written) = (WriteBlockingTrigger::default(), ByteCount::gib(7));
         let link = ByteCount::mib(10) / Duration::from_secs(1);

@@ -9,13 +9,13 @@
 //! | `Prepare` | `Send`, or aborted on failure |
 //! | `Send` | completed, or `Recover` on failure |
 //!
-//! The destination gets ownership only after the source has journaled the completion, so the source
-//! owns the VM throughout the attempt.
+//! The source owns the VM until it has journaled the migration's completion.
 //!
-//! A complete copy on the destination can be stale, because libvirt resumes the source guest if it
-//! misses the destination's confirmation. Therefore only the source hypervisor decides that a guest
-//! was sent. A guest that is off for any other reason restarts from the source's disks, which are
-//! never older.
+//! A full copy of the guest on the destination does not prove completion. If the destination's
+//! confirmation is lost, libvirt resumes the guest on the source, and the copy becomes stale. The
+//! migration therefore counts as completed only if the source hypervisor reports the domain as
+//! migrated. If the domain stopped for another reason, it restarts on the source, whose disks are
+//! always up to date.
 
 use novacron_protocol::vm::{DesiredVm, TargetState};
 
@@ -24,8 +24,8 @@ use novacron_protocol::vm::{DesiredVm, TargetState};
 pub enum MigrationMode {
     /// The guest keeps running.
     Live,
-    /// The VM is off. To copy its disks, it is started paused, migrated, and destroyed on the
-    /// destination.
+    /// The VM is off. Its domain is started paused, so that libvirt can migrate the disks. The
+    /// destination then powers the domain off again.
     Cold,
 }
 

@@ -28,7 +28,7 @@ pub enum DomainState {
     Paused,
     /// Paused by the hypervisor itself, for example after an I/O error.
     Blocked,
-    /// The QEMU process is exiting. The guest may never have run in it.
+    /// The QEMU process is exiting. This state does not imply that the guest was running before.
     Terminating,
 }
 

@@ -1,8 +1,9 @@
-//! Adopts power state changes made outside NovaCron ([`OnDrift::Adopt`]).
+//! Accepts power state changes made outside NovaCron instead of reverting them
+//! ([`OnDrift::Adopt`]).
 //!
-//! The observed state becomes a local override, as with `novacron --local`. It is journaled, and
-//! the control plane takes it over when reachable. The reconciler takes no step while an adoption
-//! is pending.
+//! The new power state is journaled as a local override, as if the user had requested it with
+//! `novacron --local`. The reconciler leaves the VM alone until the override takes effect. The
+//! control plane later copies the override into the VM's desired state.
 
 use std::time::Duration;
 
@@ -22,8 +23,9 @@ pub(super) struct DriftTracker {
     /// The power state that was set outside NovaCron, and the time at which to record it as a local
     /// override.
     found: Option<(TargetState, Duration)>,
-    /// Target power state of the last local override that this tracker issued. The override may not
-    /// be journaled yet, and the VM's next revision from the control plane may only confirm it.
+    /// The power state that `poll_override` last returned. It is remembered because the VM's
+    /// desired state reflects it only after a journal write. It also helps to recognize the control
+    /// plane's confirmation of the override.
     submitted: Option<TargetState>,
 }
 
@@ -40,7 +42,8 @@ impl DriftTracker {
         let found = match (state, shutoff_reason) {
             _ if !is_adopted(desired) => None,
             (VmPhase::On, _) => Some(TargetState::Running),
-            // libvirt reports a starting domain as paused.
+            // The VM is being started outside NovaCron: libvirt reports a domain as paused during
+            // startup.
             (VmPhase::Blocked, _) if wanted == TargetState::Stopped => Some(TargetState::Running),
             (VmPhase::Paused, _) => Some(TargetState::Paused),
             (
@@ -53,12 +56,13 @@ impl DriftTracker {
         self.found = found.map(|found| (found, now + SETTLED_AFTER));
     }
 
-    /// Forgets an external power state change that is not adopted yet if the VM's new desired state
-    /// supersedes it.
+    /// Handles a new desired state of the VM, which may supersede a power state change made outside
+    /// NovaCron.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
         if before.revision == next.revision {
-            // The desired state changed but its revision did not, which means that a local override
-            // took effect.
+            // Only a local override (a power state requested on this host) changes the desired
+            // state without a new revision. Stop tracking the external change if the override
+            // matches it.
             self.found.take_if(|(found, _)| *found == next.target);
             return;
         }
@@ -77,9 +81,9 @@ impl DriftTracker {
         self.found.is_some()
     }
 
-    /// Returns the power state to record as a local override once the debounce time has passed. The
-    /// state is returned periodically until the override takes effect, because a new VM revision
-    /// can cancel the override.
+    /// Returns a power state that was set outside NovaCron, once the debounce time has passed. The
+    /// caller records it as a local override. An update from the control plane can cancel that
+    /// override, so the state is returned periodically until it takes effect.
     pub(super) fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         let (target, due) = self.found.as_mut().filter(|(_, due)| *due <= now)?;
         *due = now + SETTLED_AFTER;
@@ -92,7 +96,8 @@ impl DriftTracker {
     }
 }
 
-/// Returns whether drift is adopted for this VM. It never is during migration or deletion.
+/// Returns whether power state changes made outside NovaCron become the VM's desired state. Always
+/// `false` during migration or deletion.
 fn is_adopted(desired: &DesiredVm) -> bool {
     desired.spec.on_drift == OnDrift::Adopt
         && desired.migration_role == MigrationRole::Resident

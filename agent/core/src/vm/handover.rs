@@ -39,8 +39,8 @@ enum JournalWrite {
 /// Progress of an inbound migration.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum InboundState {
-    /// No incoming migration of this VM has been accepted since the agent started or last discarded
-    /// an attempt.
+    /// The source has not been allowed to send the VM yet. This is also the state after an agent
+    /// restart or a discarded migration attempt.
     #[default]
     Fresh,
     /// The source has been allowed to send the VM.
@@ -89,8 +89,8 @@ impl Handover {
             MigrationRole::HandedOver(_) => VmGoal::Confirm,
             MigrationRole::Destination { .. } => match self.inbound {
                 InboundState::Fresh => VmGoal::Receive,
-                // Leave the VM alone: the incoming migration may open its disks at any moment, even
-                // if no domain exists yet.
+                // Do not touch the VM's files. The incoming QEMU process may start and open the
+                // disks at any moment.
                 InboundState::Opened => VmGoal::Idle,
                 InboundState::Discarding => VmGoal::Remove(StopMode::Force),
                 InboundState::Owned => resumed,
@@ -98,14 +98,14 @@ impl Handover {
         }
     }
 
-    /// Returns whether an inbound transfer was accepted but not yet handed over, so the VM must not
-    /// run here.
+    /// Returns whether this host has accepted an incoming migration but does not own the VM yet.
+    /// The VM must not run here during that time.
     pub(super) fn is_awaiting(&self, role: &MigrationRole) -> bool {
         matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
     }
 
-    /// Returns whether the VM was just handed over to this host. The source keeps its disks until
-    /// this host reports the VM.
+    /// Returns whether a migration has just made this host the VM's owner. The source keeps its
+    /// copy of the disks until this host reports the VM's state to the control plane.
     pub(super) fn was_received(&self, role: &MigrationRole) -> bool {
         *role == MigrationRole::Received || self.inbound == InboundState::Owned
     }
@@ -115,7 +115,8 @@ impl Handover {
         self.journal_write != JournalWrite::No
     }
 
-    /// Returns the journaled outcome of the migration attempt in `role`.
+    /// Returns the journaled outcome of the current outgoing migration, if any. `role` identifies
+    /// the current attempt.
     pub(super) fn outcome(&self, role: &MigrationRole) -> Option<&MigrationOutcome> {
         let (MigrationRole::Source(to) | MigrationRole::Cancelling(to)) = role else { return None };
         self.outcome.as_ref().filter(|outcome| outcome.attempt() == to.attempt)

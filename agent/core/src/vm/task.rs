@@ -21,8 +21,8 @@ pub enum VmTask {
     Destroy,
     /// Undefine the domain and delete the VM's files, except for retained disks.
     Remove(Arc<DesiredVm>),
-    /// Migrate the VM to its destination. `Done` means completed, and `Rejected` means definitely
-    /// aborted.
+    /// Migrate the VM to its destination. The task's outcome is `Done` if the migration completed,
+    /// and `Rejected` if it is known to have aborted.
     Migrate(Arc<DesiredVm>),
     /// Confirm to the migration destination that it owns the VM.
     Confirm(Arc<DesiredVm>),
@@ -44,7 +44,8 @@ impl VmTask {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskOutcome {
     Done,
-    /// The domain was reverted to a snapshot whose definition has this revision.
+    /// The domain was reverted to a snapshot. The value is the VM's spec revision at the time of
+    /// the snapshot.
     Reverted(Generation),
     /// The task failed with an error that a retry is unlikely to fix.
     Rejected(String),

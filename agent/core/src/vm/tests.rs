@@ -332,7 +332,7 @@ fn custom_grace_period_is_honoured() {
 #[test]
 fn graceful_hold_ignores_an_earlier_forced_stop() {
     let mut harness = VmHarness::running();
-    // A running VM still has the stop mode `Force` after `vm stop --force` followed by `vm start`.
+    // Simulate `vm stop --force` followed by `vm start`, which leaves `stop_mode` set to `Force`.
     harness.update(|vm| vm.stop_mode = StopMode::Force);
     harness.reconciler.handle_hold(Some(StopMode::Graceful));
     harness.steps(&["shutdown"]);
@@ -476,7 +476,7 @@ fn source_receives_the_preparation_error() {
     );
 }
 
-/// Repeats the migration source's request to prepare for the VM, as after a failed transfer.
+/// Simulates a migration source that sends its prepare request again after a failed transfer.
 fn request_again(harness: &mut VmHarness) {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
     assert_eq!(

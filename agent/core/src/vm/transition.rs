@@ -12,7 +12,8 @@ use novacron_protocol::vm::StopMode;
 /// The reconciler's state for one VM, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum VmPhase {
-    /// The hypervisor has not been polled since the agent started or a task failed.
+    /// The domain's state is unknown until the next hypervisor poll, for example after agent
+    /// startup or a failed task.
     Unknown,
     /// The domain does not exist, but the VM's files may.
     Absent,
@@ -40,7 +41,7 @@ pub enum VmPhase {
     InAction,
     /// The agent is requesting a graceful shutdown of the guest.
     Signalling,
-    /// The guest was asked to power off and has not yet.
+    /// The agent has requested a shutdown and is waiting for the guest to power off.
     Stopping,
     /// The shutdown grace period has expired.
     Overdue,
@@ -80,7 +81,7 @@ pub enum VmEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VmGoal {
     Run,
-    /// Stop the VM once, then run it.
+    /// Stop the VM, then start it again.
     Restart(StopMode),
     Stop(StopMode),
     Remove(StopMode),
@@ -204,8 +205,9 @@ impl VmPhase {
         }
     }
 
-    /// Returns the VM's phase after a failed task, normally `Unknown` to force a hypervisor poll.
-    /// After a failed shutdown request, the guest is instead forced off when the grace period ends.
+    /// Returns the VM's phase after a failed task. This is normally `Unknown`, which forces a
+    /// hypervisor poll. A failed shutdown request leads to `Stopping`, so that the guest is still
+    /// forced off after the grace period.
     const fn after_failed(self) -> Self {
         match self {
             Self::Signalling => Self::Stopping,
@@ -257,8 +259,8 @@ impl VmPhase {
         }
     }
 
-    /// Returns the VM's next phase and task for an outgoing migration. The migration task checks
-    /// the domain's state itself, so it can start in almost any phase in which no other task runs.
+    /// Returns the VM's next phase and task for an outgoing migration. Almost any idle phase can
+    /// start the migration task, because that task checks the domain's state itself.
     const fn towards_migration(self) -> (Self, Option<VmStep>) {
         match self {
             Self::Unknown | Self::Migrated | Self::Stopping => (self, None),
@@ -417,7 +419,8 @@ mod tests {
         }
     }
 
-    /// Returns whether, in phase `state`, the migration destination has the VM's disks or domain.
+    /// Returns whether `state` implies that the VM's disks or domain exist on the migration
+    /// destination.
     fn has_inbound_data(state: VmPhase) -> bool {
         let empty = [VmPhase::Unknown, VmPhase::Absent, VmPhase::Removed, VmPhase::Migrated];
         !state.is_busy() && !empty.contains(&state)

@@ -10,18 +10,19 @@ use std::time::Duration;
 
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
-/// Time after which an unfed watchdog resets the host. It is long enough for systemd to restart a
-/// hung fencer, and shorter than the remaining time of a regularly renewed lease.
+/// The watchdog resets the host if it is not fed for this long. The timeout gives systemd enough
+/// time to restart a hung fencer. It is also short enough for the reset to happen before the host's
+/// lease expires.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// With a hardware watchdog, the fencer kills guests this long before their usual kill deadline, so
-/// that even on a busy host they exit in time to avoid a host reset.
+/// How much earlier the fencer kills guests when a hardware watchdog is in use. The watchdog resets
+/// the host unless the guests exit in time, and exiting can be slow on a busy host.
 pub(super) const KILL_SOONER: Duration = Duration::from_secs(2);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
 /// Written before close, this byte disarms the watchdog. Any other byte feeds it.
 const MAGIC_CLOSE: &[u8] = b"V";
 
-/// A watchdog device. If it is dropped without being disarmed, the kernel feeds it once and it
-/// stays armed.
+/// A watchdog device. Dropping this handle does not disarm the watchdog; the kernel only restarts
+/// its timer.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     path: PathBuf,
@@ -36,8 +37,8 @@ impl Watchdog {
         Self { path: path.to_owned(), device: None, has_failed: false }
     }
 
-    /// Feeds the watchdog. A failure is logged and retried on the next call, because the driver may
-    /// load late.
+    /// Feeds the watchdog, opening the device first if needed. Errors are only logged, and the next
+    /// call tries again, because the watchdog's kernel driver may not be loaded yet.
     pub(super) fn feed(&mut self) {
         let fed = match &mut self.device {
             Some(device) => device.write_all(b"."),

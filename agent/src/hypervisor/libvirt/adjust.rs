@@ -72,8 +72,8 @@ impl Connection {
 /// Sets the balloon target to `kib`. Returns the reason if the guest does not reach it.
 fn adjust_memory(domain: &Domain, kib: u64) -> CallResult<Option<String>> {
     if configured_memory_kib(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
-        // The memory size is unchanged. Skip waiting for the balloon, which would time out again if
-        // the guest has no balloon driver.
+        // This memory size is already configured, so do not wait for the balloon. On a guest
+        // without a balloon driver, every such wait would time out.
         return Ok(None);
     }
     let max_kib = domain.info()?.max_mem;

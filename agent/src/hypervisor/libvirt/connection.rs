@@ -195,8 +195,8 @@ impl Connection {
         };
         let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
         if defined.contains(&escape(&path.to_string_lossy())) {
-            // The domain already uses `path` but has never started, so any UEFI variables in `dir`
-            // belong to an earlier domain of the same name.
+            // Do not import UEFI variables if the domain is already configured to store them at
+            // `path`. A matching file in `dir` would belong to an earlier domain of the same name.
             return Ok(());
         }
         let held = dir.join(format!("{}_VARS.fd", domain.name()?));

@@ -36,8 +36,8 @@ const POLL_WHILE_PAUSED: Duration = Duration::from_millis(2);
 /// guest is paused and again while it is paused.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Guests that are paused for a disk copy. They are reported as running, or the reconciler would
-/// resume them too early.
+/// Guests that are paused for a disk copy. The driver reports them as running, so that the
+/// reconciler does not resume them too early.
 #[derive(Debug, Default)]
 pub(super) struct CopyPauses(Mutex<BTreeSet<VmId>>);
 
@@ -125,7 +125,8 @@ fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
 }
 
-/// Starts the disk mirror jobs, and keeps the guest paused until every job tracks guest writes.
+/// Starts the disk mirror jobs with the guest paused, because some QEMU versions miss guest writes
+/// while a mirror job starts.
 fn begin_mirrors_paused(
     vm: VmId,
     domain: &Domain,
@@ -133,15 +134,15 @@ fn begin_mirrors_paused(
     copy_pauses: &CopyPauses,
     should_abort: &dyn Fn() -> bool,
 ) -> CallResult<()> {
-    // A mirror job first zeroes a destination that has no backing image, which mostly means
-    // allocating qcow2 tables. To shorten the guest's pause, do that with a temporary mirror job
-    // while the guest still runs.
+    // If a target file has no backing image, its mirror job begins by zeroing it. Most of that time
+    // goes to allocating qcow2 tables. Run a temporary mirror job now to allocate the tables, so
+    // that the guest's pause below is shorter.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
     await_started(domain, &bare, || check_not_cancelled(should_abort))?;
     bare.iter().try_for_each(|copy| end_mirror(domain, &copy.from))?;
-    // If a migration cancelled the disk copy, do not pause the guest: libvirt refuses to resume a
-    // migrating guest.
+    // Check for cancellation before pausing the guest. A migration may have started and cancelled
+    // this copy, and libvirt would refuse to resume the migrating guest.
     check_not_cancelled(should_abort)?;
     let deadline = Instant::now() + MIRROR_START_TIMEOUT;
     copy_pauses.while_paused(vm, domain, || {

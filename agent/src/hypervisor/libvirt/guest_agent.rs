@@ -127,7 +127,8 @@ fn thaw(domain: &Domain) {
     }
 }
 
-/// Tries to thaw the guest's file systems, and returns whether the guest agent failed to respond.
+/// Tries to thaw the guest's file systems. Returns `true` if the request to the guest agent timed
+/// out.
 fn thaw_times_out(domain: &Domain) -> bool {
     // SAFETY: `domain` outlives the call, and a null list selects all file systems.
     let thaw = |domain: &Domain| {
@@ -163,7 +164,8 @@ fn shut_down_via_agent(uri: &str, domain: &Domain) -> Result<(), Error> {
         own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)
     })?;
     match own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT) {
-        // The domain id changed, so the guest did stop. Do not shut down a restarted instance.
+        // Despite the error, the guest has stopped, because its domain id changed. Report success,
+        // or the caller would press the power button of a guest that may have restarted.
         Err(_) if find()?.id() != own.id() => Ok(()),
         other => other,
     }

@@ -56,8 +56,8 @@ impl MigrationDriver for Libvirt {
         let connection = self.open(Arc::new(|_| {}))?;
         let default = network::default_name(self.bridge.as_ref());
         connection.send(vm, guest, route, default).map_err(|error| match error {
-            // The local libvirt connection is alive, so any connection error concerns the migration
-            // destination. Do not report the local hypervisor as unreachable.
+            // The local libvirtd is still connected, so do not report it as unreachable. A
+            // connection error here refers to the migration destination.
             CallError::Libvirt(error) if connection.is_alive() => {
                 HypervisorError::Refused(error.message().to_owned())
             }
@@ -79,8 +79,8 @@ impl MigrationDriver for Libvirt {
 
     fn has_arrived(&self, vm: VmId) -> HypervisorResult<bool> {
         self.call(|connection| {
-            // The pause reason changes from "migration" to "user" once the destination has reported
-            // success to the source.
+            // An incoming domain is paused with the reason "migration". libvirt changes the reason
+            // to "user" after it has reported success to the source.
             let (_, reason) = connection.domain(vm)?.state()?;
             Ok(matches!(
                 reason,
@@ -229,8 +229,8 @@ impl Connection {
         }
         domain.suspend()?;
         if self.guest_location(vm)? != GuestLocation::Switchover {
-            // The migration has already ended, and its cleanup may have run before the guest was
-            // paused above. Resume the guest so that it does not stay paused.
+            // The migration ended before the `suspend` call above. Resume the guest here, because
+            // the migration's cleanup may already have run.
             domain.resume()?;
             return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
@@ -241,8 +241,9 @@ impl Connection {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
-            // If the guest was paused for the whole migration, do not report completion here,
-            // because only `send` has measured the downtime.
+            // If QEMU's dirty page tracking is unreliable, `send` pauses the guest for the whole
+            // migration. Only `send` knows the downtime in that case, so let `send` report the
+            // completion.
             reason if was_sent(reason) && !self.misses_writes(&domain.xml_desc(0)?)? => {
                 GuestLocation::Destination
             }
@@ -280,8 +281,8 @@ impl Connection {
         }
         let (state, reason) = domain.state()?;
         if state == DomainState::Paused.into() {
-            // The pause reason "user" identifies a domain that was started paused for a cold
-            // migration. A guest that had been running would have the reason "migration".
+            // A cold migration starts the domain paused, which libvirt reports as the pause reason
+            // "user". A running guest that a migration paused has the reason "migration" instead.
             let was_started_paused = matches!(
                 &reason,
                 Enum::Known(DomainStateReason::Paused(why)) if why.is(DomainPausedReason::User)

@@ -96,8 +96,9 @@ impl QemuMonitor<'_> {
 }
 
 impl QemuVersion {
-    /// Whether a starting mirror misses guest writes to unallocated clusters. This is QEMU issue
-    /// 3273, fixed by "mirror: Fix missed dirty bitmap writes during startup".
+    /// Whether this QEMU version misses guest writes to unallocated clusters while a disk mirror
+    /// job starts. This is QEMU issue 3273, fixed by the commit "mirror: Fix missed dirty bitmap
+    /// writes during startup".
     pub(super) fn misses_early_writes(self) -> bool {
         matches!(
             (self.major, self.minor, self.micro),
@@ -105,8 +106,9 @@ impl QemuVersion {
         )
     }
 
-    /// Whether a running mirror can be switched to write-blocking mode, which needs QEMU 8.2. Some
-    /// later versions then crash on short zero writes, fixed by "block/mirror: check range when
+    /// Whether this QEMU version can safely switch a running disk mirror to write-blocking mode.
+    /// QEMU 8.2 added the feature. Some 10.x releases are excluded, because they crash in that mode
+    /// when the guest zeroes a small range. The fix is the commit "block/mirror: check range when
     /// setting zero bitmap for sync write".
     fn writes_through(self) -> bool {
         !matches!(

@@ -41,8 +41,8 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
             let others = own().map(|other| &other.path).chain(&spec.detaching);
             others.into_iter().any(|other: &PathBuf| other == file)
         };
-        // A missing file is not a replacement: it belonged to a detached disk, whose name a new
-        // disk may have reused.
+        // Ignore disks in the XML whose files no longer exist. Such an entry is left over from a
+        // detached disk, and could wrongly match a new disk of the same name.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);
         let instead =
             found.iter().find(|it| it.matches(disk) && !is_known(it.file) && is_there(it.file));
@@ -79,9 +79,11 @@ impl<'a> AttachedDisk<'a> {
         })
     }
 
-    /// Whether this attached disk corresponds to `disk` in the spec, judging by serial number. An
-    /// adopted disk may have no serial number until the next start and is matched by target name. A
-    /// root disk never has a serial number.
+    /// Whether this attached disk is the spec's `disk`.
+    ///
+    /// Data disks are matched by serial number. A data disk of a newly adopted domain may lack one,
+    /// and is then matched by target name, such as `vdb`. The root disk has no serial number, so it
+    /// matches any attached disk without one.
     fn matches(&self, disk: &DomainDisk) -> bool {
         match (&disk.name, self.serial) {
             (Some(name), Some(serial)) => serial_of(name) == serial,

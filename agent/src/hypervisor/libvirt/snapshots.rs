@@ -21,8 +21,8 @@ use crate::hypervisor::xml::element;
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
-/// Marks a hot-plugged vCPU in domain XML. libvirt can snapshot such a guest, but on revert it
-/// loads the state before plugging the vCPU, which kills QEMU.
+/// Text that identifies a hot-plugged vCPU in domain XML. Reverting to a snapshot with such a vCPU
+/// crashes QEMU, because libvirt loads the saved state before it adds the vCPU.
 const PLUGGED_CPU: &str = "enabled='yes' hotpluggable='yes'";
 
 impl Connection {
@@ -54,8 +54,9 @@ impl Connection {
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
-        // A disk that was detached for a while may still hold a deleted snapshot of this name,
-        // which a revert would use.
+        // Reject the name if a disk file already contains a snapshot with that name. This happens
+        // if the disk was detached when the snapshot was deleted. A later revert would restore the
+        // old snapshot instead of the new one.
         if let Some(file) = files().find(|it| has_snapshot(Path::new(it), name) == Some(true)) {
             let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
@@ -116,8 +117,9 @@ impl Connection {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         match snapshot.delete(0) {
-            // Fall back to deleting the snapshot through QEMU. libvirt finds a snapshot's disks by
-            // target name, which changes when disks are attached or detached.
+            // libvirt can fail to delete a snapshot after disks were attached or detached, because
+            // it looks disks up by their old target names. Delete the snapshot through QEMU
+            // instead.
             Err(error)
                 if error.code() == ErrorNumber::OperationUnsupported.into()
                     && domain.is_active()?

@@ -62,7 +62,8 @@ fn describe(id: VmId, domain: &Domain, kind: DomainType) -> CallResult<Unmanaged
     let mut note = |applies: bool, why: &str| blockers.extend(applies.then(|| why.to_owned()));
     note(!domain.is_persistent()?, "the domain is transient; define it");
     note(state == VmState::Paused, "the domain is paused; resume it or shut it down");
-    // Some drivers do not support managed save.
+    // Treat an error as "no managed save image", because some libvirt drivers do not support the
+    // query.
     note(
         domain.has_managed_save(0).unwrap_or(false),
         "the domain has a managed save image; start it",

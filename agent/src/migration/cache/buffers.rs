@@ -1,7 +1,7 @@
-//! Reusable buffers for migration data that is held until the switchover.
+//! A pool of buffers for migration data that the cache keeps in RAM until the switchover.
 //!
-//! Page faults on fresh memory take a quarter of the agent's time during a migration, and more if
-//! the host is itself a VM.
+//! Reusing buffers avoids page faults on newly allocated memory. Those faults would take a quarter
+//! of the agent's time during a migration, and more if the host is itself a VM.
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -40,7 +40,8 @@ impl BufferPool {
         }
     }
 
-    /// Frees all buffers if none was taken since the last call. Returns whether any were freed.
+    /// Frees the pooled buffers if the pool has not been used since the previous call to this
+    /// method. Returns whether any buffer was freed.
     pub(super) fn release_idle(&self) -> bool {
         let mut pool = self.pool.lock();
         let is_idle = !std::mem::take(&mut pool.was_used);

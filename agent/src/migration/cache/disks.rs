@@ -1,5 +1,5 @@
-//! Reads a migrated VM's disk pages from its local disk files into the migration cache, which
-//! avoids recording the migration's disk streams.
+//! Reads a VM's local disk files into the migration cache after the VM has migrated away. Disk data
+//! therefore does not have to be recorded during the transfer.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -28,8 +28,8 @@ impl DiskPages {
         Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }
     }
 
-    /// Returns the next non-zero pages, or `None` at the end. Guest pages are page-aligned within a
-    /// qcow2 file.
+    /// Returns the next non-zero pages, or `None` after the last file. The qcow2 files need no
+    /// parsing, because they store guest data at page-aligned offsets.
     pub(super) fn next_pages(&mut self) -> Option<Vec<&[u8]>> {
         self.part.resize(PART_BYTES, 0);
         loop {

@@ -1,9 +1,11 @@
 //! Extends a cache entry with pages received during an incoming migration.
 //!
-//! Data that a guest wrote recently is usually both on its disks and in its page cache. Pages that
-//! arrive in full are added to the entry and their hashes are sent to the source, so the second
-//! occurrence is deduplicated. The source references only hashes that it has received, so streams
-//! never wait for each other and the extension may stop growing at any time.
+//! A migration often sends the same page twice: from the guest's disk and from the guest's page
+//! cache. The destination therefore caches each new page and sends its hash to the source. The
+//! source can then send a reference instead of the second copy.
+//!
+//! If the hash has not arrived, the source simply sends the page again. Disk and memory streams
+//! thus never wait for each other, and the destination may stop caching at any time.
 
 use std::fs::{self, File};
 use std::io;

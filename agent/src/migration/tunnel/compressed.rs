@@ -1,8 +1,11 @@
 //! Compressed tunnels for migration memory and disk streams.
 //!
-//! Guest data typically shrinks to a third or less, and most links are slower than compression. HDE
-//! compresses the outbound direction at a level adapted to the link and CPU; the few replies are
-//! sent as they are. Pages in the destination's migration cache are first replaced by references.
+//! The source first replaces pages that the destination has cached with references. `novacron_hde`
+//! then compresses the stream, at a level adapted to the link and CPU speed. Replies from the
+//! destination are not compressed.
+//!
+//! Compression pays off because guest data typically shrinks to a third or less, and the compressor
+//! is faster than most links.
 
 use std::io;
 use std::sync::Arc;
@@ -37,16 +40,16 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// Data blocks up to this many bytes are compressed or deduplicated on the async thread, which is
 /// faster than passing them to a worker thread.
 const QUICK_BYTES: usize = 16 << 10;
-/// Minimum flow-control window of a memory stream: bytes sent but not yet consumed by the
-/// destination's QEMU. The full window adds the RTT multiplied by [`AHEAD_BYTES_PER_S`].
+/// Base size of a memory stream's flow-control window. The window limits the bytes that were sent
+/// but not yet read by the destination's QEMU. Its size is `AHEAD_BYTES + RTT * AHEAD_BYTES_PER_S`.
 const AHEAD_BYTES: u64 = 4 << 20;
 const AHEAD_BYTES_PER_S: f64 = 256e6;
-/// Limit on guest memory queued in the source agent, expressed as the time that the link needs to
-/// send it. QEMU counts queued data as sent, so the queue adds to downtime. A lower limit would
-/// leave the link idle while the CPUs are busy.
+/// The source agent queues only as much guest memory as the link can send in this time. A longer
+/// queue would add downtime, because QEMU pauses the guest without knowing about the queued data. A
+/// shorter queue would run empty when the host's CPUs are busy.
 const BACKLOG: Duration = Duration::from_millis(300);
-/// Bytes of guest memory that may be queued even on the slowest link, because smaller blocks
-/// compress poorly.
+/// Minimum capacity in bytes of the queue of outgoing guest memory. A smaller queue would produce
+/// small blocks, which compress poorly.
 const BACKLOG_BYTES_MIN: usize = 256 << 10;
 /// Factor by which the link speed estimate grows each time the link is found idle.
 const GROWTH: f64 = 1.25;
@@ -141,9 +144,11 @@ impl StreamReader {
         Self { local, buffer, deduplicator, cache_writer, consumed, session, content_bytes: 0 }
     }
 
-    /// Whether the memory stream's flow-control window is exhausted. References to cached pages are
-    /// so small that the link could deliver them faster than the destination's QEMU consumes the
-    /// pages, and that backlog would add to downtime.
+    /// Whether the memory stream's flow-control window is exhausted.
+    ///
+    /// Flow control is needed because cached pages are sent as tiny references. They can arrive
+    /// faster than the destination's QEMU loads the pages, and the resulting backlog would add to
+    /// downtime.
     fn is_ahead(&self) -> bool {
         let Some(consumed) = &self.consumed else { return false };
         let ahead = self.content_bytes.saturating_sub(*consumed.borrow());
@@ -192,7 +197,8 @@ impl StreamReader {
                     None => self.buffer.reserve(READ_BUFFER_BYTES),
                 }
             }
-            // Limit the read, because QEMU can keep refilling the socket during the call.
+            // Cap the size of the read. QEMU can refill the socket during the system call, so one
+            // read could otherwise return more than the encoder can accept.
             match self.local.try_read_buf(&mut (&mut self.buffer).limit(PIECE_BYTES)) {
                 Ok(0) => {
                     self.release(sender)?;
@@ -286,8 +292,9 @@ impl RateEstimate {
             0 => (self.bytes_per_s * GROWTH).clamp(measured, BYTES_PER_S_MAX.max(measured)),
             _ => measured,
         };
-        // Count only the bytes queued on this channel. Otherwise the backlog of other migration
-        // streams would make the encoder delay an NBD handshake.
+        // Report only this channel's queued bytes to the encoder, which holds data back while the
+        // queue is long. Including other migration streams would delay small messages such as an
+        // NBD handshake.
         LinkEstimate { bytes_per_s: self.bytes_per_s, queued_bytes: remote.queued_bytes() }
     }
 }
@@ -506,8 +513,8 @@ mod tests {
 
     const GUEST_PAGES: usize = 2000;
 
-    /// Returns random pages in QEMU's stream format, with one byte modified in every `changed`th
-    /// page.
+    /// Returns a fixed sequence of pseudorandom pages in QEMU's stream format. One byte is altered
+    /// in each page whose index is a multiple of `changed`.
     fn pages(changed: usize) -> Vec<u8> {
         let mut pages = vec![0; GUEST_PAGES * PAGE_BYTES];
         blake3::Hasher::new().finalize_xof().fill(&mut pages);

@@ -39,7 +39,6 @@ impl StoreFixture {
         store
     }
 
-    /// Returns the replica timestamp that the store reports.
     fn timestamp(&self, store: &ReplicaStore) -> Option<Timestamp> {
         *store.watch().borrow().get(&self.vm.id).expect("the manifest was loaded")
     }
@@ -59,7 +58,8 @@ impl StoreFixture {
         self.send_and(store, name, content, || {})
     }
 
-    /// Sends `content` as disk `name`, calling `meanwhile` before the store decodes it.
+    /// Sends `content` to the replica store as the disk `name`. Calls `meanwhile` before the store
+    /// decodes the data.
     fn send_and(
         &self,
         store: &ReplicaStore,
@@ -111,7 +111,8 @@ fn replica_is_replaced_atomically_across_restarts() {
     assert_eq!(fixture.timestamp(&store), None, "the replica is not committed yet");
     store.publish(vm, Timestamp(1), &both).unwrap();
     fixture.send(&store, "a", "second").unwrap();
-    // Restart the agent. A file that the next transfer omits must keep its committed content.
+    // Simulate an agent restart before the update of disk `a` is committed. The next transfer omits
+    // `a`, so that disk must keep its last committed content.
     store = fixture.store();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
     store.begin(vm).unwrap();

@@ -81,7 +81,8 @@ fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
     bytes.extend((paths as u32 + 1).to_be_bytes());
     bytes.extend([0; 4]);
     bytes.extend(record(&[0], root, SECTOR, Flags::Directory));
-    // Blank volume set, publisher, preparer and application ids, and three unused file ids.
+    // Fill seven unused identifier fields with spaces: volume set, publisher, preparer and
+    // application (128 bytes each), and three file names (37 bytes each).
     bytes.extend(padded("", names, 4 * 128 + 3 * 37));
     // Leave the ISO volume's creation, modification, expiration and effective dates unspecified
     // (ECMA-119 section 8.4.26.1).

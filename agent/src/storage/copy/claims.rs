@@ -1,7 +1,8 @@
 //! Per-VM disk locks, called claims.
 //!
-//! Any other operation on a VM cancels a disk copy made for replication. Cloning is not cancelled
-//! in this way, so conflicting operations wait until it finishes.
+//! A VM's disks are copied for replication and for cloning. A copy for replication is cancelled
+//! when another operation needs the VM. A copy for cloning continues, and conflicting operations
+//! must wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ struct SharedClaims {
 struct ClaimTable {
     /// VMs that are being cloned.
     cloned: BTreeSet<VmId>,
-    /// VMs with a replication copy in progress, and the token that cancels it.
+    /// Cancellation token of each VM whose disks are being copied for replication.
     copied: BTreeMap<VmId, CancellationToken>,
     /// Per VM, the number of running operations that block replication, such as a start or
     /// migration.
@@ -78,8 +79,9 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// Prevents replication from copying the disks of `vm`, so that the previous copy's files can
-    /// be deleted. Returns `None` only if a replication copy is in progress.
+    /// Locks the disks of `vm` so that replication cannot start a new copy. The caller can then
+    /// safely delete the previous copy's files. Returns `None` if replication is already copying
+    /// the disks.
     pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
         if all.copied.contains_key(&vm) {

@@ -38,8 +38,8 @@ impl DeltaBase {
         Ok(best.map(|(_, path)| Self { path }))
     }
 
-    /// Reads this cached file's data at the offset of chunk `index`. Returns an empty buffer on a
-    /// read error, so that the chunk is downloaded in full.
+    /// Reads the part of this cached file that serves as the delta base for chunk `index`. Returns
+    /// an empty buffer on a read error, so that the chunk is downloaded in full.
     pub(super) fn chunk(&self, index: usize, chunk: ImageChunk) -> Bytes {
         let read = || -> io::Result<Vec<u8>> {
             let file = File::open(&self.path)?;

@@ -40,8 +40,7 @@ impl VmFiles {
         File::open(self.of(vm))?.sync_all()
     }
 
-    /// Returns the VM from which `vm` is cloned, if the cloning is still in progress or was
-    /// interrupted.
+    /// If `vm` is an unfinished clone, returns its source VM.
     pub fn copied_from(&self, vm: VmId) -> Option<VmId> {
         fs::read_to_string(self.of(vm).join(COPYING)).ok()?.parse().ok()
     }

@@ -1,8 +1,8 @@
 //! The on-disk layout of replication files.
 //!
-//! Each storage directory has `outgoing/<vm>/` for a copy being sent and `replicas/<vm>/` for a
-//! replica of another host's VM. They share a file system with the VM's disks, so promotion is a
-//! rename.
+//! In each storage directory, `outgoing/<vm>/` holds disk copies being sent to another host.
+//! `replicas/<vm>/` holds the replica of another host's VM. Both are on the same file system as VM
+//! disks, so failover can turn a replica into the VM's disks by renaming its files.
 
 use std::fs;
 use std::io;
@@ -52,9 +52,9 @@ impl VmFiles {
         vm: &DesiredVm,
         images: &ImageStore,
     ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
-        // Create `outgoing/<vm>` in the default directory even if all disks are in pools. A
-        // restarted agent uses it to find VMs with stale mirror jobs, even while a pool is
-        // unmounted.
+        // After a restart, the agent lists `outgoing/` to find VMs with leftover disk mirror jobs.
+        // A storage pool may be unmounted at that time, so always create `outgoing/<vm>` in the
+        // default storage directory too.
         let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();
@@ -114,7 +114,7 @@ impl VmFiles {
     }
 }
 
-/// Returns the file name for a replica file with `role`.
+/// Returns the file name of a replicated root disk, data disk or UEFI variable store.
 pub(crate) fn file_name(role: &ReplicaFileRole) -> String {
     match role {
         ReplicaFileRole::Root => DISK.to_owned(),

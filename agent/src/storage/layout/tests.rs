@@ -116,8 +116,8 @@ fn adopted_disk_is_never_moved_or_deleted() {
     let link = vms.of(vm.id).join("data-vda.qcow2");
     let made = || fs::symlink_metadata(&link).unwrap().ino();
     let first = made();
-    // Keep the symlink's inode allocated, so that a recreated symlink would get a different inode
-    // number.
+    // The test detects a recreated symlink by its inode number. Add a hard link so that the old
+    // number cannot be reused.
     fs::hard_link(&link, dir.path().join("first")).unwrap();
     vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
     assert_eq!(made(), first, "a correct link must not be recreated");

@@ -47,7 +47,8 @@ fn finish(mut packet: Vec<u8>, payload: usize, segment: u16, kind: u8, sum_at: u
     [offload.write(0).as_slice(), &packet].concat()
 }
 
-/// Returns the bytes written for packets `first..=last` of `frame`.
+/// Returns the bytes that would be written to the TUN device to deliver packets `first..=last` of
+/// `frame`.
 fn written(frame: &Arc<Frame>, first: u16, last: u16) -> Vec<u8> {
     let run = PacketRun { frame: Arc::clone(frame), first, last };
     run.write(|parts| parts.iter().flat_map(|part| part.iter().copied()).collect())

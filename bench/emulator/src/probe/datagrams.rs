@@ -21,7 +21,7 @@ use crate::priority::{self, ThreadPriority};
 pub struct DatagramStream {
     /// Send rate, including IP headers.
     pub bits_per_second: u64,
-    /// Size of each IP packet, 44 bytes at least.
+    /// Size of each IP packet. Must be at least 44 bytes.
     pub packet_bytes: usize,
     /// Maximum datagrams per system call: up to 64, totalling less than 64 KiB.
     pub batch: usize,
@@ -61,7 +61,8 @@ pub fn run(link: &Emulator, stream: DatagramStream) -> Result<ProbeResult> {
     let target = receiver.socket.local_addr().context("get local address")?;
     let start = Instant::now();
     let is_sending = AtomicBool::new(true);
-    // A receiver that starts late would read a backlog and overestimate the rate.
+    // Start sending only when the receiver is ready. Otherwise it would read queued packets in a
+    // burst and overestimate the rate.
     let ready = Barrier::new(2);
     thread::scope(|scope| {
         let receiving = scope.spawn(|| receiver.collect(start, &stream, &is_sending, &ready));

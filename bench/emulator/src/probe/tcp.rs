@@ -9,8 +9,8 @@ use anyhow::{Context, Result};
 
 use crate::emulator::Emulator;
 
-/// Goodput in 10^6 bit/s of a flow under the named congestion control, over `length` after
-/// `warm_up`.
+/// Measures the goodput of one TCP flow, in 10^6 bit/s. `congestion` names the congestion control
+/// algorithm. The measurement starts after `warm_up` and lasts for `length`.
 ///
 /// # Errors
 /// If the congestion control algorithm is unavailable or a socket operation fails.

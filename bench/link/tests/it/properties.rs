@@ -108,7 +108,8 @@ proptest! {
         let mut link = Link::new(config, seed);
         link.handle_packet(MS(3), 100, ());
         let arrival = link.poll_timeout().expect("packet is in flight");
-        // With zero delay, polling before the arrival would move the link's clock backwards.
+        // Check that the packet is not delivered 1 ns early. Skip this if the delay is zero: that
+        // instant would precede the send, and the link's clock must not go backwards.
         if arrival > MS(3) {
             prop_assert!(link.poll_delivery(arrival - Duration::from_nanos(1)).is_none());
         }

@@ -36,8 +36,8 @@ impl NodeExporter {
         Ok(Some(Self { version, program, address }))
     }
 
-    /// Fetches node_exporter's metrics ten times, as often as Prometheus would in two and a half
-    /// minutes.
+    /// Fetches node_exporter's metrics ten times without pausing. This stands in for two and a half
+    /// minutes of scraping by Prometheus.
     pub(crate) fn scrape_a_while(&self) -> Result<()> {
         (0..SCRAPES).try_for_each(|_| self.scrape())
     }

@@ -103,8 +103,8 @@ pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> CliResult {
     invocation.output.show(&json!(manifest), || Ok(show(invocation, &manifest, size)))
 }
 
-/// Writes the backup to `path` atomically. Removes the temporary files for `path` on Ctrl-C, and
-/// also beforehand, in case an earlier run was killed.
+/// Writes the backup to `path` atomically, through a temporary file that is removed on Ctrl-C.
+/// First removes any temporary files that earlier runs left for `path`.
 fn save(archive: impl Read, path: &Path, key: &BackupKey) -> CliResult<BackupManifest> {
     let (directory, target) = (path.with_file_name("."), path.to_owned());
     let is_target = move |name: &str| target.file_name() == Some(name.as_ref());

@@ -14,7 +14,8 @@ pub(crate) enum HaCommand {
     Status,
     /// Suspend automatic VM failover and fencing, for network maintenance
     ///
-    /// Hosts must receive this change, so disarm before disconnecting them.
+    /// Run this command before disconnecting hosts. A host that misses the change still stops its
+    /// HA VMs when it loses contact with the control plane.
     Disarm {
         /// Record why automatic VM failover is suspended
         #[arg(long, default_value = "disarmed by an operator")]

@@ -165,8 +165,8 @@ fn edit_rejects_the_spec_file_of_another_vm() {
     assert_eq!(request_lines(&member), ["GET /vms/web1"]);
 }
 
-/// Reruns this test in a child process, with `EDITOR` set to a command that simulates Ctrl-C by
-/// sending SIGINT to that process.
+/// The test reruns itself in a child process. There, a fake `EDITOR` simulates Ctrl-C by sending
+/// SIGINT to the test.
 #[test]
 fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
     const DRAFTS: &str = "NOVACRON_TEST_DRAFTS";

@@ -199,13 +199,14 @@ fn put(
     }
 }
 
-/// Maximum number of attempts at a conditional spec update. Each VM status change can fail one
-/// attempt by changing the ETag, so the limit exceeds the number of status changes during a VM
-/// start.
+/// Maximum number of attempts to update a VM's spec. An attempt fails if a status report changes
+/// the VM's ETag first. The limit is high enough to outlast the status reports of a starting VM.
 const TRIES_MAX: u32 = 8;
 
-/// Formats the spec `changes` that take effect only after a VM restart. `reason` is the host's
-/// explanation per field, such as `cpus: ..; disks: ..`, and may also cover earlier edits.
+/// Formats the spec `changes` that need a VM restart.
+///
+/// `reason` explains why the host could not apply changes live, in the form `cpus: ..; disks: ..`.
+/// It may also mention fields from earlier edits.
 fn pending_restart(changes: &[SpecChange], reason: Option<&str>) -> String {
     let reasons: Vec<&str> = reason.map(|all| all.split("; ").collect()).unwrap_or_default();
     let why = |field: &str| {
@@ -239,7 +240,8 @@ impl EditorFile {
     fn new(name: &Name, spec: &Value, client: &Client) -> CliResult<Self> {
         let before = SpecFile::render(name, spec, client)?;
         let path = env::temp_dir().join(format!("novacron-{name}-{}.toml", Uuid::new_v4()));
-        // `create_new` rejects planted symlinks, and mode 0600 protects secrets in the spec.
+        // `create_new` fails if an attacker has put a symlink at this path. Mode 0600 hides secrets
+        // in the spec from other users.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         file.and_then(|mut file| file.write_all(before.as_bytes()))
             .map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;

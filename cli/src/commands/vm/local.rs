@@ -20,8 +20,10 @@ use crate::sanitize;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sends `requests` to the local agent in order and prints the last response. Every request but the
-/// last must stop a VM; the next request is sent once that VM is off.
+/// Sends `requests` to the local agent in order and prints the last response.
+///
+/// Between requests, waits until the affected VM is off. All requests except the last must
+/// therefore be stop requests.
 pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalRequest]) -> CliResult {
     let (last, before) = requests.split_last().expect("every command sends at least one request");
     for request in before {

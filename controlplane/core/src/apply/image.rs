@@ -35,8 +35,11 @@ impl Lifecycle for ImageSpec {
 }
 
 impl Transaction<'_> {
-    /// Imports an image. A repeated import under the same name only records that the receiving
-    /// member stores the data. This repairs an image whose only copy was lost before replication.
+    /// Imports an image.
+    ///
+    /// If the image already exists under this name, records that the member that received the
+    /// upload now stores the data. A user can thus replace lost image data by importing the image
+    /// again.
     pub(crate) fn import_image(&mut self, new: &NewImage) -> ApplyResult {
         let (id, operation) = (new.boot.image, new.operation);
         let spec = ImageSpec { boot: new.boot.clone(), size: new.size };

@@ -19,7 +19,7 @@ use crate::resources::operation::OperationSubject;
 use crate::state::State;
 use crate::store::Manifest;
 
-/// Sorted voters and learners after a Raft configuration entry.
+/// The voters and learners of a Raft configuration, each sorted by id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,
@@ -110,8 +110,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Records member reachability. Unknown or unchanged members are skipped, because the report
-    /// may be stale.
+    /// Records which members are reachable. The command may be outdated, so entries for removed
+    /// members and changes that are already recorded are ignored.
     pub(crate) fn set_reachability(
         &mut self,
         members: &[(MemberId, Option<Timestamp>)],

@@ -129,7 +129,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Fails each of `operations` whose deadline has passed, and records why it was waiting.
+    /// Fails the listed operations whose deadlines have passed. Each error message explains why the
+    /// operation had not finished.
     pub(crate) fn expire_operations(&mut self, operations: &[OperationId]) -> ApplyResult {
         for id in operations {
             let Some(operation) = self.operation(*id) else { continue };
@@ -146,8 +147,8 @@ impl Transaction<'_> {
                 }
                 self.end_operation(*id, OperationStatus::Failed { reason });
                 match (kind, subject) {
-                    // Delete a timed-out VM clone, unless its host is unreachable: there, the clone
-                    // may have succeeded and be running.
+                    // Delete the new VM if cloning timed out. Keep the VM if its host is
+                    // unreachable, because cloning may have succeeded without being reported.
                     (OperationKind::CloneVm, OperationSubject::Vm(vm)) if self.is_reachable(vm) => {
                         self.retarget(vm, TargetState::Absent, StopMode::Force);
                     }

@@ -104,8 +104,8 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Sets a VM's desired power state and marks the VM as changed for its agent. If the target is
-    /// deletion and the VM has no host, its record is removed immediately.
+    /// Sets a VM's desired power state, to be sent to its agent. `TargetState::Absent` deletes the
+    /// VM. A VM without a host is deleted immediately.
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
         // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
@@ -152,9 +152,11 @@ impl Transaction<'_> {
         copied_at
     }
 
-    /// Makes a power state requested on the host with `--local` the VM's desired state, unless the
-    /// control plane has changed the VM since. Emits an event if the request is adopted or
-    /// overruled.
+    /// Records a start or stop that an operator requested on the host with `--local`.
+    ///
+    /// The request becomes the VM's desired power state, unless the control plane has a newer
+    /// change to the VM. Emits an event if the request is accepted or conflicts with that newer
+    /// change.
     pub(crate) fn adopt_override(
         &mut self,
         host_id: HostId,

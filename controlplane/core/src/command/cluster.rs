@@ -22,22 +22,25 @@ pub type NewUser = Manifest<UserSpec>;
 pub enum ClusterCommand {
     /// Creates the cluster with its first member and administrator.
     Initialise { cluster: ClusterId, name: Name, member: NewMember, admin: NewUser },
-    /// Admits a host or member with a join token. Idempotent per public key.
+    /// Admits a host or member that presents a join token. A retry with the same public key gets
+    /// the same result.
     Redeem(Redemption),
     /// Emits an event for a request that failed authentication or authorisation.
     RecordRejection { request: String, reason: String },
     /// Records a backup in the event log. This command is the last Raft log entry that the backup
     /// includes.
     RecordBackup,
-    /// Records since when each member has been unreachable, or `None` if it is reachable again.
+    /// Records the time at which each listed member became unreachable. `None` marks a member as
+    /// reachable again.
     SetReachability { members: Vec<(MemberId, Option<Timestamp>)> },
     /// Sets how long a control-plane member may be unreachable before it is removed automatically.
     /// `None` disables removal.
     SetAutopilot { remove_dead_after: Option<Millis> },
-    /// Validates and audits a leadership transfer, which the Raft driver then performs.
+    /// Validates a request to transfer Raft leadership and records it in the audit log. The
+    /// transfer itself happens afterwards, outside the state machine.
     TransferLeadership { to: Option<MemberId> },
-    /// Makes `survivor`, whose log ends at `last`, the only member after a permanent loss of
-    /// quorum. It is applied offline and never proposed.
+    /// Makes `survivor` the only member after a permanent loss of quorum. `last` is the index of
+    /// its last log entry. This command is applied offline, without Raft consensus.
     Recover { survivor: MemberId, last: LogIndex },
     /// Suspends automatic failover and self-fencing.
     Disarm { reason: String },

@@ -24,8 +24,8 @@ pub enum HostCommand {
     Drain { host: HostId, reason: String, parallel: u32, operation: OperationId },
     /// Ends a host drain if all VMs have left the host or the remaining ones cannot migrate.
     EndDrain { host: HostId },
-    /// Records the VM state changes that an agent reported, and the `generation` of its desired
-    /// state that the agent has persisted.
+    /// Records the VM state changes that an agent reported. `generation` is the version of the
+    /// desired state that the agent has on disk.
     Observe { host: HostId, generation: Generation, vms: Vec<ObservedVm> },
     /// Records the disk replica status changes that an agent reported.
     ObserveReplicas { host: HostId, replicas: Vec<ObservedReplica> },
@@ -40,12 +40,13 @@ pub enum HostCommand {
     Adopt { host: HostId, inventory: HostInventory },
     /// After a restore, imports VMs from the desired state that a host's agent has on disk.
     ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
-    /// Imports the replicas that a host stores after a restore.
+    /// After a control-plane restore, records which VMs have a disk replica on `host`.
     ResyncReplicas { host: HostId, vms: Vec<VmId> },
     /// Finishes importing a host's VMs after a restore. `generation` and `vms` describe the
     /// complete desired state that the agent has on disk.
     FinishResync { host: HostId, generation: Generation, vms: Vec<VmId> },
-    /// Audits a change to a volume. A `deleted` volume can no longer be attached.
+    /// Records a volume change in the audit log. If `deleted` names a volume, VMs can no longer
+    /// attach that volume.
     RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
 }
 
@@ -74,7 +75,7 @@ impl HostCommand {
     }
 }
 
-/// The VMs that fail over from a host that is confirmed down.
+/// Selects which VMs fail over when an operator confirms that their host is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverScope {
     /// Fail over only VMs with `ha = restart`.

@@ -33,7 +33,8 @@ pub enum VmCommand {
     Place { vm: VmId, host: HostId },
     /// Assigns a VM's replica to the host that the scheduler chose, if that is still feasible.
     PlaceReplica { vm: VmId, host: HostId },
-    /// Adopts a start or stop that an operator requested locally on the host.
+    /// Updates a VM's desired power state after an operator started or stopped the VM on its host
+    /// with `--local`.
     AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
     /// Audits the opening of a VM's console.
     RecordConsole { vm: VmId, port: ConsoleKind },

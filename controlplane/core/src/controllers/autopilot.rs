@@ -14,7 +14,8 @@ use crate::controllers::membership::MemberProgress;
 use crate::resources::member::{Member, MemberRole, MemberSpec};
 use crate::state::State;
 
-/// Minimum number of voters after an automatic removal. Fewer voters tolerate no failure.
+/// Automatic removal must leave at least this many voters. A smaller Raft group cannot survive the
+/// failure of a voter.
 const VOTERS_MIN: usize = 3;
 /// Minimum time before a new leader automatically removes a member that it has never heard from.
 /// After a cluster-wide outage, machines may boot minutes apart.

@@ -44,15 +44,15 @@ pub struct FleetController {
     leases: LeaseIssuer,
     /// Time of the last message from any host.
     last_contact: Duration,
-    /// Time at which host messages last resumed after all hosts had been silent, or else at which
-    /// this member became leader.
+    /// Start of the current period of contact with at least one host. Initially the time at which
+    /// this member became leader. Reset when a message arrives after all hosts were silent.
     contact_since: Duration,
     /// Monotonic time of the latest call to [`Self::reconcile`].
     reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
     reports: BTreeMap<HostId, HostReport>,
-    /// Power state changes made on hosts with `--local` that have been proposed to Raft at least
-    /// once, by VM and revision.
+    /// The `--local` start and stop requests that this leader has already proposed to Raft. Each is
+    /// identified by its VM and the version of that VM's desired state.
     adopted: BTreeSet<(VmId, Generation)>,
     /// Hosts whose latest VM report may not be recorded in the replicated state yet.
     unsettled: BTreeSet<HostId>,
@@ -120,7 +120,7 @@ impl FleetController {
         self.unsettled.insert(host);
     }
 
-    /// Records a host's report on all disk replicas that it sends or stores.
+    /// Records a host's report on its outgoing and incoming disk replication.
     pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
         self.handle_contact(now, host);
         self.replicas.insert(host, replicas);
@@ -160,11 +160,11 @@ impl FleetController {
         [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
     }
 
-    /// Returns the time by which all HA leases of `host` have expired, so that its VMs may fail
-    /// over.
+    /// Returns the time at which the VMs of `host` may fail over, because its HA lease has
+    /// certainly expired.
     ///
-    /// The wait restarts when contact resumes after all hosts were unreachable. Otherwise, the VMs
-    /// of all other hosts would fail over to the first host that reconnects.
+    /// If the leader loses contact with all hosts, every host's timer restarts when the first host
+    /// reconnects. This gives the other hosts time to reconnect before their VMs fail over.
     fn lost_at(&self, host: HostId) -> Duration {
         self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
     }
@@ -174,7 +174,8 @@ impl FleetController {
         self.leases.settle(plan);
         let is_armed = plan.disarmed().is_none();
         let is_lost = |host: &Host| match host.status.connectivity {
-            // After a restore, the host's VMs are unknown until it resyncs.
+            // Do not fail over from a host that has not reported its VMs since a restore. The
+            // backup's list of its VMs may be outdated.
             _ if host.status.needs_resync => false,
             Connectivity::Down => true,
             Connectivity::Disconnected => is_armed && now >= self.lost_at(host.meta.id),
@@ -204,9 +205,11 @@ impl FleetController {
         self.replicas.retain(|id, _| known(id));
     }
 
-    /// Returns commands that record changes in the reported status of disk replicas. Old reports
-    /// are rechecked periodically, because the control plane may drop a replica and place it on the
-    /// same host again without triggering a new report.
+    /// Returns commands that record changes in the reported status of disk replicas.
+    ///
+    /// Also rechecks old reports periodically. A replica loses its recorded status if it is dropped
+    /// and then assigned to the same host again. That host may see no change, and then sends no new
+    /// report.
     fn new_replicas(&mut self, now: Duration, state: &State) -> Vec<Command> {
         let mut hosts = std::mem::take(&mut self.new_replica_reports);
         if self.replica_placer.is_scan_due(now) {
@@ -244,8 +247,8 @@ impl FleetController {
                 let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;
                 };
-                // Propose a `--local` power state change until it is applied. If a newer request
-                // has superseded it, propose it only once, for the audit log.
+                // Keep proposing a `--local` start or stop until Raft applies it. An outdated
+                // request cannot change the VM, but is still proposed once for the audit log.
                 if self.adopted.insert((id, request.revision)) || vm.accepts_override(&request) {
                     commands.push(VmCommand::AdoptOverride { host, vm: id, request }.into());
                 }
@@ -258,8 +261,8 @@ impl FleetController {
     fn new_observations(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         self.unsettled.retain(|id| {
-            // Skip hosts whose VMs have not been re-imported since a restore. Their reports may
-            // concern unknown VMs and would be proposed forever.
+            // Skip hosts whose VMs have not been imported since a restore. Their reports may name
+            // unknown VMs. Such a report cannot be recorded, so the leader would keep proposing it.
             let host = state.host(*id).filter(|host| !host.status.needs_resync);
             let (Some(report), Some(host)) = (self.reports.get(id), host) else { return true };
             let updates: Vec<ObservedVm> =
@@ -288,8 +291,9 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     if vm.migration_event(host, report).is_some() {
         return true;
     }
-    // The state machine ignores a report from a host that does not own the VM, or with a future
-    // revision. Treating it as a change would propose it forever.
+    // Skip reports that the state machine would ignore, or the leader would keep proposing them. A
+    // report is ignored if the host does not own the VM, or if its revision is higher than the
+    // VM's.
     if vm.status.host != Some(host) || report.revision > vm.status.revision {
         return false;
     }
@@ -304,7 +308,8 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
     // that need at least as much.
     let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
-        // A VM with a replica reuses the replica's disk space, so it may fit where others do not.
+        // Never skip a VM that has a complete replica. Its disk space is already reserved, so it
+        // may fit even though a smaller VM did not.
         let has_no_replica = vm.status.replicas.complete().is_none();
         if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
             return None;
@@ -323,8 +328,8 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
     waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
 }
 
-/// Whether `vm` needs at least the resources of the VM `known`, so that any host unsuitable for
-/// `known` is also unsuitable for `vm`.
+/// Whether `vm` is at least as hard to place as `known`. If so, a host that cannot take `known`
+/// cannot take `vm` either.
 fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
     fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
         vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
@@ -337,7 +342,8 @@ fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
         && (more.disk >= less.disk && more.desired_set_bytes >= less.desired_set_bytes)
 }
 
-/// Whether `vm` has placement constraints that other VMs of the same size do not share.
+/// Whether placing `vm` can fail for a reason unique to this VM, such as the location of its
+/// volumes. Similar VMs may then still fit.
 fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
     state.may_run_already(vm)
         || vm.status.origin == DiskOrigin::Replica

@@ -1,15 +1,16 @@
-//! Host leases. The leader grants them in response to heartbeats, without writing to the Raft log.
+//! HA leases, which allow a host to run its HA VMs for a limited time. The leader grants them in
+//! response to heartbeats, without writing to the Raft log.
 //!
-//! A lease starts when the agent sends its heartbeat, so the receiver knows its latest expiry even
-//! if the response is lost ([`novacron_protocol::vm::lease`]). Three rules keep this true across leader
-//! changes, failovers and reboots:
+//! A lease is timed from the moment the agent sent the heartbeat
+//! ([`novacron_protocol::vm::lease`]). The leader therefore knows that the lease expires at most
+//! one lease period after the heartbeat arrived. Three rules keep failover safe:
 //!
-//! - A heartbeat is answered only after a quorum confirms leadership *after its arrival*. Any later
-//!   leader is therefore elected after that heartbeat, and waits one lease period.
-//! - A host with a pending failover gets no lease until the failover is decided, and then only with
-//!   a desired set that excludes the moved VMs.
-//! - The response uses the heartbeat's own session. Another session may belong to another boot,
-//!   whose clock would extend the lease.
+//! - After a heartbeat arrives, the leader confirms its leadership with a quorum before responding.
+//!   Any later leader is thus elected after the lease began, and only has to wait one lease period.
+//! - A host gets no lease while its failover is pending. Afterwards, the host must first learn
+//!   which VMs were moved away.
+//! - A lease is sent only on the connection that carried the heartbeat. On another connection, the
+//!   host may have rebooted and reset its clock, which would extend the lease.
 
 use std::collections::BTreeMap;
 
@@ -25,14 +26,13 @@ use crate::state::State;
 /// with a quorum whenever [`LeaseIssuer::poll_confirmation`] returns true.
 #[derive(Debug, Default)]
 pub struct LeaseIssuer {
-    /// Each host's newest heartbeat that is waiting for the next Raft leadership confirmation to
-    /// start.
+    /// The newest heartbeat of each host, queued for the next Raft leadership check.
     waiting: BTreeMap<HostId, PendingHeartbeat>,
-    /// Host heartbeats that arrived before the current Raft leadership confirmation started, and
-    /// can be answered once it succeeds.
+    /// The heartbeats to answer if the running Raft leadership check succeeds. All arrived before
+    /// the check started.
     confirming: Option<BTreeMap<HostId, PendingHeartbeat>>,
-    /// Hosts that get no lease because a failover is pending, each with the generation of its
-    /// desired state when the failover was proposed.
+    /// Hosts that get no HA lease because their failover is pending. The value is the version of
+    /// the host's desired state on which the failover is based.
     suspended: BTreeMap<HostId, Generation>,
 }
 
@@ -71,14 +71,14 @@ impl LeaseIssuer {
         wanted
     }
 
-    /// Grants leases after a quorum has confirmed leadership. `state` must include all entries
-    /// committed before the confirmation started.
+    /// Grants HA leases after a quorum has confirmed that this member is still the leader. `state`
+    /// must include all Raft entries that were committed before this check began.
     pub fn handle_confirmed(&mut self, state: &State) -> Vec<LeaseGrant> {
         self.settle(state);
         let beats = self.confirming.take().unwrap_or_default();
         let is_eligible = |(id, beat): &(HostId, PendingHeartbeat)| {
-            // Grant a lease only once the replicated state shows the host as connected, because
-            // until then its VMs may fail over.
+            // Grant no lease while the replicated state shows the host as disconnected, because the
+            // leader may be about to fail over the host's VMs.
             let is_known =
                 |host: &Host| beat.generation >= host.status.fence && host.is_connected();
             let known = state.host(*id).is_some_and(is_known);
@@ -110,8 +110,8 @@ impl LeaseIssuer {
         self.suspended.contains_key(&host)
     }
 
-    /// Allows HA leases again for hosts whose proposed failover has been applied or can no longer
-    /// apply.
+    /// Allows HA leases again for hosts whose failover command has been applied or has become
+    /// outdated.
     pub(crate) fn settle(&mut self, state: &State) {
         self.suspended.retain(|id, generation| {
             state.host(*id).is_some_and(|host| host.status.generation <= *generation)

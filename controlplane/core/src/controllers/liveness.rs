@@ -30,7 +30,8 @@ impl HostLiveness {
         self.seen_at.insert(host, now);
     }
 
-    /// Returns the hosts whose connectivity differs from `state`, with the new value.
+    /// Returns the hosts that have connected or disconnected but are not yet recorded as such in
+    /// `state`, each with its new connectivity.
     pub fn poll_changes(&self, now: Duration, state: &State) -> Vec<(HostId, Connectivity)> {
         let change = |id: HostId, connectivity: Connectivity| match (
             connectivity,

@@ -74,9 +74,9 @@ impl RaftGroup<'_> {
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
             }
-            // Remove the member that this voter replaces, if it is still in the Raft group. This
-            // happens when the old member was the leader and had no other voter to transfer
-            // leadership to.
+            // Finish a replacement by removing the old member. Normally, one step promotes the new
+            // member and removes the old one. Two steps are needed if the old member was the leader
+            // and had no other voter to hand over to.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
             (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,
@@ -87,7 +87,8 @@ impl RaftGroup<'_> {
         self.members.iter().find(|progress| progress.member == id)
     }
 
-    /// The group member that `member` replaces.
+    /// Returns the old member that `member` joined to replace, if the old member is still in the
+    /// Raft group.
     fn replaced_by(&self, member: &Member) -> Option<MemberId> {
         member.status.replaces.filter(|old| self.find(*old).is_some())
     }
@@ -123,7 +124,8 @@ impl RaftGroup<'_> {
         }
     }
 
-    /// Whether member `id` is reachable and holds an image that no remaining member has.
+    /// Whether member `id` is reachable and removing it would lose the last copy of an image.
+    /// Copies on other leaving members do not count.
     fn is_sole_image_holder(&self, state: &State, id: MemberId) -> bool {
         let stays = |other: &MemberId| {
             *other != id
@@ -139,7 +141,8 @@ impl RaftGroup<'_> {
         self.has_quorum(|one| one.votes && one.member != id).then_some(MembershipStep::Remove(id))
     }
 
-    /// Whether a majority of the members selected by `votes` are reachable.
+    /// Whether a majority of the voters are reachable. The predicate `votes` decides which members
+    /// count as voters.
     fn has_quorum(&self, votes: impl Fn(&MemberProgress) -> bool) -> bool {
         let voters: Vec<&MemberProgress> = self.members.iter().filter(|one| votes(one)).collect();
         voters.iter().filter(|one| one.is_active).count() > voters.len() / 2

@@ -11,8 +11,9 @@ use novacron_protocol::version::Version;
 use crate::command::{ClusterCommand, Command};
 use crate::state::State;
 
-/// Returns the upgrade command once all members support a newer version. `negotiated` gives the
-/// version agreed with a member, or `None` if it is unreachable.
+/// Returns a command that raises the cluster version, once all members support a newer one.
+/// `negotiated` returns the protocol version in use with a member, or `None` for an unreachable
+/// member.
 pub fn reconcile(
     state: &State,
     negotiated: impl Fn(MemberId) -> Option<Version>,

@@ -132,7 +132,8 @@ pub enum EventKind {
     /// A VM was assigned to a host.
     #[strum(to_string = "vm.placed")]
     VmPlaced,
-    /// An edit or action on a VM was accepted, or the VM's host was removed as lost.
+    /// A user edited a VM or requested an action on it. Also emitted for the VMs of a lost host
+    /// when an operator removes that host.
     #[strum(to_string = "vm.changed")]
     VmChanged,
     /// An agent reported a new state of a VM.
@@ -214,9 +215,10 @@ impl EventLog {
         Ok(merged(self.rings(scope), index.next()))
     }
 
-    /// Returns the log index to pass to [`Self::after`] to read the latest `count` events. The read
-    /// may return more, because the events of one log entry are never split, or fewer if older
-    /// events were evicted.
+    /// Returns the log index to pass to [`Self::after`] to read the latest `count` events.
+    ///
+    /// `after` may return extra events, because it always returns all events of a Raft log entry.
+    /// It returns fewer if fewer are retained.
     pub fn before_newest(&self, scope: EventScope, count: usize) -> LogIndex {
         let indexes = |ring: &EventRing| -> Vec<LogIndex> {
             ring.events.iter().rev().take(count).map(|event| event.index).collect()
@@ -265,8 +267,8 @@ impl Event {
     fn is_user_action(&self) -> bool {
         match self.kind {
             EventKind::AccessRefused => false,
-            // These events count as user actions although they have no API user, because an
-            // operator triggers them locally on a member or host.
+            // An operator triggers these events directly on a member or host. They are user
+            // actions, even though they bypass the API.
             EventKind::ClusterInitialised
             | EventKind::ClusterRecovered
             | EventKind::ClusterRestored
@@ -280,7 +282,7 @@ impl Event {
     }
 }
 
-/// Merges the events of `rings` in log order, starting at index `first`.
+/// Merges the events of the ring buffers in Raft log order, starting at log index `first`.
 fn merged(rings: &[EventRing], first: LogIndex) -> impl Iterator<Item = &Event> {
     let mut rings: Vec<_> = rings.iter().map(|ring| ring.from(first).peekable()).collect();
     std::iter::from_fn(move || {

@@ -46,10 +46,11 @@ pub struct HostStatus {
     pub generation: Generation,
     /// The newest generation of the host's desired state that its agent has persisted.
     pub accepted: Generation,
-    /// The oldest generation of desired state with which the agent may obtain an HA lease. Older
-    /// generations may list VMs that now run elsewhere.
+    /// The agent gets an HA lease only if it has at least this version of its desired state. Older
+    /// versions may list VMs that now run elsewhere.
     pub fence: Generation,
-    /// Whether an operator confirmed the host down and allowed failover of VMs without `ha` too.
+    /// Whether an operator confirmed that the host is off and asked to fail over all its VMs,
+    /// including non-HA VMs.
     pub given_up: bool,
     /// Old copies of VMs that failed over, which the agent must stop or remove.
     pub leftovers: Vec<DesiredVm>,
@@ -62,7 +63,8 @@ pub struct HostStatus {
     /// desired state until then.
     pub needs_resync: bool,
     pub drain: Option<Drain>,
-    /// Deleted volumes that the inventory still lists. They cannot be attached.
+    /// Volumes that were deleted but still appear in the agent's last report. VMs cannot attach
+    /// them.
     pub deleted: Vec<VolumeId>,
 }
 
@@ -107,8 +109,8 @@ pub struct ResourceUsage {
     pub disk: ByteCount,
     /// Disk space by storage pool.
     pub pools: BTreeMap<Name, ByteCount>,
-    /// Bytes that the VMs occupy in the desired-state message to the host's agent, which must fit
-    /// in one protocol frame.
+    /// Encoded size of the VMs in the host's desired-state message. That message must fit in one
+    /// protocol frame.
     pub desired_set_bytes: ByteCount,
 }
 
@@ -137,8 +139,8 @@ impl Host {
         self.status.inventory.as_ref().and_then(|inventory| inventory.volume(id))
     }
 
-    /// Lists the detached volumes for users, as in `2 volume(s): web-1-data, old`. `None` if there
-    /// are none.
+    /// Formats the host's detached volumes for a message, such as `2 volume(s): web-data, db-data`.
+    /// Returns `None` if there are none.
     pub(crate) fn describe_volumes(&self) -> Option<String> {
         const NAMED_MAX: usize = 5;
         let volumes = &self.status.inventory.as_ref()?.volumes;
@@ -148,9 +150,11 @@ impl Host {
         (!names.is_empty()).then(|| format!("{} volume(s): {}", volumes.len(), names.join(", ")))
     }
 
-    /// Returns the free space in `pool`, or in the default disk directory if `None`: the capacity
-    /// minus `used` and minus detached volumes. Volumes that `spec` attaches are not subtracted.
-    /// Returns zero if the host has no such pool.
+    /// Returns the free space in `pool`, or zero if the host has no such pool. `None` selects the
+    /// default disk directory.
+    ///
+    /// Free space is the capacity minus `used` and the sizes of detached volumes. Volumes that
+    /// `spec` attaches are not subtracted, because they count as disks of that VM.
     pub fn free_disk(
         &self,
         pool: Option<&Name>,
@@ -167,7 +171,7 @@ impl Host {
         capacity.disk.saturating_sub(self.disk_on(capacity.file_system, used) + volume_bytes)
     }
 
-    /// The disk space that `usage` occupies on one file system.
+    /// Sums the disk space in `usage` that is located on `file_system`.
     pub(crate) fn disk_on(&self, file_system: u32, usage: &ResourceUsage) -> ByteCount {
         let shared = if file_system == 0 { usage.disk } else { ByteCount::ZERO };
         let pools = usage.pools.iter().filter(|(pool, _)| self.is_on(file_system, Some(pool)));

@@ -11,7 +11,7 @@ use crate::store::{Object, Spec};
 /// An imported image. Its id is the digest of its manifest.
 pub type Image = Object<ImageSpec>;
 
-/// The immutable content of an image.
+/// An image's boot configuration and size. Neither changes after the import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSpec {
     pub boot: ImageBoot,

@@ -23,7 +23,7 @@ pub struct MemberSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub role: MemberRole,
-    /// The voter that this member replaces once it has caught up.
+    /// The old voter to remove once this member has caught up with the Raft log.
     pub replaces: Option<MemberId>,
     /// The time at which the leader lost contact. `None` while the member is reachable.
     pub unreachable_since: Option<Timestamp>,

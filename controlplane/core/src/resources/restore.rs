@@ -16,9 +16,10 @@ pub struct RestoreInfo {
 }
 
 impl RestoreInfo {
-    /// Returns the value at which each VM's migration and action counters resume after the restore:
-    /// the restore time in seconds since 1970. Agents store results by counter value, so earlier
-    /// values must not be reused.
+    /// Returns the sequence number from which VM migrations and actions continue after the restore.
+    /// It is the restore time in seconds since 1970.
+    ///
+    /// Agents remember results by sequence number, so a reused number could match an old result.
     pub(crate) fn attempts(&self) -> u32 {
         u32::try_from(self.at.0 / 1000).unwrap_or(u32::MAX)
     }

@@ -11,7 +11,7 @@ use crate::store::{Object, Spec};
 /// A token that admits hosts or members to the cluster.
 pub type Token = Object<TokenSpec>;
 
-/// The conditions under which a token admits its bearer.
+/// A join token's hashed secret and the limits on its use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSpec {
     pub role: JoinRole,
@@ -20,7 +20,7 @@ pub struct TokenSpec {
     pub expires_at: Timestamp,
     /// Maximum number of nodes that may join with this token.
     pub uses: u32,
-    /// The member that the joining member replaces.
+    /// The existing member to replace when a new member joins with this token.
     pub replaces: Option<MemberId>,
     /// The existing host that rejoins with this token.
     pub host: Option<HostId>,

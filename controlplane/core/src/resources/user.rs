@@ -33,10 +33,10 @@ impl Spec for UserSpec {
 )]
 #[strum(serialize_all = "kebab-case")]
 pub enum Role {
-    /// Reads all data except secrets.
+    /// May read all data except secrets.
     Viewer,
-    /// Manages VMs and images, and cordons hosts.
+    /// May also manage VMs and images, and cordon hosts.
     Operator,
-    /// Manages users, tokens and members, and removes hosts.
+    /// May also manage users, tokens and members, and remove hosts.
     Admin,
 }

@@ -94,15 +94,16 @@ pub struct StoredVmStatus {
     pub action: Option<OneShotKind>,
     /// The assigned host, or `None` while the VM is unplaced.
     pub host: Option<HostId>,
-    /// Version of this VM's desired state: the generation of its host's desired state in which the
-    /// VM last changed.
+    /// Version of this VM's desired state. Each change to the VM increments its host's `generation`
+    /// counter and copies the new value here.
     pub revision: Generation,
-    /// First generation of the host's desired state in which this VM requires an HA lease. An agent
-    /// with an older generation might keep the VM running after the lease expires.
+    /// The version of the desired state that the host must acknowledge before this VM may fail over
+    /// automatically. With an older version, the host might keep running the VM without an HA
+    /// lease.
     pub lease_generation: Generation,
     /// The agent's latest report, if any.
     pub seen: Option<VmReport>,
-    /// The VM's `revision` at the last spec edit that changed its virtual hardware.
+    /// The value of `revision` when the VM's virtual hardware was last edited.
     pub hardware_revision: Generation,
     /// The VM's previous memory size, which stays reserved on the host after a reduction until the
     /// guest releases the memory. Zero if no reduction is pending.
@@ -116,7 +117,8 @@ pub struct StoredVmStatus {
     pub origin: DiskOrigin,
     /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
-    /// Detached disks that the host has not released yet, each with the revision that detached it.
+    /// Disks that were removed from the spec but that the host has not detached yet. Each is paired
+    /// with the VM's `revision` at the removal.
     pub detached: Vec<(Name, Generation)>,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
@@ -238,8 +240,8 @@ impl Vm {
         }
     }
 
-    /// Whether a power state requested on the host with `--local` still applies: the control plane
-    /// has neither changed nor deleted the VM since.
+    /// Whether a start or stop requested with `--local` is still valid. The request becomes invalid
+    /// when the control plane changes or deletes the VM.
     pub(crate) fn accepts_override(&self, request: &LocalOverride) -> bool {
         request.revision == self.status.revision && self.status.target != TargetState::Absent
     }
@@ -259,8 +261,8 @@ impl Vm {
             .is_some_and(|seen| seen.defined < self.status.hardware_revision)
     }
 
-    /// Whether the guest can no longer use more memory than its current spec allows, because its
-    /// domain was defined from that spec or the VM is stopped and will stay so.
+    /// Whether a reduction of the VM's memory has taken effect. It has if the libvirt domain uses
+    /// the new spec, or if the VM is stopped and not about to start.
     pub(crate) fn has_released_memory(&self) -> bool {
         let Some(seen) = &self.status.seen else { return false };
         let is_off = matches!(seen.state, VmState::Stopped | VmState::Absent);
@@ -284,8 +286,8 @@ impl Vm {
         matches!(self.status.action, Some(OneShotKind::LiveUpdate { .. }))
     }
 
-    /// The state under which the VM is indexed: the last reported one, `Absent` during deletion, or
-    /// `None` before the host has created it.
+    /// Returns the VM's key in the power state index, normally its last reported state. The key is
+    /// `Absent` while the VM is being deleted, and `None` until the host has created the VM.
     pub fn indexed_state(&self) -> Option<VmState> {
         match self.status.target {
             TargetState::Absent => Some(VmState::Absent),

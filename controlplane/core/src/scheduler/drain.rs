@@ -49,8 +49,8 @@ pub const ADAPTIVE_PARALLELISM: u32 = 0;
 const DURATION_SAMPLES: usize = 3;
 /// Maximum number of finished operations searched to find a host drain's most recent migrations.
 const OPERATIONS_SCANNED: usize = 256;
-/// Number of trailing bytes in a migration's operation id that identify the host whose drain
-/// started the migration.
+/// Length of the host tag. A drain ends each migration's operation id with this tag, so that it can
+/// recognize its own migrations.
 const TAG_BYTES: usize = 4;
 /// Maximum number of VMs listed in the message of a blocked drain.
 const NAMED_MAX: usize = 5;
@@ -125,8 +125,9 @@ pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
 
 /// Chooses the number of concurrent migrations.
 ///
-/// Migrations share the host's link and CPUs, and slower ones resend more dirty pages. Concurrency
-/// only hides setup and teardown time, so it helps only when migrations are short.
+/// Short migrations benefit from concurrency, because their setup and teardown overlap. Long
+/// migrations do not: they compete for bandwidth and CPU, so each takes longer and must resend more
+/// dirty pages.
 fn adaptive_parallelism(state: &State, host: &Host, drain: &Drain) -> u32 {
     const QUICK: Duration = Duration::from_secs(15);
     const SLOW: Duration = Duration::from_secs(120);

@@ -1,8 +1,8 @@
 //! Chooses destinations for the VMs of lost hosts.
 //!
-//! A VM without a feasible destination stays assigned, so it keeps its disks if its host
-//! reconnects. A replicated VM fails over only to its complete replica. Without one, an operator
-//! must confirm the restart with fresh disks.
+//! A VM that fits on no other host stays assigned to the lost host, so its disks survive if that
+//! host reconnects. A VM with disk replication fails over only to the host that has its complete
+//! replica. If no replica is complete, an operator must approve a restart with new disks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -63,8 +63,10 @@ fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostI
     }
 }
 
-/// Whether `vm` has certainly stopped on its lost `host`: either an operator confirmed the host
-/// down, or the host had acknowledged that it must stop the VM when its HA lease expires.
+/// Whether `vm` has certainly stopped on its lost `host`. Either condition is sufficient:
+///
+/// - An operator confirmed that the host is off.
+/// - The host had agreed to stop the VM when the host's HA lease expires.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
     host.status.connectivity == Connectivity::Down
         || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)

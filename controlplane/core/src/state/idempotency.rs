@@ -12,12 +12,13 @@ use crate::store::queue::Queue;
 /// The results of the latest [`REQUESTS_RETAINED`] requests that had an idempotency key.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestLog {
-    /// Request id, fingerprint and result, oldest first.
+    /// The id, content hash and result of each request, oldest first.
     responses: Queue<(RequestId, Digest, ApplyResult)>,
     /// Total number of cached results evicted from the front of `responses`.
     evicted: usize,
-    /// Maps each request id to its index in `responses` plus `evicted`, so that evictions need no
-    /// renumbering. Ids are stored as integers, which compare faster than UUIDs.
+    /// Maps each request id to its position, which evictions do not change. The index in
+    /// `responses` is `position - evicted`. Ids are stored as integers, which compare faster than
+    /// UUIDs.
     positions: OrdMap<u128, usize>,
 }
 

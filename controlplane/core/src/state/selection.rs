@@ -9,21 +9,21 @@ use super::State;
 use crate::resources::host::Host;
 use crate::resources::vm::{Vm, VmKey};
 
-/// A condition on VMs that an index can answer.
+/// A VM list filter that can be evaluated with an index.
 #[derive(Debug, Clone, Copy)]
 pub enum VmFilter<'a> {
     Host(HostId),
     Label(&'a str, &'a str),
     /// Selects VMs by their last reported state, as given by [`Vm::indexed_state`].
     State(Option<VmState>),
-    /// The VM's host is disconnected.
+    /// Selects VMs whose host is disconnected.
     Unreachable,
     Unplaced,
     NamePrefix(&'a str),
 }
 
-/// Maximum number of VM ids collected from an index for one list filter. If more VMs match,
-/// scanning all VMs fills a page of results just as quickly.
+/// Maximum number of VM ids to collect from an index for one filter. Above this limit, matches are
+/// so common that a plain scan quickly fills a page of results.
 const GATHERED_MAX: usize = 2_000;
 
 impl State {
@@ -47,8 +47,8 @@ impl State {
         match *filter {
             VmFilter::Host(host) => Some(vms.ids_with_key(&VmKey::Host(host))),
             VmFilter::Label(key, value) => Some(vms.ids_with_label(key, value)),
-            // VMs on a host that is confirmed down count as stopped, but are indexed by their last
-            // reported state, so finding them needs a full scan.
+            // Once an operator confirms that a host is off, its VMs count as stopped. The index may
+            // still list them as running, so scan all VMs instead.
             VmFilter::State(Some(VmState::Stopped)) if self.has_host_down() => None,
             VmFilter::State(state) => Some(vms.ids_with_key(&VmKey::State(state))),
             VmFilter::Unplaced => Some(vms.ids_with_key(&VmKey::Unplaced)),

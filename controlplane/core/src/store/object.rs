@@ -8,7 +8,7 @@ use novacron_protocol::{Labels, LogIndex, Name, Timestamp};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The project of every resource. No other project can be created.
+/// Name of the only project (resource namespace). All resources belong to it.
 pub const DEFAULT_PROJECT: &str = "default";
 
 /// [`DEFAULT_PROJECT`] as a [`Name`].
@@ -86,7 +86,8 @@ pub struct Metadata<Id> {
     /// Index of the log entry that last changed the object. The API uses it as the ETag.
     pub generation: LogIndex,
     pub created_at: Timestamp,
-    /// The user that created the object. `None` if the system or a join created it.
+    /// The user that created the object. `None` if the control plane created it, for example when a
+    /// host joined.
     pub owner: Option<Name>,
 }
 
@@ -107,10 +108,10 @@ impl<S: Spec> Manifest<S> {
         Self { id, project: default_project(), name, labels: Labels::default(), spec }
     }
 
-    /// A manifest that uses its id as its name.
+    /// Creates a manifest whose name is the resource's id.
     ///
     /// # Panics
-    /// If the id is not a valid name. Every UUID is one.
+    /// If the id is not a valid name. A UUID is always a valid name.
     pub fn unnamed(id: S::Id, spec: S) -> Self {
         Self::new(id, id.to_string().try_into().expect("a UUID is a valid name"), spec)
     }

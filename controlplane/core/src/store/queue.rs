@@ -1,7 +1,8 @@
 //! An in-memory FIFO queue with O(1) clones.
 //!
-//! Items are stored in fixed-size chunks that clones share. A push writes past the end of the other
-//! clones' items, so it needs no copy. The last chunk is copied only when two clones both push.
+//! Items are stored in fixed-size chunks that clones share. Each clone has its own length, so one
+//! clone can push into a shared chunk without affecting the others. If another clone has already
+//! filled the next slot, the push copies the last chunk.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,8 +22,8 @@ pub(crate) struct Queue<T> {
     len: usize,
 }
 
-/// A fixed-size array of write-once cells for queue items. Clones of the queue share it, so cells
-/// past one queue's end may hold a clone's items.
+/// A fixed-size array of write-once cells for queue items, shared between clones of the queue. Each
+/// clone reads only the cells within its own length.
 type Chunk<T> = Arc<[OnceLock<T>]>;
 
 impl<T: Clone> Queue<T> {
@@ -139,7 +140,7 @@ mod tests {
     enum Step {
         Push(usize, usize),
         Pop(usize, usize),
-        /// Replaces the queue at the given index with a clone of the other test queue.
+        /// Overwrites one of the two test queues (0 or 1) with a clone of the other.
         Clone(usize),
     }
 

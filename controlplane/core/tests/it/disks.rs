@@ -178,7 +178,7 @@ fn with_disks(lab: &mut Fixture) -> VmSpec {
     spec
 }
 
-/// Reports the result of the `LiveUpdate` action of VM 1, which is in `state`.
+/// Simulates an agent's report that VM 1 has finished its `LiveUpdate` action and is in `state`.
 fn adjusted(lab: &mut Fixture, state: VmState, action_failure: &str) {
     let known = lab.state.vm(vm(1)).unwrap();
     let (generation, actions) = (known.status.revision, known.status.actions);

@@ -46,7 +46,8 @@ fn drain_by(lab: &mut Fixture, op: u128, parallel: u32) -> ApplyResult {
     lab.apply(HostCommand::Drain { host: host(1), reason, parallel, operation })
 }
 
-/// Applies the controller's commands until it is idle. Returns the started migrations.
+/// Runs the fleet controller until it has no more commands. Returns the VM and destination of each
+/// migration that it started.
 fn send(lab: &mut Fixture) -> Vec<(VmId, HostId)> {
     let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     let mut sent = Vec::new();
@@ -223,7 +224,7 @@ fn drain_waits_for_a_disconnected_host_and_can_be_cancelled() {
     assert_eq!(status(&lab.state, DRAIN + 2).reason(), Some("the host was uncordoned"));
 }
 
-/// The commands that a new leader would propose now.
+/// Returns the commands that a freshly started fleet controller would propose.
 fn drain_commands(lab: &Fixture) -> Vec<Command> {
     let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     fleet.reconcile(Duration::from_secs(1), lab.clock(), &lab.state)

@@ -61,8 +61,8 @@ fn test_step() -> impl Strategy<Value = TestStep> {
     ]
 }
 
-/// Gives odd-numbered VMs a data disk of `size` times 100 GiB, and enables replication if `size` is
-/// below 4.
+/// If `n` is odd, adds a data disk of `size` * 100 GiB to `spec`. Such a VM also gets disk
+/// replication if `size` is below 4.
 fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
     if n.is_multiple_of(2) {
         return;

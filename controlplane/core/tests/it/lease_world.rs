@@ -76,13 +76,13 @@ struct Leader {
     clock: DriftingClock,
     /// The last state that a deposed leader applied.
     frozen: Option<State>,
-    /// Simulation times, in milliseconds, at which this Raft leader was deposed and at which it
-    /// finds out.
+    /// Two simulation times in milliseconds: when this leader lost its leadership, and when it
+    /// learns of the loss.
     deposed: Option<(u64, u64)>,
     /// Start and end time of the leadership confirmation in progress.
     confirming: Option<(u64, u64)>,
-    /// Simulation time until which the leader waits for its Raft proposals to commit before it
-    /// reconciles again.
+    /// Simulation time before which the leader does not reconcile. This models the wait for a Raft
+    /// commit.
     busy_until: u64,
     sent_sets: BTreeMap<usize, (u32, Generation)>,
 }
@@ -275,8 +275,8 @@ impl World {
 
     fn apply(&mut self, command: Command) {
         let at = Timestamp(1_000_000 + self.now);
-        // Ignore rejections, because a command may become outdated between its proposal and its
-        // commit.
+        // A rejection is normal here: the cluster state may have changed since the command was
+        // proposed.
         let _ = self.lab.apply_envelope(Envelope::system(at, command));
     }
 
@@ -351,8 +351,8 @@ impl World {
         }
     }
 
-    /// Simulates the quorum check that a Raft leader makes before granting leases. The check
-    /// succeeds if it started before the leader was deposed.
+    /// Simulates the leader asking a quorum to confirm its leadership before it grants host leases.
+    /// The confirmation fails if the leader was already deposed when it asked.
     fn confirm(&mut self, at: usize, state: &State) {
         let now = self.now;
         let leader = &mut self.leaders[at];

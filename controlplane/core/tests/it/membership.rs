@@ -46,8 +46,8 @@ fn admit(lab: &mut Fixture, id: u8, replaces: Option<MemberId>) {
     lab.apply(ClusterCommand::Redeem(join)).unwrap();
 }
 
-/// Applies a Raft configuration in which the first `voters` members vote and the next `learners`
-/// members are learners.
+/// Applies a Raft configuration with the given numbers of voters and learners. Member ids start at
+/// 1, voters first.
 fn configure(lab: &mut Fixture, voters: u64, learners: u64) {
     let ids = |range: std::ops::RangeInclusive<u64>| range.map(MemberId).collect();
     let (voters, learners) = (ids(1..=voters), ids(voters + 1..=voters + learners));
@@ -229,7 +229,8 @@ fn replacement_may_reuse_name_and_address() {
     assert_eq!(refused.code, RejectionCode::NotFound);
 }
 
-/// Runs the autopilot once per second during `seconds`, and applies its commands.
+/// Runs the autopilot (the controller that removes dead members) at each second in the range
+/// `seconds`. Applies and returns its commands.
 fn watch(
     lab: &mut Fixture,
     autopilot: &mut Autopilot,
@@ -313,7 +314,8 @@ fn new_leader_grants_unseen_members_a_grace_period() {
     lab.apply(ClusterCommand::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
     let mut autopilot = Autopilot::new(Duration::ZERO, TIMEOUT);
     watch(&mut lab, &mut autopilot, 0..20, &[4, 5]);
-    // After a day-long outage of all members, three of them boot first.
+    // All five members were down for a day. Members 1 to 3 are back, but 4 and 5 are still
+    // unreachable.
     let mut next = Autopilot::new(Duration::from_secs(90_000), TIMEOUT);
     assert_eq!(watch(&mut lab, &mut next, 90_000..90_599, &[4, 5]), []);
     let reachable =
@@ -375,8 +377,8 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
         lab.state.members().map(|member| (member.meta.id, member.status.role)).collect();
     assert_eq!(members, [(two, MemberRole::Voter)]);
     assert!(lab.state.token(open).is_none(), "a lost entry may have used the token up");
-    // Member id 5 must be revoked although it is unused here, because a lost Raft log entry may
-    // have assigned it.
+    // Recovery also revokes member ids that look unused, such as 5. A lost Raft log entry may have
+    // assigned them.
     let revoked: Vec<_> = lab.state.revoked().copied().collect();
     assert!(
         [1, 3, 4, 5, 100]

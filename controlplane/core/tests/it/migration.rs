@@ -28,13 +28,14 @@ use crate::fixture::{self, Fixture, host, operation, vm};
 #[derive(Debug, Clone, Copy, Default)]
 struct GuestCopy {
     domain: Option<DomainState>,
-    /// Sequence number of the last write on the disk, or `None` without a disk.
+    /// Sequence number of the last guest write on this host's copy of the disk. `None` if the host
+    /// has no copy.
     disk: Option<u64>,
-    /// Whether memory and disk were received completely.
+    /// Whether the migration has delivered all of the guest's memory and disk to this host.
     complete: bool,
     /// Whether the hypervisor has recorded the guest as migrated away.
     sent: bool,
-    /// Whether the guest was started paused for an offline migration.
+    /// Whether this is a stopped VM that was started with paused vCPUs only to be migrated.
     frozen: bool,
 }
 
@@ -60,8 +61,8 @@ enum Event {
     Report(usize),
     Persist(usize),
     Poll(usize),
-    /// Runs the next step of the given host's current VM task. The second field is a random number
-    /// that injects a failure if it is 1 modulo 8.
+    /// Advances the given host's VM task by one step. The second field is random; a failure is
+    /// injected if `value % 8 == 1`.
     Work(usize, u8),
     /// Restarts the given host's agent. Guests keep running, but a migration in progress is
     /// interrupted.

@@ -42,8 +42,7 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
-/// Pairs each VM in `set` with the power state that it has once its host has reached that desired
-/// state.
+/// Pairs each VM in `set` with the power state that corresponds to its target state.
 fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     let state = |vm: &DesiredVm| match vm.target {
         TargetState::Running => VmState::Running,
@@ -258,8 +257,8 @@ fn one_shot_action_numbers_are_not_reused_after_a_restore() {
         lab.act(1, VmAction::Reset, op).unwrap();
     }
     let last = action(&lab).unwrap();
-    // Test both cases: the host's desired state still contains the last reset, or a later restart
-    // has replaced that reset.
+    // Run twice: first with the reset as the VM's latest action, then with a restart that
+    // supersedes the reset.
     for is_covered in [false, true] {
         if is_covered {
             lab.act(1, VmAction::Restart(StopMode::Force), 905).unwrap();

@@ -1,7 +1,8 @@
 //! Rate limit on failed logins per client address.
 //!
-//! Secrets have 256 random bits and cannot be guessed; the limit keeps attempts from costing
-//! linearizable reads and log space. Valid tokens are never limited, even from the same address.
+//! The limit protects resources: a failed login can cost a linearizable read and log space. It is
+//! not needed against guessing, because secrets have 256 random bits. A valid token is accepted
+//! even from an address that is over the limit.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,11 +1,11 @@
 //! Coalesces small HTTP/2 writes into fewer TLS records.
 //!
 //! The `h2` library flushes after each body, and each flush costs a TLS record and a system call.
-//! Here it writes to a buffer that is flushed when the connection task goes idle. There is no
-//! timer, so a single response is not delayed.
+//! This module puts a buffer between `h2` and TLS, and flushes it when the connection task goes
+//! idle. There is no timer, so a single response is not delayed.
 //!
-//! The connection is not polled while the peer does not read. Without this backpressure, pending
-//! responses would use unbounded memory.
+//! If the peer stops reading, the HTTP connection is not polled until the peer resumes. Otherwise
+//! pending responses would use unbounded memory.
 
 use std::io;
 use std::pin::pin;

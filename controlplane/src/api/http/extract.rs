@@ -323,7 +323,8 @@ mod tests {
             .map(|body| {
                 let problem = parse_json::<CreateVm>(body.as_bytes()).unwrap_err().problem;
                 let error = &problem.errors[0];
-                // Omit the list of valid fields, so that a new field does not change the snapshot.
+                // Strip serde's list of valid fields, so that adding a field does not change this
+                // test's expected output.
                 let message = error.message.split(", expected one of").next().unwrap();
                 format!("{} {} {:?} {}\n", problem.status, problem.code, error.pointer, message)
             })

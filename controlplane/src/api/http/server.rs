@@ -38,16 +38,16 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Maximum concurrent streams per HTTP/2 connection. RFC 9113 section 6.5.2 recommends at least
 /// 100.
 const STREAMS_MAX: u32 = 128;
-/// Number of HTTP/2 connections that may each use [`STREAMS_MAX`] concurrent streams. Further
-/// connections get [`STREAMS_MIN`], a browser's concurrency on HTTP/1.1. This caps the server's
-/// total at about 14,000 streams.
+/// Maximum number of HTTP/2 connections with the high stream limit, [`STREAMS_MAX`]. Further
+/// connections are limited to [`STREAMS_MIN`] streams, as many requests as a browser runs in
+/// parallel over HTTP/1.1. The server thus has at most about 14,000 streams.
 const HIGH_CONCURRENCY_CONNECTIONS_MAX: usize = 64;
 const STREAMS_MIN: u32 = 6;
 /// HTTP/2 flow control window per stream, which allows uploads at 20 Mbit/s over an RTT of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for receiving request headers, and the idle timeout. An authenticated HTTP/2 connection
-/// is pinged at this interval instead of being closed.
+/// Timeout for receiving request headers. Idle connections are also closed after this time, except
+/// authenticated HTTP/2 connections, which are pinged at this interval.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of the request headers in bytes. This is four times the size needed for a bearer
 /// token, a page token and 32 label filters.

@@ -99,9 +99,9 @@ fn page(
     limit: usize,
 ) -> Result<EventPage, ApiError> {
     let log = state.events();
-    // Without `after`, start `limit` events before the end and return all of the rest. The start is
-    // rounded back to the first event of a Raft log entry, so enforcing `limit` again could cut off
-    // the newest events.
+    // Without `after`, return the newest `limit` events. The page may be longer, because the events
+    // of one Raft log entry are never split. Lift the limit, so that the page still ends with the
+    // newest event.
     let (after, limit) = match after {
         Some(after) => (after, limit),
         None => (log.before_newest(scope, limit), usize::MAX),

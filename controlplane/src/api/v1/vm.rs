@@ -82,7 +82,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     Ok(query.respond(&ctx, &read, vms))
 }
 
-/// Returns the key under which the VM index lists all VMs with `status`, possibly among other VMs.
+/// Returns the index key for finding VMs with `status`. The lookup may also return VMs with another
+/// status.
 fn index_key<'a>(status: VmStatus) -> VmFilter<'a> {
     match status {
         VmStatus::Unknown => VmFilter::Unreachable,
@@ -181,8 +182,8 @@ async fn set_spec(ctx: RequestContext, Json(spec): Json<VmSpec>) -> ApiResult {
 
 /// Update a VM from a manifest.
 ///
-/// The VM gets the labels of both `labels` and `spec.labels`. Otherwise this is the same as
-/// replacing the spec.
+/// The manifest's `labels` are merged into its `spec.labels`. The resulting spec then replaces the
+/// VM's spec.
 #[utoipa::path(put, path = "/api/v1/vms/{vm}",
     params(("dry_run" = Option<bool>, Query,
         description = "List the changes without applying them")),

@@ -97,8 +97,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
     let volume = Volume { id, name, size, pool };
     let (existing, user) = (state.volume(id), state.volume_user(id));
     if existing.is_some() || user.is_some() {
-        // This request is a retry. The volume that the original request created may have been
-        // attached to a VM since then.
+        // The volume id is already known, so this request is a retry. Report success, even if the
+        // volume has since been attached to a VM.
         let (host, existing) = existing.unwrap_or((host, &volume));
         return Ok(
             ApiResponse::json(StatusCode::CREATED, &view(host, existing, user)).after(&state)
@@ -213,8 +213,8 @@ async fn change_volume(
         VolumeRequest::Grow { id, .. } => (*id, None),
         VolumeRequest::Delete { id } => (*id, Some(*id)),
     };
-    // Commit the request to the Raft log before calling the host, so that no VM can attach a volume
-    // while it is being deleted.
+    // Record the request in the cluster state before calling the host. For a deletion, the record
+    // stops VMs from attaching the volume in the meantime.
     ctx.change(HostCommand::RecordVolume { host, description, deleted }).await?;
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {

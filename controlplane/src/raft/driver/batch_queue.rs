@@ -20,10 +20,10 @@ const BATCH_MAX: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct BatchQueue<T> {
     queue: Receiver<T>,
-    /// The request received by `poll_ready`, which heads the next batch.
+    /// The first request of the next batch, if `poll_ready` has already taken it from `queue`.
     first: Option<T>,
-    /// While a batch of requests awaits its quorum, the deadline at which the next batch starts
-    /// anyway.
+    /// Deadline for waiting on the previous batch. The next batch starts at this time even if the
+    /// previous one has not reached a quorum.
     closed_until: Option<Instant>,
 }
 
@@ -32,13 +32,13 @@ impl<T> BatchQueue<T> {
         Self { queue, first: None, closed_until: None }
     }
 
-    /// Lets the queued requests go to Raft without waiting any longer for the previous batch.
+    /// Allows the next batch of requests to start immediately.
     pub(super) fn open(&mut self) {
         self.closed_until = None;
     }
 
-    /// Dequeues the next batch of requests. The result is empty while the previous batch is in
-    /// progress, for at most [`BATCH_DELAY_MAX`].
+    /// Dequeues the next batch of requests. Returns no requests if the previous batch is unfinished
+    /// and started less than [`BATCH_DELAY_MAX`] ago.
     pub(super) fn take(&mut self, now: Instant) -> Vec<T> {
         if self.closed_until.is_some_and(|until| now < until) {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Delays the broadcast of the commit index so that it can piggyback on the next append.
 //!
-//! By default Raft sends every new commit index in its own acknowledged message, which under steady
-//! writes is half of all traffic. The delay is short because follower reads wait for the commit
-//! index.
+//! By default, raft-rs sends a separate message for every new commit index. Under steady writes,
+//! these messages and their responses make up half of all traffic. The delay must be short, because
+//! reads on followers wait for the commit index.
 
 use std::time::{Duration, Instant};
 
@@ -36,8 +36,8 @@ impl CommitBroadcast {
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {
-            // Mark the commit index as sent now. A leader without followers sends no message and
-            // would otherwise schedule the broadcast forever.
+            // Normally `sent` is updated when a message goes out, but a leader without followers
+            // sends none. Update it here, or that leader would reschedule the broadcast forever.
             self.sent = self.committed;
         }
         is_due

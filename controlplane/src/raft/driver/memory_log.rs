@@ -1,8 +1,10 @@
 //! The in-memory log that raft-rs reads.
 //!
-//! raft-rs panics on a storage read error, so the disk is read only at startup. Entries here are
-//! durable or being written. During a write burst, entries newer than the snapshot may be evicted;
-//! a follower that needs them waits for a new snapshot.
+//! raft-rs panics on a storage read error, so the disk is read only at startup. The newest entries
+//! in memory may not be durable yet.
+//!
+//! To save memory during a write burst, applied entries may be evicted before a snapshot covers
+//! them. A follower that needs an evicted entry waits for the next snapshot.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -115,9 +117,8 @@ impl MemoryLog {
         self.snapshot = snapshot;
     }
 
-    /// Records a local snapshot and removes entries up to and including `index`. Returns the
-    /// removed data, so that the caller can free it off the driver's thread; that takes
-    /// milliseconds.
+    /// Records a local snapshot and removes entries up to and including `index`. Freeing the
+    /// removed data takes milliseconds, so it is returned for the caller to drop on another thread.
     pub(crate) fn compact(
         &mut self,
         snapshot: StoredSnapshot,
@@ -125,8 +126,8 @@ impl MemoryLog {
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
         self.evicted_bytes = 0;
-        // Reserve the log's current length, because the log will grow that long again and each
-        // reallocation would copy all entries.
+        // The log will grow back to its current length. Allocate that capacity now to avoid
+        // reallocations.
         let mut retained = VecDeque::with_capacity(self.entries.len());
         retained.extend(self.entries.drain(self.count_up_to(index)..));
         let cut = std::mem::replace(&mut self.entries, retained);
@@ -222,9 +223,11 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// Returns the latest snapshot including its data, so that metadata and data always match.
-    /// Fails and requests a new snapshot if the latest one predates the addition of member `to`, or
-    /// the log entries that follow it were evicted from memory.
+    /// Returns the latest snapshot, both metadata and data, for sending to member `to`.
+    ///
+    /// The snapshot is unusable if it predates `request_index` or the addition of that member. It
+    /// is also unusable if later log entries were evicted from memory. In these cases the call
+    /// fails and schedules a new snapshot.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let StoredSnapshot { meta, state } = &self.snapshot;
         let configuration = &meta.configuration;

@@ -80,7 +80,7 @@ impl<O: Outbound> Driver<O> {
             *current = progress;
             changed
         });
-        // Wake the many status watchers on leadership changes only, not on every applied entry.
+        // Many tasks watch the status, so notify them only when leadership changes.
         self.status_tx.send_if_modified(|current| {
             let before = std::mem::replace(current, status);
             !before.has_same_leader(&status) || before.ready != status.ready
@@ -121,8 +121,8 @@ impl<O: Outbound> Driver<O> {
     }
 }
 
-/// Selects the replication progress fields that membership decisions depend on. The match index is
-/// included only for learners, which are promoted once they catch up.
+/// Extracts the fields of each member's progress that can trigger a membership change. The match
+/// index matters only for a learner, where it determines when the learner is promoted.
 fn membership_fields(
     group: &[MemberProgress],
 ) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {

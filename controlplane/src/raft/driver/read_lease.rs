@@ -1,18 +1,20 @@
 //! Lease reads: the leader serves reads locally while a quorum has promised not to elect another
 //! leader (Ongaro's thesis, section 6.4.1).
 //!
-//! A heartbeat carries the leader's clock in its otherwise unused `index` field. The response
-//! carries, in the same field and on the same clock, the expiry of the follower's promise; 0, the
-//! raft-rs default, means no promise. Members thus need not agree on the lease length, and clocks
-//! of different members are never compared.
+//! The leader puts its current time in a heartbeat's otherwise unused `index` field. The follower
+//! adds the duration of its promise and returns the sum in the response's `index` field. A value of
+//! 0, the raft-rs default, means no promise.
+//!
+//! The sum is an expiry time on the leader's own clock. Members therefore need neither synchronized
+//! clocks nor the same lease length.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
-/// Percentage of its read lease duration that a follower reports to the leader. The leader's lease
-/// thus ends before the follower may vote again, even with 10 % clock drift.
+/// A follower refuses to vote for the whole read lease duration, but promises the leader only this
+/// percentage of it. The margin allows for 10 % clock drift.
 const ADVERTISED_PERCENT: u32 = 90;
 
 /// One member's read lease state: its own promise not to vote and, on the leader, the same promises
@@ -23,9 +25,10 @@ pub(super) struct ReadLease {
     length: Duration,
     started: Instant,
     now: Instant,
-    /// Start of the period in which this member refuses to vote. A heartbeat resets this to `None`
-    /// until the next driver iteration supplies a fresh time, because the process may have been
-    /// suspended since `now` was read.
+    /// Time of the last heartbeat, after which this member refuses to vote for `length`.
+    ///
+    /// It is `None` from a heartbeat's arrival until the next driver iteration reads the clock. The
+    /// cached `now` cannot be used, because it is stale if the process was suspended.
     heartbeat_at: Option<Instant>,
     /// Term and leader's timestamp (microseconds) of the latest heartbeat received.
     last_heartbeat: (u64, u64),
@@ -38,8 +41,8 @@ pub(super) struct ReadLease {
 }
 
 impl ReadLease {
-    /// Creates the read lease state. The member refuses to vote for the first `length`, because it
-    /// may have promised a leader not to vote just before restarting.
+    /// Creates the read lease state. A member forgets its promise not to vote when it restarts. To
+    /// be safe, it refuses to vote until `now + length`.
     pub(super) fn new(now: Instant, length: Duration) -> Self {
         Self {
             length,
@@ -58,8 +61,8 @@ impl ReadLease {
         self.heartbeat_at.get_or_insert(now);
     }
 
-    /// Returns whether raft-rs, currently in `term`, may process `message`. Rejects election
-    /// messages while this member has promised the leader not to vote.
+    /// Returns whether `message` may be passed to raft-rs. Election messages are blocked while the
+    /// leader holds a read lease from this member. `term` is this member's current term.
     pub(super) fn admit(&mut self, term: u64, message: &Message) -> bool {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
@@ -72,8 +75,8 @@ impl ReadLease {
                 self.promises.insert(message.from, (term, message.index));
             }
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {}
-            // Block pre-vote responses as well: winning a pre-vote would make this member vote for
-            // itself during the leader's read lease.
+            // Block pre-vote responses too. They could make this member a candidate, and voting for
+            // itself would break its promise to the leader not to vote.
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse => {
@@ -84,8 +87,8 @@ impl ReadLease {
         true
     }
 
-    /// Adds the leader's time to an outgoing heartbeat, or the read lease expiry to an outgoing
-    /// heartbeat response.
+    /// Adds read lease data to an outgoing message. A heartbeat gets the leader's current time. A
+    /// heartbeat response gets the time at which the lease expires.
     pub(super) fn stamp(&mut self, message: &mut Message) {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
@@ -99,8 +102,8 @@ impl ReadLease {
         }
     }
 
-    /// Returns the followers whose promise not to vote, given to the leader of `term`, had not
-    /// expired at the start of this driver iteration.
+    /// Returns the followers that have granted this leader a read lease in `term`. Leases that had
+    /// expired by the start of this driver iteration are excluded.
     pub(super) fn grantors(&self, term: u64) -> impl Iterator<Item = u64> {
         let clock = self.clock();
         let holds =
@@ -108,9 +111,10 @@ impl ReadLease {
         self.promises.iter().filter(move |(_, promise)| holds(**promise)).map(|(from, _)| *from)
     }
 
-    /// Returns the microseconds since the Raft driver started. Values from before a restart are
-    /// never compared with later ones, because a read lease is limited to one term and a restarted
-    /// leader needs a new term.
+    /// Returns the microseconds since the Raft driver started.
+    ///
+    /// A restart resets this clock, which is safe. A read lease is valid only within one term, and
+    /// a restarted member can lead only in a new term.
     fn clock(&self) -> u64 {
         self.now.duration_since(self.started).as_micros() as u64
     }

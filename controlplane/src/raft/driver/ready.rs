@@ -33,15 +33,16 @@ impl<O: Outbound> Driver<O> {
             self.persist(&mut ready)?;
             self.node.advance_append_async(ready);
             if brings_snapshot {
-                // raft-rs treats a snapshot as applied immediately, so it must be durable first.
+                // Fsync the received snapshot now, because raft-rs considers it applied without
+                // waiting for the disk.
                 let hard_state = self.node.store().hard_state();
                 self.log.flush(convert::hard_state_to_wire(hard_state))?;
                 self.handle_persisted()?;
             }
             self.apply(committed)?;
             self.node.advance_apply();
-            // A `Ready` that needs no fsync is complete already, unless an earlier WAL write is
-            // still in progress.
+            // Check for finished `Ready` batches now. A batch with no data to fsync can finish
+            // immediately.
             self.handle_persisted()?;
         }
         if self.is_leader() {
@@ -55,9 +56,11 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Synchronously persists the term and vote of a sole voter, which becomes leader without
-    /// sending a message. If it crashed and forgot the term, it could lead that term again and
-    /// write an entry that conflicts with a learner's.
+    /// Fsyncs the term and vote when the cluster's only voter elects itself.
+    ///
+    /// Normally vote messages wait for this fsync, but a sole voter sends none. Without the fsync
+    /// it could crash, forget the term and lead the same term again. Its new entries could then
+    /// conflict with those that a learner already has.
     fn persist_own_vote(
         &mut self,
         hard_state: Option<&eraftpb::HardState>,
@@ -144,8 +147,8 @@ impl<O: Outbound> Driver<O> {
         };
         let hard_state = ready.hs().unwrap_or(self.node.store().hard_state());
         let mut hard_state = convert::hard_state_to_wire(hard_state);
-        // Cap the stored commit index at the snapshot's index, because the log entries after the
-        // snapshot become durable only with the next fsync.
+        // The stored commit index must not exceed the durable log. Entries after the snapshot are
+        // not fsynced yet, so store the snapshot's index.
         hard_state.commit = snapshot.meta.index;
         self.log.wait_for(WriteJob::Install { snapshot: snapshot.clone(), hard_state })?;
         let arrived =
@@ -158,9 +161,9 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Applies committed commands before the leader's own fsync (Ongaro's thesis, section 10.2.1).
-    /// raft-rs would wait for it, so a stalled leader disk would block every write. Membership
-    /// changes still wait.
+    /// Applies committed commands without waiting for the leader's own fsync (Ongaro's thesis,
+    /// section 10.2.1). By default raft-rs waits for that fsync, so a stalled disk on the leader
+    /// would block every write. Membership changes are not applied early.
     fn apply_ahead_of_disk(&mut self) -> Result<(), DriverError> {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         let entries = self.node.store().between(self.state.applied(), committed);
@@ -217,8 +220,9 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Persists a commit index of at least `index`. Required before a configuration takes effect:
-    /// otherwise a restarted member could be elected under an older configuration.
+    /// Persists a commit index of at least `index`. Call this before applying a membership change.
+    /// Otherwise a restart could revert this member to the old membership, and it could win an
+    /// election with an outdated quorum.
     fn persist_commit(&mut self, index: LogIndex) -> Result<(), DriverError> {
         let mut hard_state = convert::hard_state_to_wire(self.node.store().hard_state());
         hard_state.commit = hard_state.commit.max(index);
@@ -258,8 +262,9 @@ impl<O: Outbound> Driver<O> {
         let to = message.to.0;
         match self.deliveries.begin(self.now, message, state) {
             Some(delivery) => self.outbound.send_snapshot(delivery),
-            // A snapshot transfer to this follower is running or has only just ended. Report a
-            // failure, so that raft-rs retries after the follower's next response.
+            // No transfer was started, because the previous one to this follower is still running
+            // or ended too recently. Report a failure, so that raft-rs tries again after the
+            // follower's next response.
             None => self.node.report_snapshot(to, SnapshotStatus::Failure),
         }
     }

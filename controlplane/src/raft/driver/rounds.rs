@@ -23,9 +23,9 @@ impl<O: Outbound> Driver<O> {
             && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
         let replies = reads.into_iter().map(|read| read.reply).collect();
         if may_lease && self.has_lease() {
-            // Serve the reads in the next driver iteration, after checking the read lease against a
-            // fresh time. If the process was suspended since `self.now` was read, the lease may
-            // have expired before the reads arrived.
+            // The read lease was checked against the cached `self.now`, which is stale if the
+            // process was suspended. Defer the reads to the next driver iteration, which checks the
+            // lease again with a fresh time.
             self.leased = replies;
             let _ = self.inbox_tx.try_send(DriverInput::Wake);
         } else {
@@ -134,8 +134,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Rejects commands newer than the cluster version. An undecodable entry would stop all members
-    /// that run an older release.
+    /// Rejects a command that needs a newer protocol version than the cluster uses. Members on an
+    /// older release could not decode the command and would stop.
     fn check_version(&self, command: &[u8]) -> Result<(), ProposeRejection> {
         #[cfg(feature = "planted")]
         if novacron_protocol::planted::is_injected(
@@ -148,8 +148,8 @@ impl<O: Outbound> Driver<O> {
             version if self.node.raft.apply_to_current_term() => {
                 Err(ProposeRejection::TooNew(version))
             }
-            // A newly elected leader may not have applied a committed cluster version upgrade yet,
-            // so return an error that the caller retries.
+            // This new leader has not applied all earlier entries yet, and one of them may raise
+            // the cluster version. Return a retryable error.
             _ => Err(ProposeRejection::NotLeader { leader: None }),
         }
     }
@@ -183,9 +183,10 @@ impl<O: Outbound> Driver<O> {
 
     /// Responds to a follower's `ReadIndex` request.
     ///
-    /// If the leader and that follower form a quorum, no heartbeat round is needed. The follower
-    /// ignores responses from older terms, so neither of them had voted in a newer term when the
-    /// reads arrived.
+    /// If the leader and that follower form a quorum, the usual heartbeat round is skipped. This is
+    /// safe because a newer leader would need a vote from one of the two. This leader is still in
+    /// its term, so it has not cast that vote. If the follower has, it discards this response as
+    /// outdated.
     pub(super) fn handle_read_index(&mut self, request: eraftpb::Message) {
         let raft = &self.node.raft;
         let both = [raft.id, request.from].into_iter().collect();

@@ -19,11 +19,12 @@ use crate::raft::convert;
 use crate::raft::handle::{DriverInput, LogCopy, SnapshotJobError};
 use crate::raft::store::{LoadedLog, SnapshotStore, StoredSnapshot};
 
-/// The log must be this many times larger than the last (compressed) snapshot before the next one.
-/// This keeps snapshot cost a fraction of write cost for any state size.
+/// A new snapshot waits until the log is this many times as large as the previous compressed
+/// snapshot. A larger state is thus snapshotted less often, which keeps snapshots cheap relative to
+/// log writes.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 5;
-/// Log size in bytes that justifies a snapshot regardless of [`LOG_TO_SNAPSHOT_RATIO`], to bound
-/// memory use.
+/// Once the log has this many bytes, [`LOG_TO_SNAPSHOT_RATIO`] no longer postpones a snapshot. This
+/// bounds memory use.
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// WAL size in bytes at which the minimum interval between snapshots is ignored, to bound the
 /// replay time at startup.
@@ -105,17 +106,19 @@ impl<O: Outbound> Driver<O> {
         if memory.take_snapshot_wanted() || (is_due && !is_deferred) {
             self.begin_snapshot(self.snapshot_meta());
         } else if is_due {
-            // The snapshot is rate limited, so free memory by evicting old log entries instead.
-            // Keep half of `snapshot_every` entries for lagging followers, the average log length
-            // between two snapshots.
+            // A snapshot is due, but the previous one is too recent. Free memory by evicting old
+            // log entries instead. Keep `snapshot_every / 2` entries for lagging followers, as many
+            // as the log normally holds on average.
             let cut = self.compaction_index(LogIndex(applied.0 - self.options.snapshot_every / 2));
             self.node.mut_store().evict(cut);
         }
     }
 
-    /// Before a membership change, starts the snapshot that rate limiting has postponed, if any.
-    /// Snapshots are not taken in a joint configuration, and leaving that configuration may require
-    /// a follower that can only catch up from a snapshot.
+    /// Starts a snapshot if log entries that no snapshot covers were evicted from memory.
+    ///
+    /// Call this before a membership change. The change may need an acknowledgement from a follower
+    /// that lacks the evicted entries. That follower needs a new snapshot, and none can be taken
+    /// during joint consensus.
     pub(super) fn make_deferred_snapshot(&mut self) {
         if !self.node.store().follows_snapshot() && !self.snapshots.is_running {
             self.begin_snapshot(self.snapshot_meta());
@@ -157,8 +160,9 @@ impl<O: Outbound> Driver<O> {
         self.metrics.snapshot_pauses.observe(started_at.elapsed());
     }
 
-    /// Copies the log for a backup. Entries are reference-counted here and converted in the
-    /// background. If some were evicted from memory, the copy consists of a fresh snapshot only.
+    /// Sends `reply` the latest snapshot and the applied entries after it, for a backup. If some of
+    /// those entries were evicted from memory, sends a new snapshot instead. The expensive work
+    /// runs in the background.
     pub(super) fn copy_log(&self, reply: oneshot::Sender<Result<LogCopy, CodecError>>) {
         let (state, meta) = (self.state.clone(), self.snapshot_meta());
         let log = self.node.store().after_snapshot(state.applied());
@@ -207,11 +211,13 @@ impl<O: Outbound> Driver<O> {
 
     /// Returns the index up to which the log can be compacted, given a snapshot at `index`.
     ///
-    /// Retains the entries needed by lagging followers and running snapshot transfers, which would
-    /// otherwise need one snapshot after another.
+    /// Keeps the entries that lagging followers still need. This includes the entries after a
+    /// snapshot that is being transferred; without them, its recipient would immediately need
+    /// another snapshot.
     fn compaction_index(&self, index: LogIndex) -> LogIndex {
-        // The leader applies entries before its own fsync, but raft-rs reads them only afterwards.
-        // Never compact beyond the index that raft-rs considers applied.
+        // Do not compact past raft-rs's own applied index, because raft-rs will still read the
+        // later entries. On a leader that index can lag behind the state machine, which does not
+        // wait for the local fsync.
         let read = self.node.raft.raft_log.applied;
         let cut = LogIndex(index.0.saturating_sub(self.options.keep_entries).min(read));
         if !self.is_leader() || self.node.store().bytes() >= LOG_BYTES_RETAINED_MAX {

@@ -1,11 +1,12 @@
-//! Thrifty replication: the leader sends appends and heartbeats immediately only to the fastest
-//! quorum (Moraru, Andersen and Kaminsky, "There is more consensus in egalitarian parliaments",
-//! SOSP 2013).
+//! Thrifty replication (Moraru, Andersen and Kaminsky, "There is more consensus in egalitarian
+//! parliaments", SOSP 2013).
 //!
-//! Under load, *spare* members, those outside the fastest quorum, receive several appends merged
-//! into one message, which costs one fsync and one response. The first append after an idle period
-//! goes to all members immediately. To Raft the merging looks like network delay, so safety is
-//! unaffected.
+//! The leader sends appends and heartbeats immediately to its fastest followers, just enough of
+//! them for a quorum. The other followers are called *spare*. Under load, their appends are delayed
+//! and merged, which saves fsyncs and responses. The first append after an idle period goes to all
+//! followers immediately.
+//!
+//! To Raft the merging looks like network delay, so safety is unaffected.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,15 +15,16 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::APPEND_BYTES_MAX;
 
-/// Interval between messages to a follower outside the fastest quorum. Bounds that follower's lag,
-/// and the extra commit latency when a member of the quorum stalls.
+/// Maximum delay of messages to a follower that is not needed for a quorum. If a faster follower
+/// stalls, commits take at most this much longer.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Delays and merges the leader's messages to followers outside the fastest quorum.
 #[derive(Debug, Default)]
 pub(super) struct ThriftySender {
-    /// Members whose responses counted toward a quorum, most recent first. Appends and heartbeats
-    /// are ranked separately, because a member with a stalled disk still responds to heartbeats.
+    /// Follower IDs, fastest first. A follower moves to the front when its response helps to reach
+    /// a quorum. Appends and heartbeats have separate rankings, because a stalled disk slows only
+    /// appends.
     append_ranking: Vec<u64>,
     heartbeat_ranking: Vec<u64>,
     buffers: BTreeMap<u64, HeldMessages>,
@@ -38,8 +40,8 @@ struct HeldMessages {
 }
 
 impl ThriftySender {
-    /// Ranks the sender of `response` as the fastest follower. Call this for append and heartbeat
-    /// responses that arrive early enough to count toward a quorum.
+    /// Moves the sender of `response` to the front of the ranking of fast followers. Call this only
+    /// for responses that the leader still needed to reach a quorum.
     pub(super) fn handle_timely_response(&mut self, response: &Message) {
         let fastest = match response.get_msg_type() {
             MessageType::MsgAppendResponse => &mut self.append_ranking,
@@ -49,8 +51,8 @@ impl ThriftySender {
         fastest.insert(0, response.from);
     }
 
-    /// Returns whether `message` may be delayed because the leader and the followers that respond
-    /// faster than its recipient already form a quorum.
+    /// Returns whether `message` may be delayed. This is the case if the leader can reach a quorum
+    /// using only followers that are faster than the recipient.
     pub(super) fn is_spare(
         &self,
         message: &Message,
@@ -104,8 +106,8 @@ impl HeldMessages {
         self.append.is_some() || self.heartbeat.is_some()
     }
 
-    /// Merges `message` into the delayed messages for the same follower, or returns it if it cannot
-    /// be merged.
+    /// Merges `message` into this follower's delayed messages. Returns `Some(message)` if merging
+    /// is not possible.
     fn merge(&mut self, mut message: Message) -> Option<Message> {
         match (message.get_msg_type(), &mut self.append) {
             // The response to the latest heartbeat also acknowledges all earlier ones.
@@ -128,7 +130,8 @@ impl HeldMessages {
     }
 }
 
-/// Whether the entries of `next` come right after those of `before`, and all fit one message.
+/// Returns whether two append messages can be merged: they have the same term, their entries are
+/// consecutive, and the total is within the size limit.
 fn continues(before: &Message, next: &Message) -> bool {
     let bytes = before.entries.iter().chain(&next.entries).map(|entry| entry.data.len() as u64);
     before.term == next.term

@@ -1,11 +1,11 @@
 //! Raft's tick interval and election timeouts.
 //!
-//! The configured tick suits a LAN. It grows with the round-trip time to the slowest member, so
-//! that a round trip always fits well within the election timeout. Members need not agree on it,
-//! because a longer tick only delays that member's elections.
+//! The configured tick interval suits a LAN. On a slower network each member lengthens its
+//! interval, so that a round trip fits well within the election timeout. Members may use different
+//! intervals: a member with a longer one merely starts elections later.
 //!
-//! Election timeouts are staggered: each voter has its own range, chosen by the rank of its ID.
-//! This avoids both split votes and the delay of a wide random range.
+//! Each voter picks its election timeout from its own narrow range, and lower IDs get shorter
+//! timeouts. This avoids split votes, and elects a leader sooner than one wide random range would.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ const TICKS_PER_ROUND_TRIP: u32 = 3;
 /// Upper limit of the adaptive tick interval.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Upper limit on a voter's position in ID order, which selects its election timeout range. Allows
-/// for the extra voters present while members are replaced.
+/// Maximum rank of a voter, where the rank is the number of voters with a lower ID. It is twice the
+/// member limit, because replacing members temporarily adds voters.
 const RANK_MAX: usize = 2 * MEMBERS_MAX;
 
 /// A range of election timeouts, `min_ticks..max_ticks`.
@@ -32,8 +32,9 @@ pub(crate) struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// Returns the election timeout range of member `own`. The voters get consecutive ranges in ID
-    /// order, each a third of `election_ticks` wide, which is longer than an election takes.
+    /// Returns the election timeout range of member `own`. Voters get consecutive ranges, in ID
+    /// order. Each range is `election_ticks / 3` ticks wide, which is enough time to complete an
+    /// election.
     pub(crate) fn of(own: MemberId, voters: &[u64], election_ticks: usize) -> Self {
         let rank = voters.iter().filter(|voter| **voter < own.0).count().min(RANK_MAX);
         let width = (election_ticks / 3).max(2);

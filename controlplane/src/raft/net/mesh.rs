@@ -1,8 +1,9 @@
-//! Sends Raft messages to other members in the `lease` traffic class. Snapshots use separate bulk
-//! transfers.
+//! Sends Raft messages to other members. They share a transport traffic class with host leases.
+//! Snapshots use separate bulk transfers.
 //!
 //! Each pair of members has two QUIC sessions, one dialled by each side. Both members prefer the
-//! session dialled by the member with the lower id, so that QUIC ACKs piggyback on Raft responses.
+//! session dialled by the lower id. Using one session for both directions lets QUIC ACKs piggyback
+//! on Raft responses.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::raft::{Outbound, SnapshotDelivery};
 pub struct RaftMesh {
     own: MemberId,
     dialled: PeerSessions,
-    /// Inbound sessions from members with lower ids.
+    /// Sessions dialled by members whose id is lower than `own`. These are preferred for sending.
     accepted: PeerSessions,
     /// Runtime for snapshot transfers.
     runtime: Runtime,

@@ -112,8 +112,8 @@ async fn send_rest(
     sent.map(|(response, _)| response)
 }
 
-/// How long a partly received snapshot is kept. Longer than the leader waits to reconnect and
-/// resume the transfer.
+/// How long a partly received snapshot is kept. This exceeds the leader's reconnect timeout, so
+/// that the leader can still resume the transfer.
 const PARTIAL_TTL: Duration = Duration::from_secs(600);
 
 impl SnapshotReceiver {
@@ -124,10 +124,12 @@ impl SnapshotReceiver {
         part.map_or(0, |part| part.state.len() as u64)
     }
 
-    /// Receives a snapshot of `len` bytes from offset `from`, and returns the complete snapshot.
+    /// Receives the rest of a snapshot, starting at byte offset `from`. Returns the whole snapshot,
+    /// which must have `len` bytes.
     ///
     /// # Errors
-    /// If the session fails, the prefix has expired, or the length or digest is wrong.
+    /// If the session fails, the bytes before `from` are no longer stored, or the length or digest
+    /// is wrong.
     pub async fn receive(
         &self,
         digest: Digest,
@@ -159,7 +161,8 @@ impl SnapshotReceiver {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drops the partial snapshot unless its transfer has resumed since `stopped_at`.
+    /// Discards the partly received snapshot whose transfer was interrupted at `stopped_at`. Has no
+    /// effect if that transfer has since resumed.
     fn expire(&self, stopped_at: Instant) {
         self.part().take_if(|part| part.stopped_at == stopped_at);
     }

@@ -1,9 +1,12 @@
-//! A backup copy of the Raft hard state, used to detect a truncated WAL.
+//! A second copy of the Raft hard state (term, vote and commit index), used to detect a truncated
+//! WAL.
 //!
-//! A WAL that lost its tail (a file restored from an old copy, a disk that ignored an fsync) looks
-//! valid, but a member voting with it could elect a leader that lacks committed entries. This file
-//! records a lower bound for the WAL's contents. It is written after the WAL on each new vote and
-//! snapshot, so its fsyncs are rare.
+//! A WAL can lose its newest records if a file is restored from an old copy or a disk ignores an
+//! fsync. Such a WAL still looks valid, but the member could help to elect a leader that lacks
+//! committed entries.
+//!
+//! The copy is always written after the WAL, so a WAL that is behind the copy has lost data. It is
+//! updated only for new votes and snapshots, so it adds few fsyncs.
 
 use std::io;
 use std::sync::Arc;
@@ -14,20 +17,19 @@ use novacron_protocol::encoding::record::{self, RecordError};
 use super::disk::{self, Disk};
 use crate::raft::store::{HardState, LoadedLog};
 
-/// Format version of the hard state backup.
+/// Format version of the file that holds a second copy of the Raft hard state.
 const FORMAT: u16 = 1;
 pub(crate) const NAME: &str = "mark";
 
-/// The hard state backup file of one WAL.
+/// A file with a second copy of the Raft hard state, used to detect a truncated WAL.
 #[derive(Debug)]
 pub(crate) struct HardStateBackup {
     disk: Arc<dyn Disk>,
-    /// The hard state stored in the backup file, or the default until the file is first read or
-    /// written.
+    /// Cached contents of the file. Holds the default value until the first read or write.
     saved: HardState,
 }
 
-/// Why the hard state backup cannot be read.
+/// Error from reading the backup copy of the Raft hard state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HardStateBackupError {
     #[error("cannot read the hard state backup (file `mark`): {0}")]
@@ -59,13 +61,14 @@ impl HardStateBackup {
         Ok(())
     }
 
-    /// Durably records that the WAL holds every entry up to `commit`.
+    /// Raises the commit index in the backup file to `commit`. The WAL must already hold all
+    /// entries up to that index.
     pub(crate) fn save_commit(&mut self, commit: LogIndex) -> io::Result<()> {
         self.save(HardState { commit: commit.max(self.saved.commit), ..self.saved })
     }
 
-    /// Compares the loaded WAL with the hard state backup, and describes any vote or committed
-    /// entries that the WAL has lost.
+    /// Checks the loaded WAL against the backup copy of the Raft hard state. Returns an error
+    /// message if the WAL has lost a vote or committed entries.
     pub(crate) fn missing(&self, loaded: &LoadedLog) -> Option<String> {
         let (saved, found) = (self.saved, loaded.hard_state);
         let last = loaded.entries.last().map_or(loaded.snapshot.meta.index, |entry| entry.index);

@@ -58,7 +58,8 @@ pub(super) struct LogPosition {
 /// header stores this summary, so that earlier segments can be deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct WalSummary {
-    /// Index of the last entry, or of the snapshot if it replaced all entries.
+    /// Index of the last log entry. Right after a snapshot has replaced the whole log, this is the
+    /// snapshot's index.
     pub(super) last: LogIndex,
     pub(super) hard_state: HardState,
     pub(super) snapshot: LogPosition,
@@ -91,7 +92,8 @@ impl SegmentHeader {
         let [l0, l1, rest @ ..] = payload else { return Err(MalformedRecord::Short) };
         let len = usize::from(u16::from_le_bytes([*l0, *l1]));
         let body = rest.get(..len).ok_or(MalformedRecord::Short)?;
-        // The format version is always the first field, because the rest depends on it.
+        // Decode the leading format version first, because a newer format may lay out the other
+        // fields differently.
         let format: u16 = codec::decode_prefix(body, BODY_BYTES_MAX)?;
         if format > FORMAT {
             return Err(MalformedRecord::Newer(format));

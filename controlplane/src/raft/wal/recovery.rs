@@ -92,8 +92,8 @@ impl RecoveredWal {
         let WalTail { segment, last_batch, next_sector, next_batch, torn } = self.end;
         let name = segment_name(segment.sequence);
         let mut file = files.disk.open(&name)?;
-        // Repeat and fsync the last complete WAL write. The previous process may have died before
-        // its fsync succeeded, leaving the data only in the page cache.
+        // Write the WAL's last complete batch again and fsync it. If the previous process died
+        // before its fsync succeeded, that batch may exist only in the page cache.
         let bytes = files.disk.read(&name)?;
         let [from, to] = [last_batch, next_sector].map(|sector| sector as usize * SECTOR_BYTES);
         file.write_at(from as u64, &bytes[from..to])?;

@@ -40,8 +40,7 @@ pub(super) fn read(position: u32, bytes: &[u8]) -> Sector<'_> {
         return Sector::Damaged;
     }
     if u32::from_le_bytes([*c0, *c1, *c2, *c3]) != checksum(position, rest) {
-        // A blank sector also fails the checksum test, because the CRC of zeros is not zero.
-        // Distinguish blank sectors from damaged ones here.
+        // An all-zero sector also fails the checksum, but it is unwritten rather than damaged.
         let is_blank = bytes.iter().all(|byte| *byte == 0);
         return if is_blank { Sector::Blank } else { Sector::Damaged };
     }

@@ -65,7 +65,8 @@ impl SnapshotFiles {
         Ok(StoredSnapshot { meta, state })
     }
 
-    /// Removes snapshots older than `position`. Newer ones may still be being written.
+    /// Removes snapshots older than `position`. Newer snapshots are kept, because another thread
+    /// may be writing one.
     pub(super) fn remove_older(&self, position: LogPosition) {
         let current = file_name(position);
         self.remove(|name| name.ends_with(SUFFIX) && name < current.as_str());

@@ -19,16 +19,16 @@ const PREFIX: &str = "spare-";
 /// Bytes per write when zero-filling a new segment file. Kept small, because a concurrent WAL write
 /// may have to wait for one such write.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum number of obsolete WAL segment files kept for reuse: as many as a write burst fills
-/// between two snapshots.
+/// Maximum number of obsolete WAL segment files kept for reuse. Under heavy writes, the WAL fills
+/// about this many segments between two snapshots.
 const SPARES_MAX: usize = 7;
 
 /// The pool of preallocated segment files of one WAL.
 #[derive(Debug)]
 pub(super) struct SparePool {
     allocator: SpareAllocator,
-    /// Queue of the background thread, or `None` to run jobs inline. Each segment causes only a few
-    /// jobs.
+    /// The background thread and its job queue, or `None` if jobs run on the calling thread. The
+    /// queue needs no size limit, because each WAL segment adds only a few jobs.
     jobs: Option<(Sender<SpareJob>, JoinHandle<()>)>,
 }
 

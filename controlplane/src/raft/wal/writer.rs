@@ -120,8 +120,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Buffers a WAL record that makes an already saved local snapshot the current one. Log entries
-    /// up to `cut` may be removed after the next sync.
+    /// Buffers a WAL record that marks the snapshot at `position` as current. The snapshot file
+    /// must already be saved. Log entries up to `cut` may be removed after the next sync.
     pub(super) fn stage_snapshot(&mut self, position: LogPosition, cut: LogIndex) {
         self.summary.snapshot = position;
         self.push(&WalRecord::SnapshotSaved(position));

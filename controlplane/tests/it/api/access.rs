@@ -21,8 +21,8 @@ fn denials(member: &TestMember) -> Vec<String> {
 #[test]
 fn invalid_credentials_are_rejected_and_audited() {
     let member = TestMember::start();
-    // Split the token at a fixed offset instead of at `_`, because its secret may contain
-    // underscores.
+    // The token has the form `nc_<user id>_<secret>`. Split it at a fixed offset, because the
+    // secret may also contain underscores.
     let (user, secret) = member.admin.split_at("nc_".len() + 32);
     let secret = &secret[1..];
     let forged = URL_SAFE_NO_PAD.encode([0; 32]);

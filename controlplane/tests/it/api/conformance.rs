@@ -39,8 +39,9 @@ struct KindCheck<'a> {
 }
 
 impl KindCheck<'_> {
-    /// Returns whether the resource kind is stored as objects in the cluster state. Volumes are
-    /// not: they exist only in host inventories, have no ETag and need an agent for writes.
+    /// Returns whether resources of this kind are stored as separate objects in the cluster state.
+    /// Volumes are the exception: they are only listed in their host's inventory. They have no
+    /// ETag, and changing them requires an agent.
     fn is_stored(&self) -> bool {
         self.kind.name != "volume"
     }
@@ -54,7 +55,8 @@ impl KindCheck<'_> {
         page.json["items"].as_array().unwrap().clone()
     }
 
-    /// Creates two objects, through the API if the kind can be created from a manifest.
+    /// Creates two resources of the kind under test, except for members and operations. `example`
+    /// is the spec for kinds that need no special setup.
     fn populate(&self, example: &Value) {
         let member = self.member;
         for name in ["one", "two"] {

@@ -260,7 +260,7 @@ impl TestMember {
         manifest
     }
 
-    /// Uploads the blobs of an image whose content derives from `name`.
+    /// Uploads the blobs of a test image. Its kernel is the string `name`, repeated.
     pub(crate) fn upload_image(&self, name: &str) -> ImageId {
         let content = name.repeat(100);
         let (manifest, bytes) = kernel_manifest(content.as_bytes());

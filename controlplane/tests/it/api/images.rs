@@ -114,8 +114,8 @@ fn gc_runs_while_an_image_cannot_be_replicated() {
     let member = TestMember::start();
     let (needed, old) = (member.image("needed").0, Digest::of(b"of a deleted image"));
     member.put_blob(b"of a deleted image").expect(201);
-    // Register an image as stored only on a nonexistent member, so that replicating it always
-    // fails.
+    // Register an image whose only copy is on member 9. That member does not exist, so replicating
+    // the image always fails.
     let image = ImageId(Digest::of(b"lost"));
     member.propose(
         ImageCommand::Import(NewImage {

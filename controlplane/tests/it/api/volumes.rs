@@ -75,8 +75,8 @@ fn volume_requests_are_idempotent() {
     };
     let size = 60 << 30;
     create(size).expect(503);
-    // Simulate a host that created the volume although the request failed, and has no space for a
-    // second volume of that size.
+    // Simulate a lost response: the client got an error, but the host did create the volume. The
+    // host has no space for a second one, so the retry must find the first.
     let admin = member.state().users().next().unwrap().meta.id;
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();

@@ -61,7 +61,8 @@ impl MemberFleet {
     pub(crate) fn add(&mut self, number: u8, replaces: Option<u8>) {
         let old = replaces.map(|old| self.id_of(old).unwrap());
         let request = json!({ "role": "member", "replaces": old });
-        // A retry cannot return the secret again, so create another token if a response is lost.
+        // The API returns a join token's secret only once. If that response is lost, create another
+        // token.
         let (_, token) = eventually("a join token", || {
             self.client.try_call("POST", "/tokens", Some(&request), TIMEOUT).ok()
         });
@@ -146,7 +147,7 @@ impl MemberFleet {
         self.members.get_mut(&number).unwrap().start();
     }
 
-    /// Runs a command of `novacron-controlplane` on a member's data.
+    /// Runs `novacron-controlplane` with `arguments`, using the configuration of member `number`.
     pub(crate) fn run(&self, number: u8, arguments: &[&str]) -> Output {
         self.members[&number].run(arguments)
     }
@@ -155,7 +156,7 @@ impl MemberFleet {
         fs::read_to_string(&self.members[&number].log).unwrap()
     }
 
-    /// Lists the members with a stale read.
+    /// Lists the cluster's members. Uses `consistency=stale`, so the request needs no leader.
     pub(crate) fn members_seen(&self) -> Vec<Value> {
         let list = self.client.call("GET", "/members?consistency=stale", None);
         list["items"].as_array().unwrap().clone()
@@ -402,8 +403,8 @@ pub(crate) struct AckedWrite {
 
 /// Number of client threads, enough to sustain the write rate while some wait for a new leader.
 const WRITERS: u64 = 4;
-/// Autopilot timeout in seconds that the first test write sets; each later write adds one second.
-/// Large enough that autopilot never removes a member.
+/// Base value, in seconds, for the test writes. Write `n` sets the timeout for removing dead
+/// members to this value plus `n`. The value is so large that no member is ever removed.
 const FIRST_SPAN_S: u64 = 10_000_000;
 
 impl WriteLoad {
@@ -445,8 +446,8 @@ impl Drop for WriteLoad {
     }
 }
 
-/// Issues a small write that is identifiable in the event log: each sets a distinct autopilot
-/// timeout.
+/// Sends test write `number`, which sets the timeout for removing dead members. Each write sets a
+/// different value, so that it can be found in the event log.
 fn write(client: &RetryingClient, number: u64, after: u64) -> AckedWrite {
     let policy = json!({ "remove_dead_after_ms": (FIRST_SPAN_S + number) * 1000 });
     let put = client.try_call("PUT", "/cluster/autopilot", Some(&policy), TIMEOUT);

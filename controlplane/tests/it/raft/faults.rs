@@ -200,8 +200,8 @@ async fn snapshot_is_durable_and_self_consistent_when_acknowledged() {
     thread.join().unwrap().unwrap();
 }
 
-/// The previous leader may have committed entries, including membership changes, that the new one
-/// does not know to be committed.
+/// A new leader's commit index may be stale until it commits an entry of its own term. Until then
+/// it could miss committed writes and membership changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_defers_reads_and_membership_changes_until_it_commits() {
     let (id, voter, other) = (MemberId(1), MemberId(2), MemberId(3));
@@ -418,7 +418,8 @@ async fn group_with_stalling_disks() -> (RaftGroup, [Arc<AtomicBool>; 3]) {
     (group, stalls)
 }
 
-/// Writes enough to trigger a snapshot that is ahead of the leader's durable log.
+/// The test writes enough entries to trigger a Raft snapshot. That snapshot covers entries that the
+/// leader has not fsynced yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_stalled_disk_acknowledges_entries_durable_on_followers() {
     let (group, [stalled, ..]) = group_with_stalling_disks().await;
@@ -457,7 +458,7 @@ async fn entry_from_newer_release_stops_driver_with_upgrade_hint() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_newer_than_cluster_version_is_rejected_until_upgrade() {
-    // Version 0 stands for an older release.
+    // Use protocol version 0 to simulate a cluster that runs an older release.
     let old = |command| Envelope { version: Version(0), ..Envelope::system(Timestamp(1), command) };
     let mut state = State::default();
     state.apply(FIRST_INDEX, &old(initialise())).unwrap();

@@ -42,7 +42,7 @@ pub(crate) struct NetworkState {
     pub(crate) handles: BTreeMap<MemberId, RaftHandle>,
     isolated: BTreeSet<MemberId>,
     pub(crate) snapshots: u32,
-    /// Drops snapshots and reports the failure to the sender.
+    /// While set, the network drops Raft snapshots and tells the sender that the transfer failed.
     pub(crate) lose_snapshots: bool,
     /// Minimum time between snapshots, for members started from now on.
     pub(crate) snapshot_pause: Duration,

@@ -30,11 +30,11 @@ pub struct Problem {
     /// Validation errors of individual request fields.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
-    /// For an `events-expired` error: the log index from which to resume reading events, after
-    /// listing the resources again.
+    /// For an `events-expired` error: the log index after which to resume reading events. The
+    /// client has missed events, so it should first fetch the current resources again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<LogIndex>,
-    /// With `blobs-missing`: how many blobs are still to be uploaded.
+    /// For a `blobs-missing` error: the number of blobs that the client must still upload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<u64>,
     /// For a `body-too-large` error: the maximum request body size in bytes.

@@ -1,5 +1,6 @@
-//! Checks on the replicated state: hosts are not overbooked, placements and failovers are feasible,
-//! and accepted operations end.
+//! Invariant checks on the replicated state. No host is allocated more than its capacity. VMs are
+//! placed or failed over only onto hosts that can run them. Every accepted operation eventually
+//! finishes.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,7 @@ pub struct FleetChecks {
 }
 
 impl FleetChecks {
-    /// Records an operation whose start was acknowledged to a client.
+    /// Records that a client was told that `operation` has started.
     pub fn observe_accepted(&mut self, operation: OperationId) {
         self.accepted.insert(operation);
     }
@@ -68,7 +69,8 @@ impl FleetChecks {
         Ok(())
     }
 
-    /// Checks that the only open operations left concern unplaceable VMs or VMs on lost hosts.
+    /// Checks that all operations have finished by the end of the run. An operation may stay open
+    /// only if its VM fits on no host or is on a lost host.
     pub(super) fn check_ended(&self, state: &State) -> Result<(), Violation> {
         if let Some(lost) = self.accepted.iter().find(|id| state.operation(**id).is_none()) {
             let detail = format!("operation {lost} was accepted and is not known");

@@ -7,8 +7,8 @@ use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 use super::{Invariant, Violation};
 use crate::checks::recorder::{EntryFingerprint, LogWrite};
 
-/// Maximum number of log entries by which a newly promoted voter may lag. Covers the lag allowed
-/// for promoting a learner plus the entries appended during the promotion.
+/// Maximum number of log entries by which a newly promoted voter may lag. Some lag is expected: a
+/// learner need not be fully caught up, and the log grows during its promotion.
 const VOTER_BEHIND_MAX: u64 = 300;
 
 #[derive(Debug)]
@@ -28,8 +28,8 @@ struct MemberLog {
     entries: Vec<EntryFingerprint>,
     /// Index of the last applied Raft entry that is durable on this member's disk.
     applied: u64,
-    /// Index of the last Raft entry that the member applied since it started. The entry must be
-    /// durable after the next fsync.
+    /// Index of the last Raft entry that the member's current process has applied. The entry may
+    /// not be on this member's disk yet, but must be after the next fsync.
     ahead: u64,
     hard_state: HardState,
     /// The member's in-memory term, which may be ahead of the disk.
@@ -148,8 +148,9 @@ impl LogChecks {
             return Err(Invariant::CommittedStays.violated(detail));
         };
         log.ahead = index.0;
-        // Count the entry as durable only if the on-disk term is current. Otherwise, queued WAL
-        // writes from older terms may still overwrite the entry before a later write restores it.
+        // Count the entry as durable only if the member's on-disk term equals its in-memory term.
+        // If the terms differ, WAL writes from older terms may still be queued. They could
+        // temporarily overwrite the entry.
         if log.get(index.0) == Some(&fingerprint) && log.hard_state.term == log.term {
             log.applied = log.applied.max(index.0);
         }

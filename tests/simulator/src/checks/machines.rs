@@ -1,5 +1,5 @@
-//! Checks on hosts: a VM runs on one host under one lease, generations never decrease, and no VM
-//! stops without a request.
+//! Invariant checks on hosts. At most one host runs a VM or holds its lease. An agent never returns
+//! to an older version of its desired state. No VM stops without a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,16 +13,17 @@ pub struct HostChecks {
     generations: BTreeMap<usize, Generation>,
     /// The index of the host on which each VM is running.
     running: BTreeMap<VmId, usize>,
-    /// Lease expiry for each protected VM and host.
+    /// Expiry time of each host's lease to run an HA VM, keyed by (VM, host index).
     leases: BTreeMap<(VmId, usize), Duration>,
     may_halt: BTreeSet<VmId>,
 }
 
 impl HostChecks {
-    /// Checks that the generation of an agent's desired set has not decreased.
+    /// Checks that an agent has not returned to an older version of its desired state. `now` is the
+    /// agent's current version.
     ///
     /// # Errors
-    /// If `now` is lower than the generation last seen on the host.
+    /// If `now` is lower than the version last seen on the host.
     pub fn observe_generation(&mut self, machine: usize, now: Generation) -> Result<(), Violation> {
         let before = self.generations.insert(machine, now).unwrap_or_default();
         if before <= now {

@@ -13,7 +13,7 @@ use novacron_protocol::{LogIndex, RequestId, Term};
 /// A write to a member's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogWrite {
-    /// The log was replaced and now starts after this index.
+    /// The whole Raft log was replaced. The new log starts after the given index.
     Reset(LogIndex),
     Entry {
         index: LogIndex,

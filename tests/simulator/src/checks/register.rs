@@ -25,8 +25,8 @@ pub enum RegisterOp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisterResult {
     Done,
-    /// A `Take` found the user name already taken, or a `Free` named a user that does not own the
-    /// name.
+    /// The request was rejected. For `Take`, the user name was already in use. For `Free`, the
+    /// given user did not own the name.
     Rejected,
     Seen(Option<UserId>),
 }
@@ -102,8 +102,9 @@ fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Extends the candidate linearizations with in-flight requests in every valid order, and returns
-/// those in which the request with index `ended` has taken effect.
+/// Updates the candidate linearizations when request `ended` gets its response. That request must
+/// have taken effect by now. Other in-flight requests (`open`) may have preceded it, so every valid
+/// order is tried.
 fn done_by_now(
     candidates: BTreeSet<Linearization>,
     records: &[RequestRecord],
@@ -131,8 +132,8 @@ fn done_by_now(
     after
 }
 
-/// Returns the owner of the user name after the request `record` takes effect, or `None` if the
-/// recorded response is impossible with the current `owner`.
+/// Applies the request `record` to a user name that currently belongs to `owner`, and returns the
+/// new owner. Returns `None` if the result contradicts the response that the client received.
 fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId>> {
     let (next, result) = match record.op {
         RegisterOp::Take(user) if owner.is_none() => (Some(user), RegisterResult::Done),
@@ -143,7 +144,8 @@ fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId
     record.end.is_none_or(|(_, observed)| observed == result).then_some(next)
 }
 
-/// Formats the requests from five seconds before `from` up to `until`.
+/// Formats the requests that were in flight between the times `from - 5 s` and `until`, one per
+/// line.
 fn format_history(records: &[RequestRecord], from: Duration, until: Duration) -> String {
     let from = from.saturating_sub(Duration::from_secs(5));
     let near = |record: &&RequestRecord| {

@@ -25,7 +25,6 @@ pub(super) struct FleetWorkload {
     vms: Vec<VmId>,
     /// The latest operation and its VM.
     last: Option<(VmId, OperationId)>,
-    /// The VM that the pending request creates.
     creating: Option<VmId>,
     deleting: Option<VmId>,
 }
@@ -101,8 +100,8 @@ impl FleetWorkload {
             spec.ha = HaPolicy::Restart;
         }
         if self.created.is_multiple_of(3) {
-            // The simulator treats `OnDrift::Adopt` as a new feature that members of the previous
-            // release cannot decode.
+            // Exercise rolling upgrades: the simulator pretends that members of the previous
+            // release cannot decode `OnDrift::Adopt`.
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };

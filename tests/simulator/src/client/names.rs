@@ -20,7 +20,8 @@ const NAME_ROTATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Default)]
 pub(super) struct NameWorkload {
-    /// The user name in this client's last request and the id of the user that owns it, if known.
+    /// The name and id of the user that this client's last request accessed. `None` if the client
+    /// did not learn the id.
     known: Option<(String, UserId)>,
 }
 

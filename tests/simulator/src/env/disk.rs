@@ -19,7 +19,7 @@ pub enum SurvivingWrites {
     Some,
 }
 
-/// The disk of one member; clones are the same disk.
+/// The simulated disk of one member. Clones of this handle share the same files.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk(Arc<Mutex<Files>>);
 
@@ -79,7 +79,7 @@ impl SimDisk {
         self.lock().changes_left = None;
     }
 
-    /// Simulates a power cut, which discards unsynced writes as `leftover` specifies.
+    /// Simulates a power cut. `leftover` selects which unsynced writes survive.
     pub fn cut_power(&self, leftover: SurvivingWrites, rng: &mut SimRng) {
         let mut files = self.lock();
         let mut survives = || match leftover {

@@ -10,7 +10,7 @@ use crate::env::rng::SimRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// Position in the seed's fault plan.
+    /// Index of this fault in the list of faults generated from the random seed.
     pub number: usize,
     pub at: Duration,
     pub until: Duration,
@@ -31,7 +31,7 @@ pub enum FaultKind {
     Partition(FaultTarget),
     /// Messages from a member to other members are dropped.
     OutboundLoss(FaultTarget),
-    /// Messages to a member from other members are dropped.
+    /// The target member receives no messages from other members, but can still send.
     InboundLoss(FaultTarget),
     Lossy {
         permille: u64,
@@ -43,9 +43,8 @@ pub enum FaultKind {
     Late {
         ms: u64,
     },
-    /// The leader is partitioned just before the run's final period without faults or client
-    /// requests. The new leader must finish the open operations without being prompted by a
-    /// request.
+    /// The leader is partitioned just before the clients stop sending requests at the end of the
+    /// run. This tests that the new leader finishes open operations on its own.
     FinalLeaderPartition,
     /// A member loses power.
     Crash(FaultTarget, SurvivingWrites),
@@ -73,7 +72,8 @@ pub enum FaultKind {
         target: FaultTarget,
         ahead_s: i64,
     },
-    /// A member runs the previous release from the start, and is upgraded when the fault ends.
+    /// A member runs the previous software release from the start of the simulation. It is upgraded
+    /// at the time `Fault::until`.
     OlderRelease(FaultTarget),
     /// A host is partitioned from all members.
     HostPartition {
@@ -210,7 +210,7 @@ fn draw(rng: &mut SimRng, sort: u64, members: usize, hosts: usize) -> FaultKind 
 }
 
 impl FaultKind {
-    /// Whether the fault stops a host from receiving or executing its desired set.
+    /// Whether the fault prevents a host from receiving or applying its desired state.
     fn affects_host(self) -> bool {
         matches!(
             self,

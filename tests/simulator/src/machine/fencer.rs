@@ -1,5 +1,5 @@
-//! The simulated fencer and its lease file. It outlives the agent and kills protected VMs when
-//! their lease expires.
+//! Simulates the fencer, a watchdog process that kills HA VMs when the host's lease runs out. The
+//! fencer and its lease file survive agent restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use novacron_protocol::vm::{DesiredVm, TargetState};
 
 #[derive(Debug, Default)]
 pub(super) struct Fencer {
-    /// Start of the host's lease: the send time of the latest heartbeat that a leader acknowledged
-    /// since the host booted.
+    /// Start of the host's lease, which is the time at which the last acknowledged heartbeat was
+    /// sent. `None` if no heartbeat has been acknowledged since the host booted.
     lease_start: Option<Duration>,
     protected: BTreeMap<VmId, ProtectedVm>,
 }
@@ -21,7 +21,8 @@ pub(super) struct Fencer {
 struct ProtectedVm {
     /// The time at which an already running VM started to need a lease.
     since: Option<Duration>,
-    /// Whether the VM is being removed, possibly after a failover.
+    /// Whether the VM is being removed from this host, for example because it has failed over to
+    /// another.
     is_leaving: bool,
 }
 
@@ -34,7 +35,7 @@ impl Fencer {
         self.lease_start = self.lease_start.max(Some(sent));
     }
 
-    /// Updates the list of VMs that need a lease from the agent's desired set.
+    /// Asks the agent's reconciler which VMs need a lease, and stores that list.
     pub(super) fn update(&mut self, core: &HostReconciler) {
         let protected = |(vm, since): (&DesiredVm, _)| {
             (vm.id, ProtectedVm { since, is_leaving: vm.target == TargetState::Absent })
@@ -48,19 +49,21 @@ impl Fencer {
         self.protected.values_mut().for_each(|vm| vm.since = None);
     }
 
-    /// The lease expiry of each protected VM.
+    /// Returns each VM that needs a lease, with the lease's expiry time. Skips VMs that are being
+    /// removed.
     pub(super) fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
         let held = self.protected.iter().filter(|(_, vm)| !vm.is_leaving);
         held.map(|(id, vm)| (*id, self.end_of(vm)))
     }
 
-    /// VMs that the fencer must kill now.
+    /// Returns the VMs to kill now: those whose lease has at most `KILL_MARGIN` left.
     pub(super) fn overdue(&self, now: Duration) -> impl Iterator<Item = VmId> {
         let is_over = move |vm: &ProtectedVm| now + KILL_MARGIN >= self.end_of(vm);
         self.protected.iter().filter(move |(_, vm)| is_over(vm)).map(|(id, _)| *id)
     }
 
-    /// Whether the agent may stop `vm` without a client request.
+    /// Whether the agent may stop the HA VM `vm` on its own, because its lease is running out or it
+    /// is being removed.
     pub(super) fn may_halt(&self, now: Duration, vm: VmId) -> bool {
         let vm = self.protected.get(&vm);
         vm.is_some_and(|vm| vm.is_leaving || now + FENCE_MARGIN >= self.end_of(vm))

@@ -40,8 +40,8 @@ impl Hypervisor {
         self.boots.get(&vm).copied().unwrap_or(0)
     }
 
-    /// Powers a guest off if its start count still equals `boot`, so that a late shutdown does not
-    /// affect a restarted guest.
+    /// Powers a guest off, unless it has restarted since the shutdown was requested. `boot` is the
+    /// guest's start count at the time of the request.
     pub fn power_off(&mut self, vm: VmId, boot: u64) {
         if self.boot(vm) == boot
             && let Some(state) = self.domains.get_mut(&vm)

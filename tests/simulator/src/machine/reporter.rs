@@ -1,5 +1,6 @@
-//! Mirrors the agent's reporter: sends the inventory and a full report to each new leader or
-//! session, then changes and heartbeats.
+//! Simulates the agent's reporting to the leader. After a leader change or reconnect, the agent
+//! sends the host's inventory and the status of all VMs. From then on it sends changes and
+//! heartbeats.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ pub(super) struct Reporter {
     next_heartbeat: Duration,
 }
 
-/// The leader's term, the session and the report version of the last VM status report that the
-/// agent sent.
+/// Records the agent's last VM status report: its version, and the Raft term and session in which
+/// it was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LastSent {
     term: Term,

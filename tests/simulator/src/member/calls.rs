@@ -110,8 +110,8 @@ impl PendingCalls {
         self.waiting.push(PendingCall::Snapshot { delivery: Box::new(delivery), response });
     }
 
-    /// Polls the pending client requests and snapshot installs, and adds the results of completed
-    /// ones to the output `turn`.
+    /// Polls the pending client requests and Raft snapshot installations. Adds the result of each
+    /// completed one to `turn`.
     pub(super) fn poll(&mut self, now: Duration, handle: &RaftHandle, turn: &mut MemberTurn) {
         if self.waiting.is_empty() {
             return;
@@ -126,7 +126,8 @@ impl PendingCalls {
 }
 
 impl PendingCall {
-    /// Polls the call, and returns it if it is still pending.
+    /// Polls this request. Returns `Some(self)` while it is pending, and `None` once it has
+    /// completed.
     fn poll(
         self,
         now: Duration,

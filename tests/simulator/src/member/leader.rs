@@ -1,4 +1,5 @@
-//! The leader's loop in virtual time. All decisions come from the real controllers.
+//! Simulates the leader's control loop in virtual time. The loop calls the production controllers
+//! for all decisions, such as VM placement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,14 +32,14 @@ pub(super) struct LeaderTerm {
     term: Term,
     fleet: FleetController,
     autopilot: Autopilot,
-    /// The session and generation of the last desired set sent to each host.
+    /// For each host, the last desired state that was sent, as (session id, version).
     sent_sets: BTreeMap<HostId, (u64, Generation)>,
     proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
     /// Time at which the leader stops waiting for its pending Raft proposals and runs the
     /// controllers again.
     proposal_deadline: Duration,
-    /// The pending quorum check that confirms leadership before host leases are renewed, and its
-    /// deadline.
+    /// The pending ReadIndex request and its deadline. The leader uses the request to confirm its
+    /// leadership before it renews host leases.
     confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
     /// Raft log index of the cluster state on which the controllers last ran.
     acted_on: LogIndex,
@@ -195,7 +196,8 @@ impl LeaderTerm {
         self.proposals = proposals.collect();
     }
 
-    /// Sends the desired set to each connected host that lacks the latest one.
+    /// Sends each connected host its desired state, unless the latest version was already sent on
+    /// the current session.
     fn send_desired_sets(
         &mut self,
         state: &State,

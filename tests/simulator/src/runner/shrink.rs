@@ -43,8 +43,8 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // Even the shortest run includes the fault-free periods at its start and end, so add their
-        // length to the time of the failure.
+        // First try a run that ends soon after the failure. Every run starts and ends with a
+        // fault-free period, so allow extra time (`shortest`) for these two periods.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;

@@ -15,7 +15,7 @@ use crate::member::AgentSession;
 
 /// Timeout of a connection attempt.
 const DIAL_MAX: Duration = Duration::from_secs(4);
-/// Poll interval of the real fencer.
+/// Interval between checks for an expired host lease. Matches the real fencing daemon.
 const FENCER_INTERVAL: Duration = Duration::from_millis(200);
 
 impl World {

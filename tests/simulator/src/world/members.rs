@@ -28,8 +28,8 @@ const REACTION: Duration = Duration::from_micros(40);
 /// Restart delay after a process exits, as under systemd.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// Range of member clock rates, in thousandths of the hosts' clock rate. The range is within the
-/// drift that host leases tolerate.
+/// Range of clock speeds for members, where 1,000 is the speed of the hosts' clocks. Host leases
+/// tolerate this much drift.
 const DRIFT: Range<u64> = 991..1_010;
 
 /// Creates all members. The first member's disk holds a newly initialized cluster; the others have
@@ -38,8 +38,8 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
     let tick = Duration::from_millis([20, 50, 100][rng.index(3)]);
     let sizes = LogSizes { segment_sectors: 128 << rng.below(3), batch_bytes: 8 << 10 };
     let (snapshot_every, keep_entries) = (rng.within(20..400), rng.within(0..100));
-    // Vary the duration of the Raft leader's read lease between members, including one longer than
-    // the election timeout of 10 ticks. Reads must stay linearizable regardless.
+    // Give the members different Raft read lease durations. One duration exceeds the election
+    // timeout of 10 ticks. Reads must stay linearizable with every duration.
     let lease_ticks = |node: usize| match case.has_leases && case.seed.is_multiple_of(2) {
         true => [0, 6, 9, 14][(case.seed / 2 + node as u64) as usize % 4],
         false => 0,
@@ -231,9 +231,9 @@ impl World {
         self.finish_background_work(node, incarnation, again, MemberProcess::make_snapshot)
     }
 
-    /// Completes a member's WAL write or snapshot by calling `work`, unless the member has
-    /// restarted in the meantime. If the member is suspended, schedules the event `again` for when
-    /// it resumes.
+    /// Calls `work` to complete a member's WAL write or snapshot. The work is dropped if the member
+    /// has restarted. If the member is suspended, the work is retried on resume, using the event
+    /// passed as `again`.
     fn finish_background_work(
         &mut self,
         node: usize,
@@ -296,8 +296,8 @@ impl World {
         self.members[node].disk.cut_power(leftover, &mut self.rng);
     }
 
-    /// Handles a member process that exited or failed to start. Any cause other than an injected
-    /// disk fault violates `invariant`.
+    /// Handles a member process that exited or failed to start. Reports a violation of `invariant`
+    /// unless an injected disk fault was the cause.
     fn handle_exit(
         &mut self,
         node: usize,

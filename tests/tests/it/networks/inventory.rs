@@ -1,4 +1,5 @@
-//! Host inventory: the agent reports all bridges and pools, and placement checks them.
+//! Tests that a host reports all its bridges and storage pools, and that VM placement takes them
+//! into account.
 
 use std::fs;
 use std::time::Duration;

@@ -13,9 +13,12 @@ use novacron_tests::wait;
 const VM: &str = "tagged";
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Spec of a VM that pings each host through three NICs. Host N's addresses 10.0.12.N and 10.0.13.N
-/// are reachable only in VLANs 12 and 13 of the bridge `trunk` (libvirt network `lan`). 10.0.14.N
-/// is on the host's default bridge, whose name differs per host.
+/// Spec of a VM that pings each host through three NICs.
+///
+/// Host N has three addresses:
+/// - 10.0.12.N in VLAN 12 of the bridge `trunk`
+/// - 10.0.13.N in VLAN 13 of the same bridge, reached through the libvirt network `lan`
+/// - 10.0.14.N on its default bridge, which has a different name on each host
 const SPEC: &str = r#"
 name = "tagged"
 image = "tiny"

@@ -1,8 +1,9 @@
-//! Base RTT filter: the minimum RTT of the last 10 s.
+//! Tracks the base RTT, which is the minimum RTT of the last 10 s.
 //!
-//! The window has ten buckets, so a sample costs one comparison. Its length matches BBR's
-//! `MinRTTFilterLen` (draft-ietf-ccwg-bbr). A longer window mistakes a longer route for a queue; a
-//! shorter one needs more RTT probes, which cost goodput.
+//! The filter keeps one minimum per second, so adding a sample is cheap. The 10 s window matches
+//! BBR's `MinRTTFilterLen` (draft-ietf-ccwg-bbr). A longer window would keep an outdated minimum
+//! after a route change, so the added latency would look like queueing. A shorter window would need
+//! more RTT probes, which cost goodput.
 
 use std::time::Duration;
 
@@ -10,8 +11,7 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct BaseRtt {
     buckets: [Duration; BUCKETS],
-    /// Number of the one-second bucket that receives new RTT samples, which is the time in whole
-    /// seconds.
+    /// Current time in whole seconds. Selects the bucket for new RTT samples.
     current: u64,
     min: Option<Duration>,
     /// Time at which the minimum RTT was last confirmed, either by an RTT probe or by a sample
@@ -36,12 +36,12 @@ impl BaseRtt {
         }
     }
 
-    /// Clears the sample window but keeps the current minimum as a provisional value.
+    /// Discards all RTT samples. The old minimum stays in use until it is next recomputed.
     pub(super) fn forget(&mut self) {
         self.buckets = [NEVER; BUCKETS];
     }
 
-    /// Refreshes the minimum RTT as if it had been sampled at `now`.
+    /// Records the current minimum RTT again at `now`, so that it does not expire.
     pub(super) fn refresh(&mut self, now: Duration) {
         if let Some(min) = self.min {
             self.handle_sample(now, min);

@@ -1,8 +1,9 @@
-//! The competing phase, used while cross traffic keeps the bottleneck queue full.
+//! Congestion control while cross traffic keeps the bottleneck queue full.
 //!
-//! The window follows CUBIC. After a window reduction, the controller probes for cross traffic: for
-//! a few RTTs it sends so little that ACP flows alone would leave no queue. All ACP flows probe
-//! together, because each sees either the loss or the resulting drop in delay.
+//! The window follows CUBIC. After a window reduction, the controller tests whether the cross
+//! traffic is still present. It sends slowly for a few RTTs. If the queue remains, cross traffic
+//! must be filling it. All flows that use this controller run the test together, because each
+//! notices either the packet loss or the drop in delay that follows.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! CUBIC congestion window (RFC 9438), for paths where cross traffic keeps the queue full.
 //!
-//! A delay-based flow would starve on such a path, so ACP behaves like its loss-based competitors.
+//! The congestion controller is normally delay-based and would starve on such a path. It therefore
+//! switches to CUBIC there.
 
 use std::time::Duration;
 

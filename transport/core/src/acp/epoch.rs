@@ -5,9 +5,10 @@ use std::time::Duration;
 /// Accumulates the measurements of one control interval (epoch), the time between two rate
 /// decisions.
 ///
-/// The interval ends when a packet sent after its start is acknowledged. It lasts at least
-/// [`EPOCH_MIN`], and at least [`EPOCH_ENOUGH`] if it has fewer than [`SAMPLES_ENOUGH`] RTT
-/// samples.
+/// The interval ends when all of these conditions hold:
+/// - A packet sent during the interval has been acknowledged.
+/// - [`EPOCH_MIN`] has elapsed.
+/// - There are [`SAMPLES_ENOUGH`] RTT samples, or [`EPOCH_ENOUGH`] has elapsed.
 #[derive(Debug, Clone)]
 pub(super) struct Epoch {
     started: Duration,
@@ -85,8 +86,9 @@ impl Epoch {
         let late =
             if self.samples[1] >= LATE_SAMPLES_MIN { self.rtt_min[1] } else { Duration::MAX };
         let rtt = if late == Duration::MAX { self.rtt_min[0].min(self.rtt_min[1]) } else { late };
-        // A change in reverse-path delay stretches or compresses the ACK arrivals. Subtract the
-        // change, so that the rates reflect when data reached the peer.
+        // If the reverse-path delay changed, the ACKs arrived over a longer or shorter time than
+        // the data did. Subtract the change from the elapsed time, so that it does not distort the
+        // rates.
         let seconds = (elapsed + self.reverse_delay)
             .saturating_sub(reverse_delay)
             .max(elapsed / 2)
@@ -105,8 +107,8 @@ impl Epoch {
 
 /// Minimum length of a control interval. OS scheduling delays would dominate shorter measurements.
 pub(super) const EPOCH_MIN: Duration = Duration::from_millis(10);
-/// Number of RTT samples that the second half of a control interval needs before the first half is
-/// ignored. Fewer samples could all be inflated by delayed ACKs.
+/// The RTT is measured over only the second half of a control interval if that half has at least
+/// this many samples. With fewer, delayed ACKs could have inflated every sample.
 const LATE_SAMPLES_MIN: u32 = 6;
 /// Number of RTT samples that a control interval needs so that their minimum is unlikely to include
 /// OS scheduling delays on either host.

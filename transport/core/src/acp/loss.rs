@@ -15,8 +15,8 @@ pub(super) struct LossFloor {
     baseline_packets: f64,
     delivered: u64,
     lost: u64,
-    /// Number of consecutive loss measurements significantly above the path's baseline loss ratio.
-    /// `excess_least` is the lowest loss ratio among them.
+    /// Number of consecutive measurements in which packet loss was well above the path's usual
+    /// level. `excess_least` is the lowest loss ratio of these measurements.
     excess_run: u32,
     excess_least: f64,
 }
@@ -46,8 +46,9 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
-        // If the loss ratio is too high to be random, treat the baseline as exact (an infinite
-        // sample), so that an uncertain baseline cannot mask congestion.
+        // A baseline loss ratio estimated from few packets normally raises the congestion
+        // threshold. Very high loss is unlikely to be random, so in that case disable this
+        // allowance with an infinite packet count.
         let baseline_packets =
             if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
         let weight = packets / (packets + baseline_packets);
@@ -88,7 +89,8 @@ impl LossFloor {
 
 /// Minimum number of packets per loss measurement, enough to distinguish 5 % loss from 15 %.
 const SAMPLE_PACKETS_MIN: f64 = 100.0;
-/// Upper limit of the baseline loss ratio. The sender backs off on paths that lose more.
+/// Highest loss ratio that can be accepted as normal for a path. Loss well above it counts as
+/// congestion.
 const SHARE_MAX: f64 = 0.2;
 /// Loss ratios above this usually indicate buffer overflow rather than random loss.
 pub(super) const SHARE_RANDOM_MAX: f64 = 0.08;

@@ -1,11 +1,12 @@
-//! Packet pacer: a token bucket in bytes.
+//! Packet pacer: a token bucket in bytes. Data is released in batches large enough for GSO.
 //!
-//! Timers have 1 ms resolution and often fire late, so the bucket accumulates a bounded amount of
-//! missed tokens. Data is released in quanta large enough for GSO.
+//! Timers have 1 ms resolution and often fire late. The pacer then catches up by sending a burst of
+//! limited size.
 //!
-//! The burst limit adapts to the average timer delay. After a single stall, a burst would only add
-//! queueing delay. With recurring stalls, as on a host with busy guests, that queue keeps the
-//! bottleneck busy during the next stall and prevents underestimating the bandwidth.
+//! The limit grows with the average timer delay. If timers are rarely late, a large burst would
+//! only add queueing delay. If they are often late, as on a busy host, the queued burst keeps the
+//! bottleneck busy until the next timer fires. Otherwise the link would idle and its bandwidth
+//! would be underestimated.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ pub(super) struct Pacer {
     /// Bytes that may be sent now. Negative after a probe packet bypassed the pacer.
     tokens: f64,
     filled_at: Duration,
-    /// Minimum timer lateness that the pacer can make up for with a larger burst, even if timers
-    /// have recently been punctual.
+    /// After a late timer, the pacer catches up with a burst. The burst limit is always at least
+    /// this much sending time.
     catch_up_min: Duration,
     /// Longest time by which the pacing timer fired late in this control interval. `late_average`
     /// is the moving average of this value over earlier intervals.
@@ -56,8 +57,8 @@ impl Pacer {
         self.tokens = self.tokens.min(self.burst());
     }
 
-    /// Sets how much timer lateness the pacer can always make up for with a burst: an eighth of the
-    /// base RTT, clamped to 3 to 10 ms.
+    /// Sets the minimum allowance for catching up after a late timer. The allowance is an eighth of
+    /// the base RTT, clamped to between 3 and 10 ms.
     pub(super) fn set_round_trip(&mut self, base: Duration) {
         self.catch_up_min = (base / 8).clamp(CATCH_UP, CATCH_UP_FAR);
     }
@@ -102,13 +103,13 @@ impl Pacer {
             self.waits_for = WaitReason::Timer;
             self.tokens = self.tokens.min(self.quantum());
         }
-        // Allow sending when the token bucket is one byte short, so that timer rounding does not
-        // cause an extra wakeup.
+        // Rounding can leave the token bucket one byte short of a full batch. Send anyway, to avoid
+        // an extra timer wakeup.
         if self.tokens + 1.0 < self.quantum() { 0 } else { self.tokens.ceil() as u64 }
     }
 
-    /// Records that the congestion window is full. Tokens accumulated from now on are discarded, to
-    /// avoid a burst when ACKs reopen the window.
+    /// Records that the congestion window is full. The pacer then saves tokens for at most one
+    /// batch of packets, which avoids a burst when ACKs reopen the window.
     pub(super) fn handle_blocked(&mut self, now: Duration) {
         self.fill(now);
         self.tokens = self.tokens.min(self.quantum());
@@ -157,14 +158,14 @@ const QUANTUM: Duration = Duration::from_millis(1);
 const SPAN_MIN: Duration = Duration::from_micros(1);
 /// Size of one GSO batch.
 const QUANTUM_BYTES_MAX: f64 = 65_536.0;
-/// Timer lateness that the pacer makes up for with a burst on low-RTT paths. Covers busy hosts,
-/// which wake up 2 ms late; larger bursts would build a queue.
+/// On low-RTT paths, the pacer can always catch up after a timer that is this late. Timers on busy
+/// hosts fire about 2 ms late. A higher value would allow bursts that build a queue.
 const CATCH_UP: Duration = Duration::from_millis(3);
-/// Timer lateness that the pacer makes up for with a burst on high-RTT paths, whose buffers can
-/// absorb the larger bursts of an overloaded host.
+/// Like [`CATCH_UP`], for high-RTT paths. The value is higher because their buffers can absorb
+/// larger bursts.
 const CATCH_UP_FAR: Duration = Duration::from_millis(10);
-/// Upper limit on the measured lateness of the pacing timer. It bounds catch-up bursts, and thus
-/// the latency that bulk data adds to `command` traffic.
+/// Longest timer delay that the pacer compensates for with a burst. Larger bursts of bulk data
+/// would delay urgent messages too much.
 const LATE_MAX: Duration = Duration::from_millis(16);
 
 #[cfg(test)]
@@ -199,7 +200,7 @@ mod tests {
         assert_eq!(pacer.budget(MS(500)), 40_000);
     }
 
-    /// Returns the send budget after each of twenty 12 ms pauses.
+    /// Polls a pacer 20 times, 12 ms apart, and returns the bytes that it allows each time.
     fn after_pauses(before: impl Fn(&mut Pacer)) -> Vec<u64> {
         let mut pacer = pacer(10e6);
         let turn = |at: u64| {

@@ -62,9 +62,9 @@ impl Acp {
         }
     }
 
-    /// Returns whether the delivery rate is still growing despite queueing delay. If so, other
-    /// flows caused the queue and are giving up bandwidth, and ending startup now would leave this
-    /// flow a tiny share.
+    /// Returns whether the delivery rate is still growing despite queueing delay. Such growth means
+    /// that this flow is taking bandwidth from other flows. Startup must then continue, or this
+    /// flow would be left with a tiny share.
     fn is_gaining(&self, now: Duration) -> bool {
         let (span, gain) = match self.is_shared(now) {
             true => (self.base(), GAINING_SHARED),
@@ -116,9 +116,11 @@ impl Acp {
         self.phase = AcpPhase::Draining { until: now + base * 4 };
     }
 
-    /// Ends startup on a bottleneck shared with other flows. The queue is not drained, so that its
-    /// delay makes the other flows slow down. The new rate is the bytes in flight divided by the
-    /// RTT, capped because a full buffer may have dropped many of those bytes.
+    /// Ends startup on a bottleneck shared with other flows. The queue is left in place, because
+    /// its delay makes the other flows slow down.
+    ///
+    /// The new rate is the bytes in flight divided by the RTT. Many of those bytes may already be
+    /// lost, so [`JOINING_MAX`] limits the rate.
     fn join_shared_path(&mut self, now: Duration, rtt: Duration) {
         let most = JOINING_MAX * self.meter.rate(now, self.base() / 2);
         self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
@@ -139,20 +141,25 @@ const LATE_ACKS: u32 = 6;
 /// Minimum RTT increase that counts as a lasting queue during startup. OS scheduling on busy hosts
 /// can add nearly this much delay for a whole RTT.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
-/// Window growth per acknowledged byte while there is no queue, which triples the window each RTT.
-/// Overshooting by one RTT queues 0.8 BDP, compared with 0.4 BDP for doubling.
+/// Bytes added to the window per acknowledged byte during startup, while there is no queueing
+/// delay. The window thus triples each RTT. If startup ends one RTT late, it leaves a queue of 0.8
+/// times the bandwidth-delay product. Doubling would leave 0.4 times.
 const GROWTH_FREE: f64 = 2.0;
-/// Factor by which the delivery rate must grow per half RTT for startup to continue despite a
-/// queue. With the window doubling each RTT, the factor is 1.4 on a path with spare capacity, 1.2
-/// while taking bandwidth from other flows, and 1 once this flow alone saturates the path.
+/// Startup continues despite queueing delay while the delivery rate grows by more than this factor
+/// per half RTT.
+///
+/// When the window doubles each RTT, the expected growth is:
+/// - 1.4 if the path has spare capacity
+/// - 1.2 if this flow is taking bandwidth from other flows
+/// - 1.0 if this flow alone saturates the path
 const GAINING: f64 = 1.08;
-/// Factor by which the delivery rate must grow per RTT for startup to continue on a path shared
-/// with other flows. Growth falls to this value when the flow has about half the capacity. A full
-/// RTT is measured because bursty delivery on shared paths would otherwise end startup too early.
+/// On a path shared with other flows, startup continues while the delivery rate grows by more than
+/// this factor per RTT. Startup thus ends at about half the path's capacity. Delivery on shared
+/// paths is bursty, so measuring less than a full RTT would end startup too early.
 const GAINING_SHARED: f64 = 1.25;
-/// Maximum send rate when leaving startup on a path shared with other flows, as a multiple of the
-/// delivery rate over the last half RTT. Slightly above 1.4, the growth in half an RTT of a window
-/// that doubles each RTT.
+/// Limits the send rate at the end of startup on a shared path, as a multiple of the delivery rate
+/// over the last half RTT. The window grows 1.4-fold in half an RTT, and this limit is slightly
+/// higher.
 const JOINING_MAX: f64 = 1.5;
 /// Minimum interval for measuring the delivery rate. ACK aggregation dominates shorter ones.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

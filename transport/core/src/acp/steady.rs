@@ -1,7 +1,8 @@
-//! Steady-state control law: keeps a short queue, claims spare capacity and yields to other flows.
+//! Congestion control after startup. It keeps the bottleneck queue short, uses spare capacity and
+//! yields to other flows.
 //!
-//! When flows have unequal shares, they *rebalance*: each raises its queue target for a few epochs,
-//! which speeds up convergence.
+//! Flows with unequal shares *rebalance*: each raises its target queueing delay for a few control
+//! intervals. The longer queue makes their rates equalize faster.
 
 use std::time::Duration;
 
@@ -27,19 +28,19 @@ pub(super) struct SteadyState {
     /// Earliest time at which packet loss may trigger a new measurement of the base RTT.
     trusted_until: Duration,
     cross_traffic: Option<CrossTraffic>,
-    /// Queueing delays of the last two control intervals. `deviation` estimates jitter as the
-    /// average distance of a delay sample from the mean of the samples before and after it.
+    /// Queueing delays of the last two control intervals, from which the jitter estimate
+    /// `deviation` is updated.
     last_queues: [Option<Duration>; 2],
     deviation: Duration,
     /// Decaying maximum of the rate, in bytes per second.
     peak: f64,
-    /// Number of control intervals for which the target queueing delay stays raised, so that flows
-    /// sharing the bottleneck reach equal rates faster.
+    /// Remaining control intervals with a raised target queueing delay. The raised target helps
+    /// flows on the same bottleneck reach equal rates faster.
     rebalance_epochs: u32,
     was_rebalancing: bool,
-    /// Number of control intervals until high queueing delay may trigger [`Self::start_rebalance`]
-    /// again. `cooldown_low_share` is the same countdown for the other trigger, a rate far below
-    /// its recent peak.
+    /// Control intervals to wait before high queueing delay may trigger [`Self::start_rebalance`]
+    /// again. A large drop in the send rate is also a trigger, with its own wait in
+    /// `cooldown_low_share`.
     cooldown: u32,
     cooldown_low_share: u32,
     /// Time at which the flow last stopped competing with cross traffic, and its CUBIC window in
@@ -50,7 +51,7 @@ pub(super) struct SteadyState {
 /// Evidence of cross traffic: queueing delay stays high although this flow has lowered its rate.
 #[derive(Debug, Clone, Copy)]
 struct CrossTraffic {
-    /// Number of control intervals with high queueing delay minus the number without.
+    /// Counter that rises in control intervals with high queueing delay and falls in the others.
     epochs: u32,
 }
 
@@ -69,21 +70,20 @@ impl SteadyState {
 
     pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
         let Self { competed, peak, .. } = *self;
-        // Packets lost in the previous controller phase are detected only later, so do not let loss
-        // trigger a base RTT measurement for a few RTTs.
+        // For a few RTTs, reported losses may still stem from the previous phase, such as startup.
+        // These losses must not trigger a new base RTT measurement.
         let trusted_until = now + base * LOSS_DETECTION_ROUNDS;
         *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
     }
 
     /// Returns the queueing delay with jitter removed, and the jitter estimate.
     fn filter(&mut self, queue: Duration) -> (Duration, Duration) {
-        // Rate corrections change the queueing delay smoothly and jitter changes it abruptly, so
-        // estimate jitter from how far the middle of three samples is from the mean of the other
-        // two.
+        // Estimate jitter from three consecutive delay samples. Without jitter, the delay changes
+        // smoothly, so the middle sample is near the mean of the other two. Any difference counts
+        // as jitter.
         if let [Some(first), Some(second)] = self.last_queues {
-            // Limit each sample's contribution to the jitter estimate. Otherwise one drop in path
-            // capacity would inflate the estimate, and real queueing delay would be dismissed as
-            // jitter for seconds.
+            // Limit the effect of a single delay spike on the jitter estimate. An inflated estimate
+            // would hide real queueing delay for seconds.
             let residual =
                 second.abs_diff((first + queue) / 2).min(self.deviation * 2 + JITTER_USUAL);
             self.deviation = (self.deviation * 7 + residual) / 8;
@@ -107,8 +107,8 @@ impl SteadyState {
 
     pub(super) fn handle_competed(&mut self, now: Duration, window: f64) {
         self.competed = Some((now, window));
-        // Reset the peak rate. Cross traffic that has now ended pushed the rate below its peak, so
-        // the gap must not be taken for unfair sharing with the remaining flows.
+        // Forget the peak rate. A rate far below the peak normally signals an unfair share. Here
+        // the rate is low only because of cross traffic that has now ended.
         self.peak = 0.0;
         (self.cooldown, self.cooldown_low_share) = (COOLDOWN_EPOCHS, COOLDOWN_EPOCHS_LOW_SHARE);
     }
@@ -126,10 +126,12 @@ impl SteadyState {
 
 /// Returns the target queueing delay for a flow of `rate` bytes per second.
 ///
-/// The target is `2 ms * sqrt(100 Mbit/s / rate)`: 4.5 ms at 20 Mbit/s (seven packets), 0.9 ms at
-/// 500 Mbit/s. On short paths, where a few milliseconds matter, it is `1.2 ms * (100 Mbit/s /
-/// rate)^(1/4)`. On a gigabit LAN, OS scheduling dominates the RTT, and a target below
-/// [`TARGET_LAN`] would leave the hosts idle.
+/// - The usual target is `2 ms * sqrt(100 Mbit/s / rate)`. That is 4.5 ms (seven packets) at 20
+///   Mbit/s, and 0.9 ms at 500 Mbit/s.
+/// - On low-RTT paths, added delay is more noticeable, so the target is `1.2 ms * (100 Mbit/s /
+///   rate)^(1/4)`.
+/// - On a gigabit LAN, the target is [`TARGET_LAN`]. With a lower target, OS scheduling delays
+///   would look like congestion and throttle the sender.
 pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
     let slowness = 12.5e6 / rate.max(1.0);
     if base >= SHORT_RTT {
@@ -143,10 +145,12 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
 
 /// Returns the queueing delay below which the path is considered to have spare capacity.
 ///
-/// The threshold must exceed delay that no queue causes. At high rates, host processing adds up to
-/// 0.7 ms, which is most of the target delay. A high-RTT path can afford such a threshold, because
-/// even the smallest rate increase adds twice as much delay. At low rates, the peer's delayed-ACK
-/// timer affects every packet, so the threshold covers up to two packet intervals.
+/// The threshold allows for two other sources of delay:
+/// - At high rates, host processing adds up to 0.7 ms. To cover this on high-RTT paths, the
+///   threshold grows with the RTT: it is half the delay that the smallest rate increase would add.
+/// - At low rates, the peer delays every ACK. The threshold therefore covers two packet intervals.
+///
+/// The result is clamped to between 25 % and 75 % of `target`.
 fn queue_threshold(target: Duration, round: Duration, packet: Duration) -> Duration {
     round.mul_f64(RISE_MIN / 2.0).max(packet * 2).clamp(target / 4, target * 3 / 4)
 }
@@ -162,7 +166,7 @@ impl Acp {
             AcpPhase::Draining { .. } => {}
             AcpPhase::Steady => self.handle_epoch_steady(now, sample, loss),
             AcpPhase::ProbingRtt { until, .. } => {
-                // End the probe early if the queue has drained, for example after a capacity dip.
+                // End the base RTT measurement early if the bottleneck queue is already empty.
                 let (until, base) = (*until, self.base());
                 let least =
                     queue_threshold(queue_target(self.rate, base), base, self.packet_time());
@@ -185,8 +189,8 @@ impl Acp {
         }
         let (queue, jitter) = self.steady.filter(self.queue);
         let target = self.steady.target(self.rate, self.base());
-        // On a low-RTT path a control interval spans many RTTs, and a rate correction lasts for the
-        // whole interval. Size the correction for whichever is longer.
+        // Spread the rate correction over one RTT or one control interval, whichever is longer. On
+        // a low-RTT path, a correction stays in effect for many RTTs and would otherwise overshoot.
         let round = (self.base() + target).max(sample.elapsed);
         // Treat the flow as application-limited only if it sent well below its allowed rate, not
         // after a brief pause between writes. Even an application-limited flow must react to high
@@ -213,8 +217,9 @@ impl Acp {
             self.steady.start_rebalance();
         }
         if queue >= target {
-            // The path's buffer is deep enough for delay to signal congestion before loss does, so
-            // rate increases need not stay suspended after a loss.
+            // Resume any rate increases that packet loss suspended. The queue has reached its
+            // target, so the buffer is deep enough for delay to reveal congestion before packets
+            // are dropped.
             (self.steady.hold, self.steady.hold_next) = (0, 0);
         }
         if loss == LossLevel::Excess {
@@ -234,9 +239,9 @@ impl Acp {
             if queue >= queue_threshold(target, round, self.packet_time()) {
                 self.steady.idle_run = 0;
                 let gain = if self.steady.rebalance_epochs > 0 { 1.0 } else { FOLLOW_GAIN };
-                // Limit how far one measurement moves the rate estimate: a much higher rate means
-                // that another flow paused, and a much lower rate without high queueing delay is
-                // jitter.
+                // Limit the effect of outliers on the rate estimate. A very high sample means that
+                // another flow paused briefly. A very low sample is caused by jitter, since the
+                // queueing delay is not high.
                 let send_rate =
                     sample.send_rate.clamp(self.rate / FOLLOW_MAX, self.rate * FOLLOW_MAX);
                 self.rate += gain * (send_rate - self.rate);
@@ -246,8 +251,8 @@ impl Acp {
         }
         self.rate = self.rate.max(self.mtu as f64);
         self.steady.handle_rate(self.rate, sample.elapsed);
-        // Probe the base RTT as soon as the temporarily raised delay target returns to normal. The
-        // other ACP flows slow down at the same time, so the bottleneck queue empties.
+        // Measure the base RTT when a period of raised target queueing delay ends. Other flows that
+        // use this controller slow down at the same time, so the bottleneck queue empties.
         let is_over =
             std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
                 && self.steady.rebalance_epochs == 0;
@@ -278,8 +283,8 @@ impl Acp {
             // again.
             let is_recovering = self.rate < RECOVERY_SHARE * self.steady.peak;
             self.rate *= if is_recovering { 2.0 } else { 1.0 + step };
-            // This rate increase may build a queue. Extend the cooldown so that the queue is not
-            // mistaken for unfair sharing with another flow.
+            // A long queue normally signals unfair sharing and triggers `start_rebalance`. Suppress
+            // that trigger for a while, because this rate increase may itself build a queue.
             self.steady.cooldown = self.steady.cooldown.max(COOLDOWN_EPOCHS_AFTER_RISE);
         }
     }
@@ -314,9 +319,11 @@ impl Acp {
         self.steady.hold = self.steady.hold_next;
     }
 
-    /// Re-measures the base RTT after packet loss without apparent queueing delay. The bottleneck
-    /// buffer may just be shallow. It may also have been full since the connection started, in
-    /// which case the base RTT is overestimated and this flow would starve others.
+    /// Re-measures the base RTT when packets are lost although queueing delay seems low.
+    ///
+    /// Either the bottleneck buffer is shallow, or it has been full since the connection started.
+    /// In the second case, the base RTT wrongly includes the queueing delay. This flow would then
+    /// miss the congestion and starve other flows.
     fn verify_base_rtt(&mut self, now: Duration, round: Duration) {
         if now >= self.steady.trusted_until {
             self.steady.trusted_until = now + round * VERIFY_INTERVAL_ROUNDS;
@@ -339,25 +346,24 @@ impl Acp {
 const TRIM_GAIN: f64 = 0.5;
 const FOLLOW_GAIN: f64 = 0.5;
 const FOLLOW_MAX: f64 = 1.05;
-/// Number of control intervals without queueing delay before the send rate starts to increase in
-/// growing steps.
+/// The send rate starts to increase after this many control intervals without queueing delay.
 const RISE_AFTER: u32 = 2;
 const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
-/// Below this fraction of its recent peak rate, a flow assumes that it is recovering from an outage
-/// and doubles its rate at each increase. The value must be low: with 0.4, sharing the path with
-/// seven new flows is mistaken for an outage.
+/// If the send rate is below this fraction of its recent peak, the flow assumes that an outage
+/// occurred. It then recovers by doubling its rate. The value must be low, because competition also
+/// lowers the rate: at 0.4, the arrival of seven other flows looked like an outage.
 const RECOVERY_SHARE: f64 = 0.08;
 /// A flow that sends less than this fraction of its allowed rate is application-limited.
 const APP_LIMITED_SHARE: f64 = 0.9;
 /// Typical delay variation caused by OS scheduling.
 const JITTER_USUAL: Duration = Duration::from_millis(1);
-/// Queueing delay above the target that is always tolerated as noise. OS scheduling on the two
-/// hosts can add this much to every packet for half a control interval.
+/// Queueing delay may exceed its target by this much without counting as high. OS scheduling alone
+/// can delay every packet by this much for half a control interval.
 const QUEUE_NOISE: Duration = Duration::from_millis(2);
-/// Fraction of its recent peak rate at which a flow starts when it switches to CUBIC to compete
-/// with cross traffic. Slightly over half, because CUBIC shrinks an oversized window faster than it
-/// grows an undersized one.
+/// Initial send rate after switching to CUBIC, as a fraction of the recent peak rate. The fair
+/// share against one competing flow is half. The value is slightly higher, because CUBIC slows down
+/// faster than it speeds up.
 const PEAK_SHARE: f64 = 0.6;
 /// Time constant, in seconds, with which the recorded peak send rate decays.
 const PEAK_DECAY_S: f64 = 30.0;
@@ -371,31 +377,31 @@ const COMPETE_AFTER_EPOCHS: u32 = 10;
 /// Number of control intervals with high queueing delay before a flow that recently left CUBIC mode
 /// returns to it.
 const COMPETE_AGAIN_AFTER_EPOCHS: u32 = 6;
-/// Time after leaving CUBIC mode during which a flow returns to it sooner, after only
-/// [`COMPETE_AGAIN_AFTER_EPOCHS`] control intervals of high queueing delay.
+/// For this long after leaving CUBIC mode, a flow uses the lower threshold
+/// [`COMPETE_AGAIN_AFTER_EPOCHS`] for switching back to CUBIC.
 const COMPETE_AGAIN_WINDOW: Duration = Duration::from_secs(10);
 const REBALANCE_EPOCHS: u32 = 12;
 const COOLDOWN_EPOCHS: u32 = 24;
 const COOLDOWN_EPOCHS_AFTER_RISE: u32 = 8;
 const COOLDOWN_EPOCHS_LOW_SHARE: u32 = 100;
-/// While flows converge to fair shares, the target queueing delay is multiplied by `base RTT /
-/// REBALANCE_RTT_UNIT_S`, both in seconds.
+/// A flow temporarily raises its target queueing delay to reach a fair share faster. The target is
+/// then multiplied by the base RTT in seconds divided by this value.
 const REBALANCE_RTT_UNIT_S: f64 = 12.5e-3;
 const REBALANCE_FACTOR_MIN: f64 = 3.0;
-/// Below this base RTT, flows reach fair shares quickly enough without temporarily raising their
-/// target queueing delay.
+/// Minimum base RTT at which flows temporarily raise their target queueing delay to equalize their
+/// rates. At lower RTTs, the rates equalize quickly anyway.
 const REBALANCE_RTT_MIN: Duration = Duration::from_millis(10);
-/// A flow that falls below this fraction of its peak rate temporarily raises its target queueing
-/// delay. Other ACP flows then give up bandwidth, whereas loss-based cross traffic does not and is
-/// thereby detected.
+/// If the send rate falls below this fraction of its peak, the flow temporarily raises its target
+/// queueing delay. The longer queue makes other delay-based flows give up bandwidth. If the
+/// competing flows do not slow down, they must be loss-based.
 const LOW_SHARE: f64 = 0.6;
 /// Interval between probes of the base RTT, chosen so that two probes fall within the 10 s window
 /// of the minimum-RTT filter.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const PROBE_ROUNDS_AFTER_REBALANCE: u32 = 2;
 const PROBE_MARGIN: Duration = Duration::from_millis(1);
-/// Pacing gain while re-measuring the base RTT after packet loss. On a path with a shallow buffer,
-/// these measurements slow the sender for up to two of every fifty RTTs.
+/// Fraction of the normal send rate used while re-measuring the base RTT after packet loss. Even
+/// with frequent loss, these measurements take at most two of every fifty RTTs.
 const VERIFY_GAIN: f64 = 0.2;
 const VERIFY_INTERVAL_ROUNDS: u32 = 50;
 const LOSS_DETECTION_ROUNDS: u32 = 5;

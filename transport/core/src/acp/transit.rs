@@ -1,13 +1,13 @@
 //! Splits queueing delay into its forward-path and reverse-path parts.
 //!
-//! ACKs can queue behind the peer's bulk data. If that delay counted as forward congestion, the two
-//! directions would take turns backing off. Some ACKs therefore carry the peer's timestamp. The
-//! clock offset is unknown, but a packet's one-way delay minus the recent minimum is its queueing
-//! delay.
+//! ACKs can queue behind the peer's bulk data. This raises the RTT, but the sender should not slow
+//! down for it. Some ACKs therefore carry the peer's timestamp, which gives the one-way delay plus
+//! an unknown clock offset. Subtracting the recent minimum cancels the offset and leaves the
+//! forward queueing delay.
 //!
-//! A fast peer clock looks like a growing queue and costs throughput, while a slow one only hides a
-//! little delay. The estimator therefore assumes that the peer's clock runs fast by [`DRIFT`]. The
-//! result never exceeds the measured RTT.
+//! Clocks also drift. A fast peer clock looks like a growing queue and costs throughput. A slow one
+//! only hides a little delay. To be safe, the estimator assumes that the peer's clock runs fast by
+//! [`DRIFT`]. The corrected RTT never exceeds the measured RTT.
 
 use std::time::Duration;
 
@@ -26,9 +26,8 @@ pub(super) struct OneWayDelay {
     reverse_delay_max: Duration,
     /// Minimum reverse-path queueing delay in the current control interval.
     reverse_delay_min: Duration,
-    /// Persistent queueing delay on the reverse path. Each control interval contributes its minimum
-    /// delay, which excludes brief OS scheduling delays; this is the decaying maximum of those
-    /// values.
+    /// Persistent queueing delay on the reverse path: the decaying maximum of `reverse_delay_min`.
+    /// Using each control interval's minimum filters out brief OS scheduling delays.
     queue: Duration,
 }
 
@@ -74,7 +73,7 @@ impl OneWayDelay {
         rtt - self.reverse_delay
     }
 
-    /// Refreshes the minimum one-way delay as if it had been sampled at `now`.
+    /// Records the current minimum one-way delay again at `now`, so that it does not expire.
     pub(super) fn refresh(&mut self, now: Duration) {
         self.forward_min.refresh(now);
     }

@@ -8,8 +8,9 @@
 //! fill  = min(cap, 1.02 * cap - burst / 1 s)
 //! ```
 //!
-//! A 10 ms burst absorbs timer delays. Below 1.2 Mbit/s one packet takes longer than that, so the
-//! fill rate is reduced to compensate: by 8 % at 120 kbit/s, and not at all from 600 kbit/s.
+//! The bucket normally holds 10 ms of data, to absorb timer delays. Below 1.2 Mbit/s, it is
+//! enlarged to hold one packet. Below 600 kbit/s, one packet exceeds the 2 % tolerance, so the fill
+//! rate is reduced, for example by 8 % at 120 kbit/s.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ const PACKET_BYTES: u64 = 1_500;
 /// Smallest usable rate cap, in bytes per second. Lower caps block all traffic, because the token
 /// bucket would hold less than two bytes.
 const FILL_MIN: u64 = 8;
-/// Number of fractional bits in the token bucket's fixed-point times. A unit of 2^-24 ns represents
-/// the transmission time of one byte at 100 Gbit/s to six significant digits.
+/// The token bucket stores times in fixed-point nanoseconds with this many fractional bits. Even at
+/// 100 Gbit/s, the time per byte is then accurate to six digits.
 const FRACTION_BITS: u32 = 24;
 
 /// Token bucket for one rate cap.

@@ -1,24 +1,24 @@
 //! Send deadlines for the messages of one traffic class.
 //!
-//! Streams are ordered, so a message's deadline also applies to all earlier bytes. A deadline is
-//! merged into a later message that is due sooner, which leaves a short queue sorted by both offset
-//! and deadline. Each entry has a latest start time:
+//! Streams are ordered, so a message's deadline also applies to all earlier bytes. If a new message
+//! is due sooner than an earlier one, the earlier message's entry is redundant and is removed. The
+//! entries are thus sorted by both offset and deadline. Each entry has a latest start time:
 //!
 //! ```text
-//! latest start = due - 2 * (bytes up to its end) / bandwidth - 5 ms
+//! latest start = deadline - 2 * (unsent bytes up to the message's end) / bandwidth - 5 ms
 //! ```
 //!
-//! From then on, the class bypasses fair queueing until the entry is sent. Sending only postpones
-//! the latest start, so an entry needs no check before that time.
+//! From that time, the class has priority until the message is sent. Sending data can only move
+//! this time later, so the scheduler need not check the entry earlier.
 
-/// Maximum number of deadlines tracked per traffic class. Further messages share the last tracked
-/// deadline, so they may be sent earlier than necessary.
+/// Maximum number of deadlines tracked per traffic class. When the list is full, a new message
+/// takes the deadline of the last entry. The message may then be sent earlier than necessary.
 const ENTRIES_MAX: usize = 32;
 /// Factor applied to a message's estimated transmission time when planning for its deadline,
 /// because other traffic classes may take half of the link.
 const SAFETY_FACTOR: u64 = 2;
-/// Extra lead time with which a message gets priority before its deadline, in nanoseconds. Allows
-/// for another traffic class's send in progress and for timers that fire late.
+/// Safety margin for meeting a message's deadline, in nanoseconds. It covers late timers and the
+/// wait for another traffic class to finish its turn.
 const MARGIN_NS: u64 = 5_000_000;
 
 /// Send deadlines of the queued messages of one traffic class. A message is identified by its end
@@ -31,7 +31,7 @@ pub(super) struct DeadlineQueue {
     /// Queued bytes below this offset are near a deadline and are sent ahead of the fair queueing
     /// order.
     ahead_to: u64,
-    /// Earliest time at which another queued message needs priority to meet its deadline, in
+    /// Time at which [`Self::check`] must next look for messages near their deadline, in
     /// nanoseconds.
     check_at: u64,
     met: u64,
@@ -98,8 +98,8 @@ impl DeadlineQueue {
         }
     }
 
-    /// Removes the deadlines of messages that end at or before byte offset `sent`, and counts each
-    /// as met or missed.
+    /// Removes the deadlines of fully sent messages and counts each as met or missed. `sent` is the
+    /// offset after the last sent byte.
     pub(super) fn handle_sent(&mut self, now_ns: u64, sent: u64) {
         while self.len > 0 && self.entries[self.head].end <= sent {
             if now_ns <= self.entries[self.head].due_ns {
@@ -112,9 +112,11 @@ impl DeadlineQueue {
         }
     }
 
-    /// Updates the deadlines after queued data was discarded, so that the data now ends at offset
-    /// `end`. The scheduler does not know which bytes were discarded. It assumes the newest,
-    /// because that never gives a remaining byte a later deadline.
+    /// Updates the deadlines after queued data was discarded. The remaining data ends at offset
+    /// `end`.
+    ///
+    /// The scheduler does not know which bytes were discarded, so it assumes that they were the
+    /// newest. A wrong guess can only make deadlines earlier, which is safe.
     pub(super) fn handle_dropped(&mut self, sent: u64, end: u64) {
         while self.len > 0 {
             let before = match self.len {

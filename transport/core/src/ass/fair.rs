@@ -1,16 +1,19 @@
 //! Weighted start-time fair queueing between traffic classes.
 //!
-//! Each class has a tag: its bytes sent divided by its weight. The class with the smallest tag
-//! sends next, and virtual time is the start tag of the last grant. An idle or blocked class
-//! resumes at most one quantum behind virtual time. Without that credit, a capped class would lose
-//! tokens while waiting for its turn. For two backlogged classes,
+//! Each class has a *tag*: its bytes sent divided by its weight. The class with the smallest tag
+//! sends next. Its *quantum* is the number of bytes that it may send in one turn. *Virtual time* is
+//! the highest tag at which a turn has started.
+//!
+//! An idle or blocked class may fall at most one quantum behind virtual time. This small head start
+//! lets a rate-capped class send promptly, before its token bucket overflows.
+//!
+//! For two backlogged classes, over any interval (Goyal, Vin and Cheng, theorem 1):
 //!
 //! ```text
 //! | bytes1 / weight1 - bytes2 / weight2 | <= quantum1 / weight1 + quantum2 / weight2
 //! ```
 //!
-//! over any interval (Goyal, Vin and Cheng, theorem 1). Quanta are proportional to weights, so each
-//! class stays within one round of its fair share.
+//! Quanta are proportional to weights, so each class stays within one round of its fair share.
 
 use novacron_protocol::wire::TrafficClass;
 
@@ -21,8 +24,8 @@ use super::set::ClassSet;
 /// Lower bound on the bytes that fair queueing lets a traffic class send at a time. About one
 /// packet, so that low-weight classes do not send tiny packets.
 const QUANTUM_MIN_BYTES: u64 = 1_400;
-/// Maximum bytes that a traffic class must pay back from its fair share after sending early to meet
-/// deadlines. Without a limit, a burst of such messages would starve the class afterwards.
+/// Bytes sent out of turn to meet deadlines are deducted from the traffic class's later turns, up
+/// to this limit. Without a limit, the class would starve after a burst of deadlines.
 const DEBT_MAX_BYTES: u64 = 64 << 10;
 
 /// Fair queueing state of one connection. Each traffic class has a virtual time tag: its sent bytes
@@ -87,8 +90,8 @@ impl FairQueue {
         self.tags[class as usize] = start + self.cost(class, bytes);
     }
 
-    /// Counts `bytes` that `class` sent early to meet a deadline against its fair share. The class
-    /// has to pay back at most [`DEBT_MAX_BYTES`].
+    /// Records that `class` sent `bytes` out of turn to meet a deadline. The bytes are deducted
+    /// from its later turns, up to [`DEBT_MAX_BYTES`].
     pub(super) fn charge_ahead(&mut self, class: TrafficClass, bytes: u64) {
         let most = self.virtual_time + self.cost(class, DEBT_MAX_BYTES);
         let start = self.start(class);

@@ -1,14 +1,15 @@
-//! Bounded priority, which prevents starvation of lower-priority traffic.
+//! Limits high-priority traffic so that it cannot starve other traffic.
 //!
-//! Priority traffic spends a byte budget while other traffic waits, and each byte of other traffic
-//! refunds several bytes. While other traffic is backlogged,
+//! High-priority traffic has a byte budget, which it uses up while other traffic waits. Each byte
+//! of other traffic that is sent adds `earned_per_byte` to the budget. While other traffic is
+//! backlogged:
 //!
 //! ```text
 //! priority bytes <= bytes_max + earned_per_byte * other bytes
 //! ```
 //!
-//! This bounds the initial wait of other traffic and guarantees it `1 / (earned_per_byte + 1)` of
-//! the link.
+//! Other traffic thus waits behind at most `bytes_max` bytes, and gets at least `1 /
+//! (earned_per_byte + 1)` of the link.
 
 /// Bytes that priority traffic may send before it must yield.
 #[derive(Debug, Clone, Copy)]

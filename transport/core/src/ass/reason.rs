@@ -19,21 +19,21 @@ pub struct Grant {
 pub enum GrantReason {
     /// The `lease` and `command` traffic classes have priority over all others.
     Urgent,
-    /// The `command` traffic class sends because `lease` traffic reached the limit on bytes sent
-    /// ahead of it.
+    /// The higher-priority `lease` traffic class has used up its byte budget, so the `command`
+    /// class gets a turn.
     AfterLeases { run: ByteCount },
-    /// A non-urgent traffic class sends because `lease` and `command` traffic reached the limit on
-    /// bytes sent ahead of other classes.
+    /// The high-priority traffic classes have used up their byte budget, so a lower-priority class
+    /// gets a turn.
     AfterUrgent { run: ByteCount },
-    /// Another traffic class sends because messages near their deadline reached the limit on bytes
-    /// sent ahead of the fair queueing order.
+    /// Messages near their deadline have used up their budget for sending out of turn, so another
+    /// traffic class gets a turn.
     AfterDue { run: ByteCount },
     /// A message would miss its deadline under fair queueing.
     Deadline { slack: Duration },
     /// A message has already missed its deadline.
     Overdue { by: Duration },
-    /// The traffic class is furthest behind its fair share. `weight` is its own weight, and `of` is
-    /// the total weight of the classes that are ready to send.
+    /// Fair queueing selected the traffic class. Its share is `weight / of`, where `of` is the
+    /// total weight of the classes that are ready to send.
     Share { weight: u32, of: u32 },
     /// No other traffic class is ready to send.
     Alone,
@@ -46,8 +46,8 @@ pub enum HoldReason {
     Idle,
     /// The peer's flow control blocks the traffic class.
     FlowControl,
-    /// The traffic class reached its rate cap and may send again at `until`, which is `None` if the
-    /// cap blocks all traffic.
+    /// The traffic class reached its rate cap. `until` is the time when sending may resume, or
+    /// `None` if the cap allows no traffic at all.
     Cap { until: Option<Duration> },
     /// The connection reached the combined rate cap of all traffic classes.
     SiteCap { until: Option<Duration> },

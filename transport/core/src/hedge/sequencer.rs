@@ -1,15 +1,16 @@
-//! Merges a stream and its hedged copies into one ordered sequence without duplicates.
+//! Delivers each message once and in order, although it may arrive both on a stream and as a
+//! datagram.
 //!
-//! The stream delivers every message in order. Copies may arrive earlier, out of order, repeatedly
-//! or never, and the first arrival wins. Out-of-order copies wait in a bounded window. Copies
-//! beyond it are dropped, because the stream will deliver them.
+//! The stream carries every message in order. Datagram copies may be early, reordered, repeated or
+//! lost. The version that arrives first is used. Out-of-order copies wait in a bounded buffer.
+//! Copies that do not fit are dropped, because the stream will deliver the same messages.
 
 use std::collections::VecDeque;
 
 use super::COPY_BYTES_MAX;
 
-/// Size of the reorder window for hedged copies, in messages of up to 1 KiB each (256 KiB in
-/// total). This is four times the 64 copies that a sender can queue.
+/// Capacity of the reorder buffer in messages, four times the 64 duplicates that a sender can
+/// queue. At 1 KiB per message, the buffer holds at most 256 KiB.
 pub(super) const WINDOW: usize = 256;
 /// Sequence numbers this far ahead are invalid: flow control does not allow that many messages in
 /// flight.
@@ -26,7 +27,7 @@ pub struct Sequencer<M> {
     early: VecDeque<Option<M>>,
 }
 
-/// Protocol violation in a hedged copy. The session must be closed.
+/// Error for an invalid message duplicate received in a datagram. The session must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
     #[error("hedged message has sequence number {seq}, too far ahead of the expected {next}")]
@@ -57,10 +58,11 @@ impl<M> Sequencer<M> {
         ReadyMessages { sequencer: self }
     }
 
-    /// Adds a copy received in a datagram. Drain the returned iterator before the next push.
+    /// Adds a message duplicate that arrived in a datagram. Drain the returned iterator before
+    /// adding another message.
     ///
     /// # Errors
-    /// [`SequenceError`] if the copy is too large or `seq` is too far ahead.
+    /// [`SequenceError`] if the message is too large or `seq` is too far ahead.
     pub fn push_copy(&mut self, seq: u64, message: M) -> Result<ReadyMessages<'_, M>, SequenceError>
     where
         M: AsRef<[u8]>,
@@ -164,7 +166,6 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the sequencer with a model that rescans a list of arrived messages.
         #[test]
         fn messages_are_delivered_once_in_order_without_delay(
             copies in proptest::collection::vec((0_u64..200, 0_u64..200), 0..600),
@@ -173,8 +174,7 @@ mod tests {
             let mut arrived = [false; 200];
             let mut delivered = Vec::new();
             for step in 0..200 {
-                // Deliver a random selection of hedged copies before the next message arrives on
-                // the stream.
+                // Before each stream message, let some random messages arrive as datagrams.
                 for (_, seq) in copies.iter().filter(|(at, _)| *at == step) {
                     arrived[*seq as usize] = true;
                     delivered.extend(sequencer.push_copy(*seq, text(*seq)).unwrap());

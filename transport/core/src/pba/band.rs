@@ -21,8 +21,8 @@ const RATE: f32 = 0.1;
 /// Initial half-width of the prediction interval, as a multiple of the median forecast error. The
 /// value ln 5 / ln 2 covers 80 % of Laplace-distributed errors.
 const WIDTH_INITIAL: f32 = 2.32;
-/// Minimum half-width of the prediction interval, as a multiple of the median forecast error. A
-/// narrower interval would take minutes to widen again.
+/// Minimum half-width of the prediction interval, as a multiple of the median forecast error. The
+/// width grows by only about 10 % per step, so recovering from a smaller value would take minutes.
 const WIDTH_MIN: f32 = 0.02;
 const WIDTH_MAX: f32 = 1e4;
 

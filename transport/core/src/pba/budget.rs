@@ -1,8 +1,10 @@
 //! Converts a bandwidth prediction into byte budgets per traffic class.
 //!
-//! The *expected* budget uses the median prediction. The *assured* budget uses its lower bound and
-//! suits estimates such as migration time. Urgent classes are served first; the rest is divided by
-//! weighted max-min fairness (Bertsekas and Gallager, "Data Networks", section 6.5.2).
+//! The *expected* budget uses the median predicted bandwidth. The *assured* budget uses the low end
+//! of the prediction interval, for cautious estimates such as a migration's duration.
+//!
+//! Urgent classes are served first. The other classes divide the remaining bytes by weighted
+//! max-min fairness (Bertsekas and Gallager, "Data Networks", section 6.5.2).
 //!
 //! Budgets are for planning and reporting. The scheduler does not enforce them.
 

@@ -6,15 +6,18 @@
 use novacron_protocol::Bitrate;
 use novacron_protocol::limits::CAP_MIN;
 
-/// An idle session keeps 1/64 of the cap so that its next message is not delayed.
+/// An idle session is still allocated 1/64 of the host's bandwidth cap, so that its next message is
+/// not delayed.
 const IDLE_PART: u64 = 64;
 
-/// Returns each session's share of `cap`, given its recent rate in `usage`.
+/// Divides the bandwidth `cap` between sessions. `usage` holds each session's recent rate.
 ///
-/// Shares are max-min fair (Bertsekas and Gallager, "Data Networks", section 6.5.2) with a demand
-/// of 125 % of usage, so throttled sessions grow and idle ones shrink. Unclaimed bandwidth is split
-/// evenly. The shares sum to `cap`, except that each is at least [`CAP_MIN`] so that leases can be
-/// renewed.
+/// Each session asks for 125 % of its recent rate, so that a throttled session's share can grow.
+/// These demands are met by max-min fairness (Bertsekas and Gallager, "Data Networks", section
+/// 6.5.2). Leftover bandwidth is split evenly.
+///
+/// Every session gets at least [`CAP_MIN`], so that the host can always renew its lease. This
+/// minimum can push the total above `cap`.
 pub fn divide(cap: Bitrate, usage: &[Bitrate]) -> Vec<Bitrate> {
     let idle = cap.0 / IDLE_PART;
     let wanted: Vec<u64> =

@@ -14,8 +14,8 @@ const WINDOW: usize = 60;
 /// One bandwidth forecast from each forecaster, in Mbit/s.
 pub(super) type Forecasts = [f32; EXPERTS];
 
-/// Initial error score (0 to 1) of each forecaster for predictions 1 s and 5 s ahead. Measured on
-/// the half of the bandwidth traces in `bench` that is reserved for tuning.
+/// Initial error score (0 to 1) of each forecaster, for predictions 1 s and 5 s ahead. The scores
+/// were measured on a training set: half of the bandwidth traces in `bench`.
 pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
     [0.616, 0.62, 0.619, 0.629, 0.65, 0.694, 0.641, 0.673, 0.698, 0.764, 0.686, 0.736, 0.69, 0.622],
     [
@@ -105,8 +105,8 @@ impl Experts {
         self.len = (self.len + 1).min(WINDOW as u8);
     }
 
-    /// Returns each forecaster's bandwidth forecast in Mbit/s. `spread_mbps` is the kernel
-    /// half-width for the forecasters that estimate the most frequent rate.
+    /// Returns each forecaster's bandwidth forecast in Mbit/s. Some forecasters look for the
+    /// densest cluster of samples; `spread_mbps` is the radius of such a cluster.
     pub(super) fn forecasts(&self, spread_mbps: f32) -> Forecasts {
         let last = self.recent(1)[0];
         let [mean_8, mean_6, mean_4, mean_2] = self.means;

@@ -1,8 +1,9 @@
-//! Combines the experts' forecasts for one horizon into the most likely value.
+//! Combines the results of several bandwidth forecasters ("experts") into one forecast.
 //!
-//! An expert's loss is its error relative to the path's typical error, clipped at 1. Weights fall
-//! exponentially with discounted loss (Vovk 1990; Littlestone and Warmuth, "The weighted majority
-//! algorithm", 1994; Herbster and Warmuth, "Tracking the best expert", 1998):
+//! Every second, each forecaster `k` gets an error score from 0 to 1. `loss_k` sums these scores,
+//! with older ones counting less. A higher sum gives the forecaster an exponentially lower weight
+//! (Vovk 1990; Littlestone and Warmuth, "The weighted majority algorithm", 1994; Herbster and
+//! Warmuth, "Tracking the best expert", 1998):
 //!
 //! ```text
 //! loss_k    = D * loss_k + min(|forecast_k - actual| / (W * typical), 1)     every second
@@ -10,22 +11,25 @@
 //! bandwidth = mode of the weighted forecasts, with kernel width K * typical
 //! ```
 //!
-//! The mode is used because the goal is a low *median* error. When the experts form two clusters,
-//! their mean is an unlikely value.
+//! `typical` is the median forecast error, `prior_k` is the initial score, and the capital letters
+//! are the constants below.
+//!
+//! The mode gives a lower median error than the mean. If the forecasts form two clusters, their
+//! mean lies in between, where the bandwidth is unlikely to be.
 
 use super::experts::{EXPERTS, Forecasts, kernel};
 
 /// Factor `D` applied to each forecaster's accumulated error every second, which gives old errors a
 /// half-life of about six minutes.
 const DISCOUNT: f32 = 0.998;
-/// Learning rate `ETA` of the forecaster weights: a mean error score that is higher by 0.1 divides
-/// a forecaster's weight by 20.
+/// How strongly errors reduce a forecaster's weight (`ETA` in the module's formula). Adding 0.1 to
+/// the mean error score divides the weight by 20.
 const LEARNING_RATE: f32 = 30.0;
-/// Forecast error `W` at which a forecaster gets the worst error score of 1, as a multiple of the
-/// median forecast error.
+/// A forecast gets the worst error score if it is off by at least this many times the median error
+/// (`W` in the module's formula).
 const LOSS_WIDTH: f32 = 1.6;
-/// Weight `N` of each forecaster's built-in initial error score, as an equivalent number of seconds
-/// of measurements.
+/// A forecaster's initial error score counts as much as this many seconds of measurements (`N` in
+/// the module's formula).
 const PRIOR_SECONDS: f32 = 30.0;
 /// Half-width `K` of the kernel that finds the densest cluster of forecasts, as a multiple of the
 /// median forecast error.
@@ -138,9 +142,9 @@ impl ExpertMixture {
         weights
     }
 
-    /// Returns the lower limit of the median forecast error, in Mbit/s. The limit is 0.5 % of the
-    /// peak rate, from which the estimate can grow back within two minutes, and at least 1 bit/s to
-    /// avoid division by zero.
+    /// Returns the lower limit for `typical_error` in Mbit/s, which is 0.5 % of the peak rate. From
+    /// there, `typical_error` can return to a normal value within two minutes. The limit is at
+    /// least 1 bit/s, to avoid division by zero.
     fn floor(&self) -> f32 {
         (self.peak / 200.0).max(1e-6)
     }

@@ -25,8 +25,8 @@ pub enum PredictionBasis {
     Unknown,
     /// The prediction is the long-term typical bandwidth, because there is no recent measurement.
     Typical,
-    /// The prediction blends the long-term typical bandwidth with the last measurement, which will
-    /// be `age` old at the predicted time.
+    /// The prediction blends the last measurement with the long-term typical bandwidth. `age` is
+    /// the time from that measurement to the predicted moment.
     Aging { age: Duration },
     /// The prediction is based on recent bandwidth measurements of the path.
     Measured(ForecastMethod),

@@ -23,8 +23,8 @@ const DAYS: usize = 7;
 /// Minimum interval between samples added to the bandwidth profile. Closer samples are correlated,
 /// and the limit keeps the sample count independent of how many hosts report.
 const SAMPLE_INTERVAL: Millis = Millis(10_000);
-/// Number of samples (ten minutes' worth) required for an hour of the week. With fewer, that hour's
-/// typical bandwidth is averaged with other days or hours.
+/// Number of samples (ten minutes' worth) that makes an hourly slot of the bandwidth profile
+/// reliable. A slot with fewer samples is averaged with other slots.
 const SAMPLES_TRUSTED: u32 = 60;
 
 /// Bandwidth distribution of one site per hour of the week.
@@ -183,7 +183,8 @@ mod tests {
         assert!(size_of::<BandwidthProfile>() <= SITE_BYTES_MAX);
         let read = BandwidthProfile::decode(&bytes).unwrap();
         assert_eq!(read.week, site.week);
-        // The snapshot detects accidental changes to the on-disk format.
+        // Compare the encoded bytes with a stored copy, to detect accidental changes to the on-disk
+        // format.
         let empty = BandwidthProfile::new(UtcOffset::from_minutes(90).unwrap()).encode();
         let hex: String = empty.iter().take(24).map(|byte| format!("{byte:02x}")).collect();
         insta::assert_snapshot!(format!("{} bytes: {hex}..", empty.len()));

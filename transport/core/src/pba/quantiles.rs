@@ -19,9 +19,8 @@ pub(super) struct RateQuantiles {
 }
 
 const QUANTILES: [f32; 3] = [0.1, 0.5, 0.9];
-/// Initial step size of a quantile update, on a logarithmic scale. It is twice the optimum for
-/// rates that vary by a factor of e, so that the estimate recovers quickly if the first sample is
-/// an outlier.
+/// Initial step size for updating a quantile of `ln(rate)`. A step of 1 would be optimal for rates
+/// that vary by a factor of e. The larger step recovers faster if the first sample is an outlier.
 const STEP_FIRST: f32 = 2.0;
 /// Minimum step size of a quantile update, 0.5 % of the rate. At this size, the estimate follows a
 /// lasting 50 % rate change within 300 samples.
@@ -43,8 +42,8 @@ impl RateQuantiles {
         let step = (STEP_FIRST / self.samples as f32).max(STEP_MIN);
         for (at, quantile) in self.quantiles.iter_mut().zip(QUANTILES) {
             let pull = if value > *at { quantile } else { quantile - 1.0 };
-            // Do not move the quantile estimate beyond the sample, or the estimate would oscillate
-            // around a constant rate.
+            // Stop at the sample's value if the step would overshoot it. Otherwise the estimate
+            // would oscillate even when the rate is constant.
             let moved = *at + step * pull;
             *at = if (value > *at) == (value > moved) { moved } else { value };
         }

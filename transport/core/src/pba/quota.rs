@@ -86,7 +86,7 @@ impl QuotaMeter {
 
 impl PeriodUsage {
     fn add(&mut self, start: Timestamp, bytes: ByteCount) {
-        // If the clock steps back, keep counting in the later day or month. Resetting the counter
+        // Reset the counter only when a later day or month starts. If the clock steps back, a reset
         // could let traffic exceed the quota and incur charges.
         if start > self.start {
             *self = Self { start, used: ByteCount::ZERO };

@@ -7,8 +7,8 @@ use novacron_protocol::Bitrate;
 use super::LimitedBy;
 use super::mixture::MBPS_MAX;
 
-/// Minimum time over which rate samples are aggregated. It is just under a second, so that a
-/// once-per-second sample that arrives slightly early still completes the interval.
+/// Minimum time over which rate samples are aggregated. It is just under a second to tolerate timer
+/// jitter in callers that sample once per second.
 const SECOND_MIN: Duration = Duration::from_millis(900);
 
 /// Aggregate of one second of rate samples.

@@ -18,7 +18,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns element `at` of a deterministic noise sequence in `-1.0..1.0`.
 fn noise(at: u64) -> f64 {
-    // SplitMix64 adds this constant to its state before each output, which allows random access.
+    // SplitMix64 adds this constant to its state before each output. Seeding with a multiple of it
+    // therefore jumps directly to element `at`.
     const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
     let mut rng = SplitMix64::seed_from_u64(at.wrapping_sub(1).wrapping_mul(STEP));
     (rng.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0
@@ -126,8 +127,11 @@ fn predictor_fits_memory_limit() {
     assert!(size_of::<Pba>() <= PATH_BYTES_MAX, "{}", size_of::<Pba>());
 }
 
-/// Returns the interval's miss rate, the median prediction error, and the median error of a
-/// last-sample baseline on a random-walk link with dips.
+/// Runs the predictor on a link whose bandwidth is a random walk with dips. Returns:
+///
+/// 1. The fraction of actual rates outside the predicted range.
+/// 2. The median prediction error.
+/// 3. The median error of a baseline that predicts the last sample.
 fn evaluate(ahead: u64, seconds: u64) -> (f64, f64, f64) {
     let mut path = Pba::new();
     let mut level = 100.0;

@@ -10,8 +10,8 @@ use crate::rope::Rope;
 pub enum Chunking {
     /// Fixed chunks of this many bytes, for disks, where data does not shift.
     Fixed(u32),
-    /// Content-defined chunks (FastCDC) of a quarter to four times this average size, for files in
-    /// which data shifts.
+    /// Content-defined chunks (FastCDC) of this average size in bytes. Sizes range from a quarter
+    /// to four times the average. Suits files in which insertions move later data.
     Content(u32),
 }
 
@@ -95,8 +95,8 @@ impl Chunker {
         let is_last = finished == EndOfInput::Yes && self.pending.is_empty();
         let cuts: Vec<usize> =
             FastCDC::new(&view, len / 4, len, len * 4).map(|chunk| chunk.length).collect();
-        // The last chunk ends at the buffer's edge, not at a content boundary, so rescan it next
-        // time.
+        // Unless the input has ended, the last chunk may be cut short by the end of the buffer.
+        // Keep its bytes for the next scan.
         let complete = if is_last { cuts.len() } else { cuts.len() - 1 };
         self.ready = cuts[..complete].iter().map(|len| view.split_to(*len)).collect();
         self.ready.reverse();

@@ -20,8 +20,8 @@ use crate::limits::DEDUP_FRAME_BYTES_MAX;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 12;
 pub(super) const ITEM_HEADER_BYTES: usize = 12;
-/// Decoded size in bytes at which a deduplication frame is closed. The last write may take the
-/// frame to nearly twice this size.
+/// A new deduplication frame starts once the current frame holds this many decoded bytes. One write
+/// can add as many bytes again, so this is half the maximum frame size.
 const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 
 /// Deduplicates the pages of one migration stream.
@@ -29,8 +29,8 @@ const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 pub struct Deduplicator {
     known: Arc<ChunkIndex>,
     pages: PageFinder,
-    /// Byte offset in the destination's page cache at which the next page is looked up first. It
-    /// assumes that pages are cached in stream order.
+    /// Predicted byte offset of the next page in the destination's page cache. Lookups try this
+    /// offset first, because pages tend to be cached in stream order.
     expected: u64,
 }
 
@@ -80,8 +80,8 @@ struct FrameWriter {
     frame: Option<OpenFrame>,
 }
 
-/// Output offsets and counters of the deduplication frame being written and of its last item
-/// (literal bytes followed by page references).
+/// State of the deduplication frame being written, including its last item. An item consists of
+/// literal bytes followed by references to cached pages.
 #[derive(Debug, Default)]
 struct OpenFrame {
     at: usize,

@@ -36,8 +36,8 @@ struct DecodedFrame {
     cached: Vec<Range<usize>>,
 }
 
-/// Maximum encoded size of a deduplication frame. Encoding adds at most one item header to the
-/// content size, because every other item header replaces at least one 4 KiB page.
+/// Maximum encoded size of a deduplication frame. Only the frame's first item header adds to the
+/// content size. Each later header follows a page reference, which saves at least 4 KiB.
 const ENCODED_BYTES_MAX: usize = DEDUP_FRAME_BYTES_MAX + ITEM_HEADER_BYTES;
 
 impl<B: DeltaBase> DedupDecoder<B> {
@@ -52,12 +52,12 @@ impl<B: DeltaBase> DedupDecoder<B> {
         self.input.push(bytes);
     }
 
-    /// Returns the next frame's content, or `None` if more input is needed. Blocks while reading
-    /// the base.
+    /// Returns the next frame's content, or `None` if more input is needed. Reading cached pages
+    /// may block the thread.
     ///
     /// # Errors
-    /// [`DeltaError`] if the frame is invalid or the base cannot be read. The decoder is unusable
-    /// afterwards.
+    /// [`DeltaError`] if the frame is invalid or a cached page cannot be read. The decoder is
+    /// unusable afterwards.
     pub fn poll(&mut self) -> Result<Option<Vec<u8>>, DeltaError> {
         let header = match self.header {
             Some(header) => header,

@@ -34,12 +34,12 @@ impl ChunkIndex {
         Self { hasher: signature.hasher(), signature, by_hash, extension: Mutex::default() }
     }
 
-    /// Registers pages that the receiver appended to its cache, hashed with
-    /// [`BaseSignature::hasher`].
+    /// Registers pages that the receiver appended to its cache. The hashes must come from
+    /// [`BaseSignature::hasher`]. Pages beyond `EXTENSION_PAGES_MAX` are ignored.
     ///
-    /// Pages beyond `EXTENSION_PAGES_MAX` are ignored. All pages are ignored if the signature is
-    /// empty: an empty signature may replace an unreadable one, in which case the cache size, and
-    /// thus the offset of new pages, is unknown.
+    /// Has no effect if the receiver's initial hash list (the signature) is empty. A signature of
+    /// an unknown version also decodes as empty. The cache size is then unknown, so the offsets of
+    /// appended pages cannot be computed.
     pub fn extend(&self, hashes: impl IntoIterator<Item = u64>) {
         let mut extension = self.extension();
         for hash in hashes {

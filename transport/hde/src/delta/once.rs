@@ -39,11 +39,11 @@ pub fn encode_once(signature: BaseSignature, content: &Bytes, bytes_per_s: f64) 
     stream.into()
 }
 
-/// Decodes a complete delta stream against `base`.
+/// Decodes a complete delta stream. `base` is the existing data that the stream references.
 ///
 /// # Errors
-/// [`DeltaError`] if the stream is malformed, the base cannot be read, or the content exceeds `max`
-/// bytes or does not match `expected`.
+/// [`DeltaError`] if the stream is malformed or `base` cannot be read. Also if the content exceeds
+/// `max` bytes or its digest is not `expected`.
 pub fn decode_once(
     stream: Bytes,
     base: impl DeltaBase,

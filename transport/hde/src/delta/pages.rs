@@ -80,8 +80,8 @@ impl PageFinder {
     /// Emits the buffered bytes as non-page data.
     pub fn flush(&mut self, mut emit: impl FnMut(StreamSegment<'_>)) {
         let buffered = std::mem::take(&mut self.buffered);
-        // Subtract the flushed bytes from the remaining payload length, so that later page
-        // boundaries are still found.
+        // The parser derives page boundaries from the remaining payload length, so subtract the
+        // flushed bytes from that length.
         self.announced = self.announced.saturating_sub(buffered.len() as u64);
         if !buffered.is_empty() {
             emit(StreamSegment::Other(&buffered));
@@ -166,8 +166,9 @@ fn header(bytes: &[u8]) -> Option<(usize, u64)> {
         &MULTIFD => {
             let number = |at| Some(u64::from(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?)));
             let (slots, count) = (number(12)?, number(16)?);
-            // Count the rest of the multifd header as payload. It is shorter than a page, so
-            // `parse` emits it as non-page data before the whole pages.
+            // Include the unparsed rest of the multifd header in the payload length. `parse` treats
+            // the first `length % PAGE_BYTES` bytes of a payload as non-page data, which are
+            // exactly these header bytes.
             let announced = MULTIFD_REST_BYTES + 8 * slots + count * PAGE_BYTES as u64;
             // Reject the multifd handshake, which starts with the same magic.
             (count <= slots && slots <= MULTIFD_SLOTS_MAX)

@@ -23,9 +23,12 @@ pub trait DeltaBase {
     /// Any I/O error of the underlying storage.
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()>;
 
-    /// Receives verified pages that a [`DedupDecoder`](super::DedupDecoder) got in full from the
-    /// sender. An implementation may append the pages and report their hashes to the sender's
-    /// [`ChunkIndex::extend`](super::ChunkIndex::extend), so that they are not sent again.
+    /// Called by a [`DedupDecoder`](super::DedupDecoder) with verified pages that were transmitted
+    /// rather than read from the cache.
+    ///
+    /// An implementation may append these pages to the cache. Reporting their hashes to the
+    /// sender's [`ChunkIndex::extend`](super::ChunkIndex::extend) then prevents them from being
+    /// sent again.
     fn offer(&self, _pages: &[u8]) {}
 }
 
@@ -49,8 +52,7 @@ pub struct DeltaReceiver<B> {
     base: B,
     hasher: blake3::Hasher,
     expected: Digest,
-    /// Remainder of a large repeated-byte run or copy instruction, to be returned by later `poll`
-    /// calls.
+    /// The rest of a [`DecodedPiece`] that was too large to return from one `poll` call.
     remainder: Option<DecodedPiece>,
 }
 

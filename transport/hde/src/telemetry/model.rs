@@ -1,8 +1,13 @@
-//! Adaptive model for delta-coding one telemetry column.
+//! Adaptive probability model for the changes (deltas) of one telemetry metric.
 //!
-//! A delta is zigzag-encoded. Its bit length is coded with a binary tree of probabilities, its
-//! second-highest bit adaptively, and the lower bits raw. The context is the length of the value's
-//! previous delta, because idle values tend to stay idle.
+//! A delta is zigzag-encoded and then range coded in three parts:
+//!
+//! 1. Its bit length, with a binary tree of learned probabilities.
+//! 2. Its second-highest bit, with a learned probability.
+//! 3. Its lower bits, uncompressed.
+//!
+//! The bit length of the previous delta selects the tree, because an idle metric tends to stay
+//! idle.
 
 use super::range::{BitCoder, BitModel};
 
@@ -52,8 +57,11 @@ impl TrackedValue {
 }
 
 impl ColumnModel {
-    /// Encodes `value` as a delta to `number` and updates `number`. A decoder ignores `value` and
-    /// returns `None` for invalid input.
+    /// Encodes or decodes a metric's new value as the difference from its previous value in
+    /// `number`. Stores the new value in `number`.
+    ///
+    /// `value` is the value to encode, and is ignored when decoding. Returns `None` for invalid
+    /// input.
     pub(super) fn code(
         &mut self,
         coder: &mut impl BitCoder,

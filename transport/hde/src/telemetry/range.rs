@@ -40,7 +40,7 @@ impl BitModel {
 pub(super) trait BitCoder {
     /// Encodes `bit`, or decodes one, using `model`. Returns the bit.
     fn bit(&mut self, model: &mut BitModel, bit: u32) -> u32;
-    /// Encodes or decodes `count` (up to 64) bits without modelling.
+    /// Encodes or decodes `count` (up to 64) bits without compressing them.
     fn raw_bits(&mut self, count: u32, bits: u64) -> u64;
 }
 
@@ -81,7 +81,8 @@ impl RangeEncoder {
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
-        // Pick the value in the final range with the most trailing zeros, which are then omitted.
+        // Any value in the final range decodes to the same message. Pick the one with the most
+        // trailing zeros, because trailing zero bytes are not sent.
         let last = self.low + u64::from(self.range) - 1;
         let rounded = (0..32).rev().map(|bits| last >> bits << bits);
         self.low = rounded.into_iter().find(|value| *value >= self.low).unwrap_or(last);

@@ -18,7 +18,8 @@ pub(crate) struct DelayedAck {
 }
 
 impl DelayedAck {
-    /// Records received packets. Returns whether their ACK should wait for [`Self::poll_timeout`].
+    /// Records that packets arrived. Returns `true` if their ACK should be delayed until the time
+    /// given by [`Self::poll_timeout`].
     pub(crate) fn handle_packets(&mut self, now: Instant) -> bool {
         self.has_unacked = self.until.is_some();
         self.until.get_or_insert(now + ACK_DELAY);

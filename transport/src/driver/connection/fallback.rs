@@ -61,10 +61,11 @@ impl ConnectionShared {
         });
     }
 
-    /// Handles a handshake packet from the tunnel with address `addr`.
+    /// Handles a QUIC handshake packet that arrived through the TCP tunnel with address `addr`.
     ///
-    /// QUIC does not allow migration during the handshake. If our UDP responses never arrived, this
-    /// connection is dropped silently, and the peer's next packet starts a new one.
+    /// A handshake that began over UDP cannot continue over TCP, because QUIC forbids migration
+    /// during the handshake. If the peer has acknowledged none of our packets, this connection is
+    /// therefore dropped silently. The peer's next packet then starts a new connection over TCP.
     pub(in crate::driver) fn handle_tunnelled_from(&self, addr: SocketAddr) {
         let mut state = self.lock();
         let quic = &state.quic;
@@ -142,8 +143,8 @@ impl ConnectionState {
         self.forecast.handle_new_path();
     }
 
-    /// Resets the path after a switch between UDP and TCP. The MTU may differ, and losses on the
-    /// old transport must not delay the new one.
+    /// Resets the path state after a switch between UDP and TCP. The old transport's MTU and
+    /// retransmission backoff do not apply to the new transport.
     fn reset_path(&mut self, now: Instant) {
         self.quic.path_changed(now);
         self.handle_new_path(now);

@@ -10,7 +10,8 @@ use novacron_transport_core::pba::{
     ClassBudgets, LimitedBy, Pba, PerClass, Prediction, TypicalBandwidth,
 };
 
-/// Sampling interval: shorter than PBA's one-second resolution, longer than most round trips.
+/// Interval between bandwidth samples. It is longer than most round trips, yet gives the bandwidth
+/// predictor several samples per second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How far ahead bandwidth is predicted.
 pub(crate) const HORIZONS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
@@ -81,9 +82,10 @@ impl PathForecast {
         HORIZONS.map(|ahead| self.pba.predict(now, ahead))
     }
 
-    /// Returns the bytes that each traffic class can expect to send in the next second. Urgent
-    /// classes are assumed to need only their queued bytes, and other classes with queued data as
-    /// much bandwidth as they can get.
+    /// Returns the bytes that each traffic class can expect to send in the next second.
+    ///
+    /// An urgent class is assumed to send only the bytes that it has queued. Any other class with
+    /// queued data is assumed to use all the bandwidth that it can get.
     pub(crate) fn allocation(
         &self,
         now: Duration,

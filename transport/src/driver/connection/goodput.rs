@@ -24,7 +24,8 @@ impl Goodput {
         self.bytes += bytes;
     }
 
-    /// Returns the rate over the last completed window, which lasts at least one second.
+    /// Returns the goodput of the last completed measurement interval. Each interval lasts at least
+    /// one second.
     pub(crate) fn rate(&mut self, now: Instant) -> Bitrate {
         self.roll(now);
         self.last

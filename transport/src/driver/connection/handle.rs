@@ -75,8 +75,8 @@ impl QuicConnection {
     pub(crate) fn hedge(&self, class: TrafficClass, seq: u64, message: Bytes) {
         self.shared().with(|state| {
             let since = state.since(Instant::now());
-            // Update the RTT and loss count here, because they determine whether and when this
-            // message is duplicated, and no hedging timer runs on a loss-free path.
+            // The RTT and the loss count determine whether and when a copy of this message is sent.
+            // Refresh both here, because no timer refreshes them on a loss-free path.
             state.hedge.handle_srtt(state.quic.rtt());
             let lost_packets = state.quic.stats().path.lost_packets;
             state.hedge.handle_lost_packets(since, lost_packets);
@@ -170,7 +170,8 @@ impl QuicConnection {
         class: TrafficClass,
     ) -> Result<StreamId, ConnectionError> {
         let credit = &self.shared().notifiers.stream_credit[dir as usize];
-        // quinn-proto opens no stream on a closed connection, so `wait` then returns the error.
+        // On a closed connection, `state.open` returns `None` and `wait` returns the connection
+        // error.
         self.shared().wait(credit, |state| state.open(dir, class)).await
     }
 

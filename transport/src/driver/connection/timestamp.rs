@@ -1,13 +1,16 @@
-//! Timestamps sent with ACKs. They let the peer's congestion control (ACP) distinguish queueing on
-//! its forward path from queueing on the return path.
+//! Timestamps sent with ACKs. They let the peer's congestion controller tell whether its data or
+//! our ACKs were delayed in a queue.
 //!
 //! ```text
 //!   0xc1 | microseconds since the connection began, u64 big-endian
 //! ```
 //!
-//! The timestamp is a QUIC datagram in the same packet as an ACK, which follows every second
-//! packet. An endpoint that sends almost only ACKs omits timestamps: its traffic builds no queue on
-//! the return path, and the peer could mistake CPU scheduling delay for such a queue.
+//! An ACK is sent for every second packet received. A timestamp is a QUIC datagram in the same
+//! packet as an ACK.
+//!
+//! An endpoint that sends little besides ACKs omits timestamps, because so little traffic builds no
+//! queue. Its timestamps would show only CPU scheduling delay, which the peer could mistake for
+//! queueing.
 
 use std::time::Duration;
 
@@ -16,11 +19,11 @@ use quinn_proto::ConnectionStats;
 
 /// First byte of a timestamp datagram. All other datagrams start with a traffic class.
 const KIND: u8 = 0xc1;
-/// Minimum time between timestamps, which gives the peer's congestion controller ten per
-/// measurement interval.
+/// Minimum time between two timestamps. The peer's congestion controller thus gets ten timestamps
+/// in each of its measurement intervals.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// Unacknowledged bytes after which the next outgoing packet is expected to carry an ACK: two
-/// packets of QUIC's minimum MTU.
+/// quinn-proto is expected to send an ACK once it has received this many bytes since its last ACK.
+/// The value is two packets of QUIC's minimum MTU.
 const UNACKED_BYTES_MIN: u64 = 2 * 1_200;
 
 /// A side is considered to send only ACKs if its sent bytes are at most `1 / ACKS_SHARE` of its
@@ -31,9 +34,9 @@ const ACKS_SHARE: u64 = 32;
 #[derive(Debug, Default)]
 pub(crate) struct TimestampSender {
     sent_at: Duration,
-    /// Total UDP bytes received as of the last `is_due` call. `acked_bytes` holds the same total as
-    /// of the last ACK sent.
+    /// Total UDP bytes received as of the last `is_due` call.
     received_bytes: u64,
+    /// Value of `received_bytes` when the last ACK was sent.
     acked_bytes: u64,
     /// Number of ACK frames sent.
     acks: u64,

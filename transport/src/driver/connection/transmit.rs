@@ -87,10 +87,12 @@ impl ConnectionState {
     ) -> TransmitOutcome {
         self.queue_copies(now);
         self.update_forecast(now);
-        // Expire the stream scheduler's timer here, because the scheduler is not polled while the
-        // congestion window is full.
+        // Clear the stream scheduler's timer if it has expired. The code below skips the scheduler
+        // while the congestion window is full, and an uncleared timer would make the driver
+        // busy-loop.
         self.ass.handle_timeout(self.since(now));
-        // Drop a blocked burst that targets the peer's previous address.
+        // If the peer's address has changed, drop packets that are still waiting to be sent to the
+        // old address.
         let remote = self.quic.remote_address();
         self.blocked_transmit.take_if(|blocked| blocked.destination != remote);
         self.path.set_tcp_paced(sink.is_fast_path(remote));
@@ -165,8 +167,9 @@ impl ConnectionState {
         }
         let mut transmit = self.poll_packets(now, packets);
         if transmit.is_none() && std::mem::take(&mut self.unsent.bytes) > 0 {
-            // quinn-proto had no data to send, so the estimate of its unsent bytes was too high,
-            // for example because a stream with lost packets was reset. Give it new data and retry.
+            // `unsent.bytes` was too high: quinn-proto had no data left to send. This can happen
+            // when a stream is reset before its lost data is retransmitted. Give quinn-proto new
+            // data and retry.
             self.fill(now, capacity);
             transmit = self.poll_packets(now, packets);
         }
@@ -188,8 +191,9 @@ impl ConnectionState {
         let mut packets = 1;
         let is_urgent = self.has_urgent();
         let credit = if is_urgent || timestamp_due { self.path.overdraft() } else { 0 };
-        // Add a timestamp only if the congestion window may be exceeded. Otherwise quinn-proto
-        // would hold back the timestamp datagram and the ACK along with it.
+        // Unlike an ACK, a timestamp datagram is subject to congestion control, so it needs
+        // `credit`. Without credit, quinn-proto would hold back the whole packet, including the
+        // ACK.
         if timestamp_due && credit > 0 {
             self.queue_timestamp(now);
         }
@@ -252,8 +256,8 @@ impl ConnectionState {
     /// Queues a timestamp datagram for the next packet.
     fn queue_timestamp(&mut self, now: Instant) {
         let timestamp = self.clock.encode(self.since(now));
-        // Ignore the error: queueing the timestamp fails only if the peer does not support
-        // datagrams or the datagram buffer is full of hedged messages.
+        // Ignore the error, because timestamps are optional. `send` fails only if the peer does not
+        // support datagrams or the datagram buffer is full.
         let _ = self.quic.datagrams().send(timestamp, false);
     }
 
@@ -265,7 +269,7 @@ impl ConnectionState {
             return;
         }
         while let Some(copy) = self.hedge.poll_copy(since) {
-            // Fails only if the peer does not support datagrams of this size.
+            // `send` fails only if the peer does not support datagrams of this size.
             self.copies_queued |=
                 self.quic.datagrams().send(hedge_datagram::encode(&copy), true).is_ok();
         }
@@ -310,9 +314,11 @@ fn packets_of(transmit: &Transmit) -> u64 {
     transmit.segment_size.map_or(1, |segment| transmit.size.div_ceil(segment) as u64)
 }
 
-/// Returns a lower bound on the stream data that fits in a packet burst of `bytes`. An overestimate
-/// would leave data queued in quinn-proto, which then sends no ACKs while the congestion window is
-/// full. Two peers in that condition would deadlock.
+/// Returns a lower bound on the stream data that fits in packets totalling `bytes`.
+///
+/// An overestimate would leave data queued in quinn-proto. With queued data and a full congestion
+/// window, quinn-proto sends no ACKs. If that happened on both peers, each would wait forever for
+/// the other's ACKs.
 fn payload(bytes: u64, mtu: u64) -> u64 {
     bytes.saturating_sub(bytes.div_ceil(mtu) * OVERHEAD_BYTES_MAX + PIGGYBACK_BYTES)
 }
@@ -346,7 +352,7 @@ fn is_ack_eliciting(before: &FrameStats, after: &FrameStats) -> bool {
     others(before) != others(after)
 }
 
-/// Keeps the driver's waker current.
+/// Stores the current task's waker in `slot`.
 pub(crate) fn register_waker(slot: &mut Option<std::task::Waker>, context: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(context.waker()),

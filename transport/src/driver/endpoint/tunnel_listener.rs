@@ -33,7 +33,8 @@ const TLS_HANDSHAKE_RECORD: u8 = 22;
 #[derive(Debug, Clone, Default)]
 struct TunnelCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// Counts one accepted tunnel against the limits until dropped.
+/// Guard held for each accepted TCP tunnel. Dropping it frees the tunnel's slot in the total and
+/// per-network limits.
 #[derive(Debug)]
 struct TunnelSlot {
     counts: TunnelCounts,

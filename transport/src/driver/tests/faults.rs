@@ -22,8 +22,8 @@ use super::harness::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
 const RESUMPTION_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for delivering the remaining data, on top of twice its transfer time.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
-/// Limit on bytes written but not yet read, over all streams, with a reader stalled for ten
-/// seconds.
+/// Maximum bytes written but not yet read, summed over all streams. The limit must hold even if a
+/// reader stalls for ten seconds.
 const HELD_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Clone, Copy)]

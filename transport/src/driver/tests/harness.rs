@@ -68,14 +68,16 @@ pub(super) struct SimNetwork {
     /// The client's UDP address as seen by the server.
     pub(super) dialler: SocketAddr,
     pub(super) is_udp_blocked: bool,
-    /// The client's address through its tunnel, while that is open.
+    /// Source address that the server sees on the client's tunnelled packets, or `None` if no TCP
+    /// tunnel is open.
     tunnel: Option<SocketAddr>,
     tunnels: u16,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
-    /// The client's address, as source or destination. The server's address never changes.
+    /// The client's address, whichever way the packet travels. The server's address is constant and
+    /// is not stored.
     dialler: SocketAddr,
     transport: PacketTransport,
     bytes: BytesMut,
@@ -93,8 +95,8 @@ pub(super) struct SimPeer {
     endpoint: quinn_proto::Endpoint,
     pub(super) connection: Option<(ConnectionHandle, ConnectionState)>,
     notifiers: ConnectionNotifiers,
-    /// TCP tunnel being opened: the time at which the attempt completes, and the tunnel if the
-    /// attempt will succeed.
+    /// Pending attempt to open a TCP tunnel, as (completion time, result). The result is `None` if
+    /// the attempt will fail.
     opening: Option<(Instant, Option<Arc<Tunnel>>)>,
     pub(super) writers: Vec<SimWriter>,
     pub(super) readers: HashMap<StreamId, SimReader>,

@@ -152,9 +152,9 @@ fn telemetry_meets_deadlines_at_95_percent_load() {
     let offered = (Bitrate::mbit(20) * step).0 as usize * 95 / 100;
     for at in 0..2_000 {
         let (now, dialler) = (harness.now, &mut harness.ends[CLIENT]);
-        // A third of the load is telemetry with a 100 ms deadline, twice the share that its
-        // scheduling weight gives it. The other three classes take turns sending the rest in
-        // bursts.
+        // Telemetry with a 100 ms deadline makes up a third of the load. Its scheduling weight
+        // alone would give it only half that bandwidth. The other three classes take turns sending
+        // the remaining load in bursts.
         dialler.put(now, samples, offered / 3, Some(now + Duration::from_millis(100)));
         for (other, writer) in others.into_iter().enumerate() {
             let is_busy = at / 50 % 3 == other;

@@ -62,7 +62,7 @@ impl KeyRequest {
         Identity::new(self.key.serialized_der(), certificate, ca)
     }
 
-    /// Removes the private key that was saved in `dir` for retrying a cluster join.
+    /// Deletes the private key of an unfinished cluster join from `dir`, if there is one.
     pub(super) fn remove_pending(dir: &Path) -> io::Result<()> {
         match std::fs::remove_file(dir.join(FILE_NAME)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use novacron_emulator::calibration::{CalibrationCase, CalibrationResult, measure_long_loss};
 
-/// Link parameters to calibrate. Run on an otherwise idle machine.
+/// Arguments of `novacron-link calibrate`, which must run on an otherwise idle machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CalibrateArguments {
     /// Calibrate at the given link rates, in Mbit/s

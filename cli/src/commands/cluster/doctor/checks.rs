@@ -1,4 +1,4 @@
-//! Pure health checks that turn API responses into `doctor` findings.
+//! The health checks of `novacron doctor`. They evaluate API responses and perform no I/O.
 
 use std::collections::BTreeSet;
 

@@ -89,7 +89,7 @@ fn locations(prepared: &PreparedImage) -> BTreeMap<Digest, ChunkLocation> {
     locations
 }
 
-/// Returns the digests for which the member has no blob.
+/// Asks the member which of the blobs in `digests` it lacks.
 fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, UploadError> {
     let mut missing = Vec::new();
     for batch in digests.chunks(BLOB_QUERY_DIGESTS_MAX) {

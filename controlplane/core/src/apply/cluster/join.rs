@@ -62,8 +62,8 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// Admits the bearer of a join token. Idempotent per public key, so a joiner can retry after a
-    /// lost response.
+    /// Admits a node that presents a join token. A repeated request with the same public key gets
+    /// the same result, so the node can retry after a lost response.
     pub(crate) fn redeem(&mut self, join: &Redemption) -> ApplyResult {
         self.try_redeem(join).inspect_err(|rejection| {
             let message = format!("join of {} refused: {rejection}", join.name);

@@ -1,8 +1,9 @@
 //! Turns the state from a backup into the state of a new cluster.
 //!
-//! The lost members advanced log indexes, terms and generations by an unknown amount after the
-//! backup. All counters therefore resume at a value derived from the current time, which exceeds
-//! any they reached. Agents then prefer the restored members to any old ones that still run.
+//! The old cluster kept running after the backup, so its last log index, Raft term and
+//! desired-state versions are unknown. The new cluster derives these counters from the current
+//! time, which gives higher values than the old cluster could reach. Agents therefore prefer the
+//! new cluster, even if old members still run.
 
 use std::collections::BTreeSet;
 
@@ -28,13 +29,15 @@ pub struct RestoreParams {
     pub member: NewMember,
     /// Administrator to create. Replaces any user of the same name.
     pub admin: NewUser,
-    /// Images whose data the restored control-plane member stores.
+    /// The images whose data is available after the restore.
     pub images: BTreeSet<ImageId>,
 }
 
-/// Returns the value at which log indexes and generations resume after a restore at time `at`:
-/// microseconds since 1970. They grow by less than one per microsecond, so the lost cluster cannot
-/// have reached this value. It is exact as a JSON number until the year 2255.
+/// Converts the restore time `at` to microseconds since 1970. Log indexes and desired-state
+/// versions resume from this value.
+///
+/// These counters grow by less than one per microsecond, so the old cluster cannot have reached the
+/// value. JSON numbers represent the value exactly until the year 2255.
 const fn count_from(at: Timestamp) -> u64 {
     at.0.saturating_mul(1000)
 }
@@ -46,10 +49,11 @@ impl State {
         MemberId((at.0 / 1000).max(self.last_member.0 + 1))
     }
 
-    /// Turns a backup's state into a one-member cluster whose log resumes above all lost entries.
+    /// Turns a backup's state into a one-member cluster. Its Raft log resumes at a higher index
+    /// than the old cluster could have reached.
     ///
     /// # Errors
-    /// If the clock is behind the backup, or the administrator cannot be created.
+    /// If the current time is not later than the backup's, or the administrator cannot be created.
     pub fn restored(mut self, params: &RestoreParams) -> Result<Self, Rejection> {
         let RestoreParams { at, member, admin, images } = params;
         if *at <= self.clock {
@@ -89,8 +93,8 @@ impl Transaction<'_> {
                 status.needs_resync = true;
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
-                // The desired state stored on the host may list VMs that now run elsewhere, so deny
-                // the host an HA lease until it has received the new generation.
+                // Deny the host an HA lease until it has received its new desired state. Its old
+                // desired state may list VMs that now run elsewhere.
                 status.fence = status.generation;
                 if status.connectivity == Connectivity::Connected {
                     status.connectivity = Connectivity::Disconnected;

@@ -1,8 +1,10 @@
-//! Failover of VMs from a host whose lease has expired or that an operator confirmed down.
+//! Failover of VMs from a lost host. A host is lost if its HA lease has expired or an operator has
+//! confirmed that it is off.
 //!
-//! The old copy of a VM stays in the lost host's desired set as a leftover, until the agent
-//! confirms its removal. This prevents the old copy from starting, and its disks from being reused.
-//! If the VM restarts from a replica, its old disks are kept until that succeeds.
+//! The lost host still has an old copy of each VM, called a leftover. The host's desired state
+//! lists the leftover until the agent confirms its removal. This entry stops the agent from
+//! starting the old copy or reusing its disks. If the VM fails over to a disk replica, the old
+//! disks are kept until the VM has recovered.
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{
@@ -19,9 +21,11 @@ use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Fails VMs over from the lost host `from`. Rejects the command if the host's desired state
-    /// has changed since `generation`, on which the leader based its decision. The generation is
-    /// incremented even if no VM moves, so that the command applies only once.
+    /// Fails VMs over from the lost host `from`.
+    ///
+    /// `generation` is the version of the host's desired state that the leader used to plan
+    /// `moves`. The command is rejected if that version is outdated. An accepted command always
+    /// increments the version, so a duplicate is rejected.
     pub(crate) fn fail_over(
         &mut self,
         from: HostId,
@@ -85,12 +89,12 @@ impl Transaction<'_> {
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
-            // Require the VM to start from its disk replica, so that it cannot start with empty
-            // disks if the replica is lost before a new host is chosen.
+            // Require the VM to start from its disk replica. If the replica is lost too, the VM
+            // then waits instead of starting without its data.
             vm.status.origin = DiskOrigin::Replica;
         } else if vm.status.origin == DiskOrigin::Replica {
-            // The VM was being recovered from a disk replica on the lost host and has no other
-            // replica, so fall back to its image.
+            // The lost host was still recovering this VM from an earlier failover. No complete
+            // replica remains, so recreate the disks from the VM's image.
             vm.status.origin = DiskOrigin::Image;
         }
         let target = match vm.status.origin {
@@ -108,16 +112,17 @@ impl Transaction<'_> {
             self.end_operation_on(OperationSubject::Vm(id), failed);
         }
         if leftover.retention == DiskRetention::DetachedOnly {
-            // Keep attached volumes and detached disks when removing the VM's old copy, because
-            // they exist only on the lost host.
+            // The VM's volumes and detached disks exist only on the lost host. That host must keep
+            // them when it removes its old copy of the VM.
             leftover.retention = DiskRetention::Volumes;
         }
         self.add_leftover(from, leftover, target);
         self.touch_replica_hosts(id);
     }
 
-    /// Ends a VM's migration and tells the other host involved to remove its copy. Disks that were
-    /// being transferred are kept as volumes, because they may be the only surviving copy.
+    /// Ends a VM's migration, and tells the migration peer (the host not assigned to the VM) to
+    /// remove its copy. If the peer was receiving the VM, it keeps the disks as volumes, because
+    /// they may be the only surviving copy.
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
@@ -153,8 +158,8 @@ impl Transaction<'_> {
         });
     }
 
-    /// Tells hosts to remove the old copies of a VM that they kept during its failover. Called once
-    /// the VM has recovered or been deleted.
+    /// Tells lost hosts to remove their old copies of a VM. The copies were kept as a fallback
+    /// during failover. Called once the VM has recovered or been deleted.
     pub(crate) fn release_leftovers(&mut self, id: VmId) {
         let is_kept =
             |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
@@ -184,8 +189,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Clears the fields that an agent does not need to delete a VM's old copy, because a host's whole
-/// desired state must fit in one protocol frame.
+/// Shrinks the record of a VM's old copy to the fields needed for deleting it. This saves space in
+/// the host's desired state, which must fit in one protocol frame.
 fn strip_for_removal(leftover: &mut DesiredVm) {
     let disks = std::mem::take(&mut leftover.spec.disks);
     leftover.spec = VmSpec {

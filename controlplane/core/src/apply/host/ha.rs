@@ -37,8 +37,9 @@ impl Transaction<'_> {
 
     /// Removes a permanently lost host.
     ///
-    /// VMs with `ha = restart` restart elsewhere. The others stay stopped until an operator starts
-    /// or deletes them. Any VM that has a complete replica starts from it.
+    /// VMs with `ha = restart` restart elsewhere. Other VMs stay stopped until an operator starts
+    /// or deletes them. In both cases, the next start uses the VM's disk replica if a complete one
+    /// exists.
     pub(crate) fn remove_lost_host(&mut self, id: HostId) -> ApplyResult {
         let clock = self.clock;
         let host = self.unreachable_host(id)?;
@@ -84,7 +85,8 @@ impl Transaction<'_> {
         };
         std::mem::swap(own, &mut migration.peer);
         let source = *own;
-        // Writes made on the destination are lost, so an operator must decide to start the VM.
+        // Leave the VM stopped until an operator starts it. The source's disks lack any data that
+        // the guest wrote on the lost destination.
         if vm.status.target != TargetState::Absent {
             vm.status.target = TargetState::Stopped;
         }
@@ -117,8 +119,8 @@ impl Transaction<'_> {
             return self.purge_vm(id);
         }
         let copied_at = vm.status.replicas.complete().and_then(|replica| replica.at);
-        // A replicated VM without a complete replica must not restart automatically with empty
-        // disks.
+        // If replication is enabled but no replica is complete, the VM's data is lost. Leave the VM
+        // stopped instead of restarting it without that data.
         let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
         let mut message = format!("{vm} lost its disk with host {name}");
         if vm.spec.ha != HaPolicy::Restart || has_lost_all {
@@ -135,8 +137,8 @@ impl Transaction<'_> {
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
     }
 
-    /// Whether `vm` is migrating to an unreachable host, which may therefore have its only current
-    /// copy. A connected destination would have reported a completed migration.
+    /// Whether `vm` is migrating to an unreachable host. Such a migration may have completed
+    /// without being reported, so the VM may already run on that host.
     fn may_be_elsewhere(&self, vm: &Vm) -> bool {
         vm.receiver().is_some_and(|receiver| !self.is_connected(receiver))
     }
@@ -153,8 +155,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Re-enables automatic failover. A host that has not yet received this change does not stop
-    /// its VMs when its lease expires, so those VMs do not fail over.
+    /// Re-enables automatic failover. It resumes for each host only after that host acknowledges
+    /// the change. Until then, the host might keep running its VMs after its HA lease expires.
     pub(crate) fn arm(&mut self) -> ApplyResult {
         if self.disarmed.take().is_none() {
             return Ok(Outcome::Done);
@@ -166,8 +168,10 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Stops assuming that a host will stop its HA VMs on lease expiry, until the host acknowledges
-    /// its current desired state. Applies to the host `only`, or to all hosts if `None`.
+    /// Blocks automatic failover from a host until the host acknowledges its current desired state.
+    /// Before that, the host might keep running its VMs after its HA lease expires.
+    ///
+    /// `only` selects one host. `None` selects all hosts.
     pub(crate) fn reset_lease_generations(&mut self, only: Option<HostId>) {
         for host in self.resources.hosts.ids_where(|host| only.is_none_or(|id| id == host.meta.id))
         {

@@ -1,9 +1,8 @@
-//! Resync of VMs from the agents after a restore.
+//! Imports VMs from the agents after a control-plane restore.
 //!
-//! Each agent persists its host's desired set, so together the agents have the latest state of all
-//! placed VMs. An agent's entry overrides the backup, unless the backup has a change that the agent
-//! never received. The host's next desired set then matches its current one, and no VM is
-//! disturbed.
+//! Each agent keeps its host's desired state on disk, and that copy may be newer than the backup.
+//! The agent's record of a VM replaces the backup's record, unless the backup has a change that the
+//! agent never received. The restore therefore does not roll back running VMs.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +25,8 @@ use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::store::Manifest;
 
 impl Transaction<'_> {
-    /// Re-registers a host that joined after the backup. Its unrevoked cluster certificate proves
-    /// that one of the lost members admitted it.
+    /// Re-registers a host that joined after the restored backup was taken. The host needs no join
+    /// token, because its valid certificate proves that it had joined this cluster.
     pub(crate) fn adopt_host(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         if self.last_restore.is_none() || self.revoked.contains_key(&Peer::Host(id)) {
             return Err(conflict!("host {id} does not belong to this cluster"));
@@ -42,8 +41,8 @@ impl Transaction<'_> {
             connectivity_since: self.clock,
             generation: Generation(self.applied.0),
             fence: Generation(self.applied.0),
-            // VMs imported from other hosts may be migrating to this host, so it may already have
-            // resources reserved.
+            // The host is new to the restored state, but known VMs may already be migrating to it.
+            // Reserve their resources.
             allocated: self.usage_of(id),
             needs_resync: true,
             ..HostStatus::default()
@@ -90,15 +89,17 @@ impl Transaction<'_> {
             let replica = Replica { host: host_id, address, at: None, disk };
             self.change_replicas(*id, |replicas| replicas.resync(replica));
             if self.vm(*id).is_some_and(|vm| vm.status.host.is_none()) {
-                // The VM must not start with empty disks while the replica may be usable.
+                // This replica may hold the VM's data, so do not let the VM start with new disks.
                 self.update_vm(*id, |status| status.origin = DiskOrigin::Replica);
             }
         }
         Ok(Outcome::Host(host_id))
     }
 
-    /// Finishes importing a host's VMs after a restore. A VM that the agent once received but no
-    /// longer lists in `vms` has left the host since the backup, so its record is deleted.
+    /// Finishes importing a host's VMs after a restore. `vms` lists the VMs that the agent has now.
+    ///
+    /// Deletes the record of any VM that the agent received earlier but no longer has. Such a VM
+    /// was deleted or moved after the backup.
     pub(crate) fn finish_resync(
         &mut self,
         host_id: HostId,
@@ -125,8 +126,9 @@ impl Transaction<'_> {
             held.len(),
             gone.len()
         );
-        // Failover may have been disarmed after the backup, so the host may not be enforcing
-        // leases.
+        // An operator may have suspended failover after the backup. The host would then keep
+        // running its VMs without an HA lease. Block automatic failover until the host acknowledges
+        // its new desired state.
         self.reset_lease_generations(Some(host_id));
         self.emit(EventKind::HostResynced, ResourceId::Host(host_id), message);
         Ok(Outcome::Host(host_id))
@@ -139,12 +141,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// Whether the record of a VM that `host` reports after a restore should replace the control
-    /// plane's record.
+    /// Whether to import `held`, a VM record that `host` reports after a restore.
     ///
-    /// If the control plane assigns the VM to another host, that assignment stays if the other host
-    /// has already resynced or if `host` has not created the VM. During a migration, the source's
-    /// record applies until the destination runs the VM.
+    /// Two hosts may claim the same VM. The currently assigned host normally keeps the VM if it has
+    /// already reported its VMs, or if `host` has not created the VM. A migration destination's
+    /// record is imported only if the VM is running there.
     fn is_newer_on_host(&self, host: HostId, held: &DesiredVm, state: VmState) -> bool {
         if matches!(held.migration_role, MigrationRole::Destination { .. })
             && state != VmState::Running
@@ -153,7 +154,7 @@ impl Transaction<'_> {
         }
         let leftovers = self.host(host).into_iter().flat_map(|host| &host.status.leftovers);
         if leftovers.clone().any(|left| left.id == held.id && left.revision >= held.revision) {
-            // The host has not yet learned that the VM failed over.
+            // The host's record is outdated: the VM has since failed over to another host.
             return false;
         }
         let Some(known) = self.vm(held.id) else {
@@ -163,7 +164,8 @@ impl Transaction<'_> {
         let is_there = !matches!(state, VmState::Absent | VmState::Preparing);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
-            // Removing an old copy on this host does not delete the VM on another host.
+            // This host is only deleting its old copy. Importing that record would delete the VM,
+            // which now belongs to another host.
             Some(_) if held.target == TargetState::Absent => false,
             Some(other) => {
                 let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);
@@ -187,12 +189,12 @@ impl Transaction<'_> {
         }
         let mut migration = migration_of(held);
         if let Some(migration) = &mut migration {
-            // The migration destination may already have received its desired state without this
-            // VM, so send it a new generation.
+            // Send the migration destination an updated desired state, because the previous one may
+            // not have included this VM.
             migration.revision = self.touch_host(migration.peer);
         }
-        // Resume the VM's migration and action counters at a value that no agent has seen, because
-        // agents store results by these numbers.
+        // Agents remember the results of migrations and actions by sequence number. Continue from
+        // an unused number, so that a new request cannot match an old result.
         let unused = self.last_restore.map_or(0, |restore| restore.attempts());
         let name = self.claim_vm_name(&held.name, held.id);
         let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
@@ -226,13 +228,13 @@ impl Transaction<'_> {
             Some(_) => "updated from its host: it changed",
         };
         let message = format!("VM {name} {change} after the restored backup was taken");
-        // The VM may have returned to this host after the backup, so cancel any pending removal of
-        // its old copy here.
+        // The backup may list this VM as an old copy that the host must remove. Cancel that
+        // removal, because the VM has since returned to the host.
         self.update_host(host_id, |status| status.leftovers.retain(|it| it.id != held.id));
         vm.hosts().for_each(|host| self.reserve(host, &vm.usage()));
         self.put(vm);
-        // The restored replica list may be outdated. Drop a replica on the VM's current host, or
-        // all replicas if replication has since been disabled.
+        // The backup's replica list may be outdated. If replication is now disabled, drop all
+        // replicas. Otherwise, drop only a replica that is on the VM's own host.
         self.change_replicas(held.id, |replicas| match held.spec.replicate {
             Some(_) => replicas.remove(host_id),
             None => replicas.remove_all(),
@@ -241,8 +243,11 @@ impl Transaction<'_> {
         self.emit(EventKind::VmResynced, ResourceId::Vm(held.id), message);
     }
 
-    /// Resolves a name conflict for an imported VM. A VM known only from the backup is renamed,
-    /// because it was probably deleted and its name reused.
+    /// Returns a unique name for a VM that is imported after a restore.
+    ///
+    /// Another VM may already have `name`. If that VM comes from the backup and no host has
+    /// confirmed it, it was probably deleted, so it is renamed. Otherwise, the imported VM is
+    /// renamed.
     fn claim_vm_name(&mut self, name: &Name, id: VmId) -> Name {
         let Some(mut holder) = self.vm_by_name(name).cloned() else { return name.clone() };
         let other = |id: &VmId| name_with_id_suffix(name, id.as_bytes());
@@ -258,9 +263,10 @@ impl Transaction<'_> {
         name.clone()
     }
 
-    /// Returns a unique name for a host that re-registers after a restore. On a conflict, the
-    /// existing host gets an id suffix if it is known only from the backup; otherwise the new host
-    /// does.
+    /// Returns a unique name for a host that re-registers after a restore.
+    ///
+    /// Another host may already have `name`. That host is renamed if it has not reported its VMs
+    /// since the restore. Otherwise, the re-registering host is renamed.
     fn claim_host_name(&mut self, name: &Name, id: HostId) -> Name {
         let Some(mut host) = self.host_by_name(name).cloned() else { return name.clone() };
         if !host.status.needs_resync {
@@ -272,8 +278,9 @@ impl Transaction<'_> {
     }
 }
 
-/// Rebuilds a migration after a restore from the source host's record of the VM. If the switchover
-/// has already happened, the source's next report completes the migration.
+/// Rebuilds a migration's state from `held`, the VM record that the source host reports after a
+/// restore. If the switchover has already happened, the source's next report completes the
+/// migration.
 fn migration_of(held: &DesiredVm) -> Option<Migration> {
     let (phase, to) = match &held.migration_role {
         MigrationRole::Source(to) | MigrationRole::HandedOver(to) => (Phase::Transferring, to),
@@ -283,8 +290,8 @@ fn migration_of(held: &DesiredVm) -> Option<Migration> {
         }
     };
     let (attempt, peer, address) = (to.attempt, to.to, to.address);
-    // Agents do not store the migration's `auto_converge` setting, so it cannot be restored. Enable
-    // it to ensure that the migration finishes.
+    // The original `auto_converge` setting is unknown, because agents do not store it. Allow CPU
+    // throttling, so that the migration finishes.
     Some(Migration { attempt, peer, revision: Generation(0), address, phase, auto_converge: true })
 }
 

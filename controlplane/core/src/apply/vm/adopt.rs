@@ -1,7 +1,7 @@
-//! Adoption of unmanaged libvirt domains as VMs.
+//! Adoption turns an unmanaged libvirt domain into a NovaCron VM.
 //!
-//! Adoption does not touch the domain: its current host and state become the desired ones. The VM
-//! has no image, and its disks are volumes, which survive its deletion.
+//! The domain is not modified, and keeps its host and power state. The new VM has no image. Its
+//! disks count as attached volumes, so deleting the VM does not delete them.
 
 use novacron_protocol::HostId;
 
@@ -29,8 +29,8 @@ impl Transaction<'_> {
         self.begin_operation(operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;
         self.insert_vm(vm);
         self.assign_host(id, host);
-        // An adopted guest keeps its original libvirt definition until its next start, so record
-        // the spec as a pending hardware change.
+        // Mark the VM as needing a restart. The guest still uses its original libvirt definition,
+        // and the spec takes effect only at the next start.
         self.update_vm(id, |status| status.hardware_revision = status.revision);
         self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })

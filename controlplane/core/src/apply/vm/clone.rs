@@ -79,9 +79,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Handles the reported `state` of a VM whose disks are being created by cloning or from a
-    /// replica. Deletes a failed clone, or marks the disks as complete once the VM reaches its
-    /// desired state.
+    /// Handles an agent's report on a VM that is being cloned or recovered from a replica. A failed
+    /// clone is deleted. The cloning or recovery is complete once the VM reaches its desired power
+    /// state.
     pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
         let is_open = |vm: &&Vm| {
             vm.status.origin != DiskOrigin::Image && vm.status.target != TargetState::Absent

@@ -39,8 +39,8 @@ impl Transaction<'_> {
         self.update_vm(id, |status| {
             status.attempts = attempt;
             if status.target == TargetState::Stopped {
-                // A stopped VM is migrated as a paused guest that never booted. Such a guest
-                // ignores ACPI shutdown, so it must be forced off afterwards.
+                // To migrate a stopped VM, the source starts it paused. The guest OS never boots
+                // and cannot respond to an ACPI shutdown, so force the VM off after the migration.
                 status.stop_mode = StopMode::Force;
             }
         });
@@ -167,15 +167,17 @@ impl Transaction<'_> {
         // Detached disks stay on the source host.
         vm.status.detached.clear();
         std::mem::swap(&mut vm.status.revision, &mut migration.revision);
-        // The migration destination has not reported the VM yet, so record the expected state. A
-        // stopped VM arrives paused, and the destination shuts it down before the guest executes.
+        // Record the expected power state until the destination sends its first report. For a
+        // stopped VM, expect `Stopping`: it migrates as a paused domain, which the destination then
+        // powers off.
         let state = match vm.status.target {
             TargetState::Stopped => VmState::Stopping,
             _ => VmState::Running,
         };
         let none = Generation(0);
-        // VM revision numbers are not comparable between hosts, so reset them. Use 1 instead of 0
-        // if a hardware change is pending, so that the VM still shows as needing a restart.
+        // Each host numbers VM revisions separately, so reset the reported revision to 0 for the
+        // new host. A higher `hardware_revision` means that the VM needs a restart, so use 1 to
+        // preserve that status.
         vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
         let (restarts, actions) = (vm.status.restarts, vm.status.actions);
         let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };
@@ -189,8 +191,8 @@ impl Transaction<'_> {
         // host does not protect against host failure.
         self.change_replicas(id, |replicas| replicas.remove(own));
         self.touch_replica_hosts(id);
-        // Until the destination acknowledges that it owns the VM, do not assume that it will stop
-        // the VM when its HA lease expires.
+        // Block automatic failover until the destination acknowledges that it owns the VM. Before
+        // that, the destination might keep running the VM without an HA lease.
         self.update_vm(id, |status| status.lease_generation = status.revision);
         let (from, to) = (self.host_name(Some(from)), self.host_name(Some(own)));
         let message = format!("VM {name} migrated from host {from} to host {to}");

@@ -42,8 +42,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Records an agent's report on the replicas that it sends or stores. Other replicas are
-    /// ignored.
+    /// Records the disk replication status that `host` reported. Ignores VMs for which the host is
+    /// neither the source nor the holder of a replica.
     pub(crate) fn observe_replicas(
         &mut self,
         host: HostId,
@@ -60,8 +60,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Modifies a VM's replicas, and updates the allocations and desired sets of the hosts
-    /// involved.
+    /// Applies `change` to a VM's disk replicas. Updates the reserved disk space and the desired
+    /// state of each affected host.
     pub(crate) fn change_replicas(&mut self, id: VmId, change: impl FnOnce(&mut ReplicaSet)) {
         let Some(vm) = self.vm(id) else { return };
         let (before, own) = (vm.status.replicas.clone(), vm.status.host);
@@ -72,8 +72,8 @@ impl Transaction<'_> {
         }
         let place = |it: &Replica| (it.host, it.address, it.disk);
         if before.iter().map(place).eq(after.iter().map(place)) {
-            // Replica placement is unchanged. Agents are not sent sync times or errors, so no
-            // host's desired state needs an update.
+            // At most the sync times or the error message changed. Agents do not need those fields,
+            // so no host needs an update.
             return;
         }
         before.iter().for_each(|replica| self.release(replica.host, &replica.usage()));
@@ -97,7 +97,7 @@ impl Transaction<'_> {
     }
 
     /// Makes a VM start from its disk replica on `host`, if that replica is complete. Returns the
-    /// replica's formatted sync time.
+    /// time of the replica's last sync as text.
     pub(crate) fn promote_replica(&mut self, id: VmId, host: HostId) -> Option<String> {
         let vm = self.vm(id)?;
         let at = vm.status.replicas.on(host).and_then(|replica| replica.at);

@@ -1,4 +1,5 @@
-//! Applies agents' reports on their VMs, and ends the operations that they complete.
+//! Records the VM states that agents report. Ends a VM's operation when a report shows that it
+//! succeeded or failed.
 
 use novacron_protocol::vm::{ObservedVm, TargetState, VmState};
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
@@ -108,7 +109,8 @@ impl Transaction<'_> {
     }
 }
 
-/// The result of the VM's open operation according to `report`, or `None` if it is still running.
+/// Derives the result of the VM's current operation from an agent's `report`. Returns `None` if the
+/// operation has not finished.
 fn operation_result(vm: &Vm, report: &ObservedVm) -> Option<OperationStatus> {
     let failed = |reason: &String| OperationStatus::Failed { reason: reason.clone() };
     if vm.status.action.is_some() && report.actions >= vm.status.actions {

@@ -135,8 +135,8 @@ impl Transaction<'_> {
         spec: &VmSpec,
         effect: Option<ChangeEffect>,
     ) -> Option<OneShotKind> {
-        // If the guest has not released a previously detached disk, retry the unplug with every
-        // spec edit.
+        // An earlier hot-unplug may be incomplete because the guest did not release the disk. Every
+        // spec edit retries that unplug.
         let is_releasing = !vm.status.detached.is_empty();
         let is_needed = match vm.display_status(&self.observed(vm)) {
             VmStatus::Running | VmStatus::Paused => {
@@ -172,8 +172,8 @@ impl Transaction<'_> {
         if !detached.is_empty() {
             self.check_not_cloned(vm)?;
         }
-        // A VM may have failed to start from its replica because the replica lacks a disk, so allow
-        // detaching disks in that case.
+        // A VM cannot start from a replica that lacks one of its disks. After a failed start, let
+        // the user detach the missing disk.
         let may_detach = vm.status.origin == DiskOrigin::Replica && vm.has_failed();
         let changes = !attached.is_empty() || !(detached.is_empty() || may_detach);
         if vm.status.origin != DiskOrigin::Image && changes {

@@ -1,8 +1,8 @@
 //! Rules for which user actions a VM accepts in each state.
 //!
-//! A request such as start or stop only sets the desired power state, which the VM reaches when it
-//! can. A one-shot action, such as a reset, is accepted only if the VM can perform it now, so that
-//! it never runs an hour late.
+//! A request such as start or stop only sets the desired power state, and may take effect later. A
+//! one-shot action, such as a reset, is accepted only if the VM can perform it now. A queued reset
+//! could otherwise run long after the user expected it.
 
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;
@@ -76,8 +76,9 @@ impl ActionIntent {
     }
 }
 
-/// The reason why a VM with this `target` and `status` rejects `action`, or `None` if it is
-/// allowed. The text continues a sentence that starts with the VM's name.
+/// Returns the reason why `action` is not allowed, or `None` if it is allowed. `target` is the VM's
+/// desired power state. The reason is a phrase such as "is not paused", to be printed after the
+/// VM's name.
 pub fn rejection(action: &VmAction, target: TargetState, status: VmStatus) -> Option<&'static str> {
     use VmStatus::{Deleting, Failed, Paused, Stopped, Stopping};
     match (action, status) {
@@ -139,7 +140,6 @@ mod tests {
     use crate::resources::vm::migration::MigrationReadiness;
     use std::fmt::Write as _;
 
-    /// Returns the desired power state that a VM with this `status` normally has.
     fn usual_target(status: VmStatus) -> TargetState {
         match status {
             VmStatus::Stopped | VmStatus::Stopping => TargetState::Stopped,
@@ -149,8 +149,8 @@ mod tests {
         }
     }
 
-    /// Checks whether each VM action is accepted in each VM state against a golden table, so that
-    /// rule changes show up in review.
+    /// Builds a table of the actions allowed in each VM state and compares it with a snapshot file,
+    /// so that rule changes show up in review.
     #[test]
     fn action_table_matches_snapshot() {
         let name = || "s".parse().expect("a name");

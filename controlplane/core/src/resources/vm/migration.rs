@@ -1,7 +1,7 @@
 //! Migration state of a VM.
 //!
-//! A migrating VM involves two hosts: its assigned host and a peer. The phase determines the role
-//! in both desired sets:
+//! A migration involves the VM's assigned host and one other host, the peer. Their roles depend on
+//! the phase:
 //!
 //! | phase | assigned host | peer |
 //! |---|---|---|
@@ -10,13 +10,14 @@
 //! | `Switchover` | destination | source, keeping its old copy |
 //! | `Cleanup` | runs the VM normally | removes its copy |
 //!
-//! The assignment changes only on entering `Switchover`: when the source reports the handover, or
-//! when the destination runs the VM, which requires that handover. It is reverted only if the
-//! destination is removed as lost in that phase. Both hosts reserve resources until the end.
+//! `Switchover` begins when the source reports the handover or the destination reports the VM as
+//! running. The destination then becomes the assigned host. The VM returns to the source only if an
+//! operator removes the lost destination during `Switchover`. Both hosts reserve resources until
+//! the migration ends.
 //!
-//! Leases belong to hosts. The source stops its copy before the handover, and the destination
-//! resumes the VM only under its own lease. A host without a lease neither sends nor receives a VM
-//! that needs one, and a migrating VM never fails over.
+//! An HA lease (a host's time-limited permission to run HA VMs) does not move with the VM. To
+//! migrate an HA VM, each host needs its own lease. The source stops its copy before the handover.
+//! A migrating VM never fails over.
 
 use std::net::SocketAddr;
 
@@ -33,8 +34,7 @@ use super::{ObservedState, Vm};
 pub struct Migration {
     /// Sequence number among the VM's migrations.
     pub attempt: u32,
-    /// The migration's other host, which does not own the VM: the destination before the
-    /// switchover, and the source after it.
+    /// The destination host before the switchover, and the source host afterwards.
     pub peer: HostId,
     /// Version of the VM's desired state on the `peer` host. Each host numbers its versions
     /// separately.
@@ -53,9 +53,11 @@ pub enum Phase {
     Transferring,
     /// An abort was requested. The migration may still complete first.
     Cancelling,
-    /// The source has handed the VM over, and the destination has not reported it yet.
+    /// The source has handed the VM over. The destination has not yet confirmed that it has taken
+    /// over.
     Switchover,
-    /// The source, or the destination after an abort, is removing its copy of the VM.
+    /// The unused copy of the VM is being removed. It is on the source after a successful
+    /// migration, and on the destination after an abort.
     Cleanup,
 }
 
@@ -79,7 +81,8 @@ pub(crate) enum MigrationEvent {
     Aborted {
         reason: String,
     },
-    /// The migration source, or the destination after an abort, has removed its copy of the VM.
+    /// The unused copy of the VM has been removed. It was on the source after a successful
+    /// migration, and on the destination after an abort.
     CleanedUp,
 }
 
@@ -126,8 +129,8 @@ impl Vm {
             };
             return DesiredVm { migration_role, ..desired };
         }
-        // The host that does not own the VM deletes the VM's disks along with its copy, because the
-        // owning host has the current disks.
+        // Do not keep the VM's disks when this host removes its copy. The up-to-date disks are on
+        // the VM's assigned host.
         let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
         let other = DesiredVm { revision, retention, ..desired };
         let own = own.unwrap_or(host);
@@ -206,7 +209,8 @@ impl Vm {
         self.status.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
     }
 
-    /// Whether `report` shows the brief pause on the destination before a migrated guest resumes.
+    /// Whether `report` shows a migrated guest that has arrived on the destination and is about to
+    /// resume.
     pub(crate) fn is_about_to_resume(&self, report: &ObservedVm) -> bool {
         let is_switching_over =
             self.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
@@ -216,8 +220,8 @@ impl Vm {
             && report.reason.is_empty()
     }
 
-    /// Whether the VM's migration is in the `Transferring` phase. The VM is still on the source
-    /// then, so a report that it is running does not mean that the migration succeeded.
+    /// Whether the VM's migration is in the `Transferring` phase, during which the VM is still on
+    /// the source host.
     pub(crate) fn is_transferring(&self) -> bool {
         self.status
             .migration

@@ -1,7 +1,8 @@
 //! Replicas of a VM's disks on other hosts.
 //!
-//! One host at a time receives updates. A previous replica host keeps its replica until the new one
-//! is complete. At most one replica is therefore complete, and timestamps are never compared.
+//! Only one replica receives updates. A replica is complete once its initial sync has finished.
+//! When replication moves to another host, the old replica is dropped as soon as the new one is
+//! complete. Failover therefore never has to choose between two complete replicas.
 //!
 //! A VM with a complete replica can only be placed on that replica's host.
 
@@ -74,8 +75,8 @@ impl ReplicaSet {
         if let Some(replica) = self.all.iter_mut().find(|replica| replica.host == host) {
             replica.at = at;
         }
-        // Drop an older replica only if the current one is complete or its own host reports it as
-        // incomplete. A host that has not reported yet may hold a usable replica.
+        // Drop all older replicas once the newest replica is complete. Until then, an older replica
+        // may be the only usable one, so drop it only if it is reported as incomplete.
         let is_useless = |it: &Replica, last: &Replica| {
             it.host != last.host && (last.at.is_some() || (it.host == host && at.is_none()))
         };
@@ -99,8 +100,8 @@ impl ReplicaSet {
         self.last_error.clear();
     }
 
-    /// Drops disk replicas that no longer receive updates. A complete one is kept until the current
-    /// replica finishes its initial sync.
+    /// Drops all disk replicas except the newest. While the newest is still in its initial sync,
+    /// also keeps an older, fully synced replica.
     fn remove_useless(&mut self) {
         let Some(last) = self.current().cloned() else { return };
         self.all.retain(|it| it.host == last.host || (it.at.is_some() && last.at.is_none()));
@@ -132,8 +133,9 @@ impl Vm {
         Some(DesiredReplica { vm: self.meta.id, side })
     }
 
-    /// Whether failover must wait because this VM has replication enabled but no complete replica,
-    /// and no operator has accepted losing its disks on the `lost` host.
+    /// Whether failover must wait to avoid data loss. This is the case if the VM has replication
+    /// enabled but no complete replica. An operator can end the wait by accepting the loss of the
+    /// disks on the `lost` host.
     pub(crate) fn is_only_on(&self, lost: &Host) -> bool {
         self.spec.replicate.is_some()
             && self.status.replicas.complete().is_none()

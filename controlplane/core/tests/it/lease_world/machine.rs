@@ -19,7 +19,8 @@ pub(crate) struct Machine {
     clock: DriftingClock,
     now: u64,
     booted_at: u64,
-    /// End times of the current power cut, partition, agent crash and agent hang.
+    /// Simulation time at which the host's power cut ends. The next three fields are the end times
+    /// of a network partition, an agent crash and an agent hang.
     off_until: u64,
     pub(crate) cut_until: u64,
     dead_until: u64,

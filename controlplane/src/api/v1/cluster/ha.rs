@@ -38,8 +38,8 @@ pub(crate) async fn disarm(ctx: RequestContext, Json(request): Json<DisarmHa>) -
 
 /// Arm automatic failover.
 ///
-/// A partitioned host's VMs do not fail over until the host has learned of the change or an
-/// operator confirms that it is down.
+/// A host that is partitioned at this time does not learn that it must self-fence. Its VMs
+/// therefore cannot fail over until the host reconnects or an operator confirms that it is down.
 #[utoipa::path(post, path = "/api/v1/ha/arm",
     responses((status = 200, description = "The HA state", body = HaView)))]
 pub(crate) async fn arm(ctx: RequestContext) -> ApiResult {

@@ -26,7 +26,8 @@ pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
     };
     let vm = change.state.vm(vm);
     let open = change.state.operation(operation);
-    // The operation is missing only if this is a retry and 10,000 newer operations have evicted it.
+    // This lookup can fail only for a very late retry, after 10,000 newer operations have pushed
+    // the original one out of the history.
     let open = open.ok_or_else(|| find::missing("operation", operation))?;
     let body = VmAccepted {
         operation: view::operation(&change.state, open),

@@ -1,7 +1,7 @@
 //! Handlers for a VM's serial console, VNC display, screenshot and guest agent information.
 //!
-//! Consoles are WebSockets. The member relays their bytes unchanged to and from a `console` class
-//! channel to the VM's host.
+//! Clients connect to a console over a WebSocket. This member relays the bytes unchanged between
+//! the client and the VM's host, using the transport's `console` traffic class.
 
 use std::sync::Arc;
 use std::time::Duration;

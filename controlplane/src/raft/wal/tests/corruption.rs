@@ -42,7 +42,8 @@ pub(super) fn live_files(disk: &MemoryDisk) -> Vec<String> {
     disk.names_now().into_iter().filter(is_live).collect()
 }
 
-/// Flips a random bit in a copy of the file `name` and asserts that loading reports that file.
+/// Flips a random bit of the file `name` on a copy of `disk`. Asserts that loading the WAL then
+/// fails with an error that names the file.
 pub(super) fn flip_a_bit(disk: &MemoryDisk, name: &str, rng: &mut SeededRng) {
     let bit = rng.below(disk.len_of(name) as u64 * 8);
     let damaged = copy_of(disk);

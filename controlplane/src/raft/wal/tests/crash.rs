@@ -139,7 +139,8 @@ fn next_step(model: &WalModel, saved: &mut Option<StoredSnapshot>, rng: &mut See
     }
 }
 
-/// A restart discards any saved snapshot that the WAL does not refer to yet.
+/// Returns a restart step and clears `saved`. A restart discards a saved snapshot unless a WAL
+/// record already refers to it.
 fn restart(saved: &mut Option<StoredSnapshot>) -> WalStep {
     *saved = None;
     WalStep::Restart
@@ -171,8 +172,8 @@ fn do_step(store: &mut SegmentStore, disk: &MemoryDisk, step: &WalStep) {
     }
 }
 
-/// After each operation on `disk`, sends copies of the disk as a power cut at that moment could
-/// leave it.
+/// Simulates power cuts after each operation on `disk`. The returned channel receives a copy of the
+/// disk for each simulated cut.
 fn images_of(disk: &MemoryDisk, seed: u64) -> Receiver<MemoryDisk> {
     let (image_tx, images) = channel();
     let mut rng = SeededRng::new(seed);
@@ -199,8 +200,8 @@ fn recover(image: &MemoryDisk) -> Result<LoadedLog, StoreError> {
     Ok(loaded)
 }
 
-/// Checks that the crashed disk `image` recovers to the WAL contents before or after `step`. An
-/// append that takes several writes may also be recovered in part.
+/// Recovers the WAL from `image`, a disk that lost power during `step`. The result must equal
+/// `before` or `after`. If `step` appends entries, a partial append is also valid.
 fn check(
     image: &MemoryDisk,
     before: &WalModel,
@@ -219,8 +220,8 @@ fn check(
         && found.entries.len() >= acknowledged.min(after.0.entries.len())
         && found.snapshot == before.0.snapshot
         && found.hard_state.commit <= after.0.hard_state.commit;
-    // When two appends are synced together, the second may overwrite entries of the first. A crash
-    // may therefore also leave just a prefix of the first append.
+    // In a batch of two appends, the second may overwrite entries of the first. A crash can lose
+    // the second append, so also accept a prefix of the log as it was between the two.
     let is_batch_prefix = match step {
         WalStep::Batched { first, .. } => {
             let mut between = before.clone();

@@ -147,7 +147,8 @@ impl MemoryDisk {
             state.steps += 1;
             work(&mut state)?
         };
-        // Release the lock during the call, because the watcher may access the disk.
+        // Take the `watcher` callback out of its mutex before calling it, because the callback may
+        // access this disk again.
         let watcher = self.watcher.lock().unwrap().take();
         if let Some(mut watcher) = watcher {
             watcher(self);

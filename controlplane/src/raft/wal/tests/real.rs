@@ -41,8 +41,8 @@ fn unsynced_entries_are_not_persisted() {
 #[test]
 fn compaction_recycles_old_segments() {
     let dir = tempfile::tempdir().unwrap();
-    // `create_on` recycles segment files on the calling thread, so the segment count does not
-    // depend on a background thread's timing.
+    // A store from `create_on` recycles segment files without a background thread. This makes the
+    // number of segments deterministic.
     let disk = Arc::new(LockedDirectory::open(dir.path()).unwrap());
     let (empty, hard_state) = Default::default();
     let mut store = SegmentStore::create_on(disk, SIZES, 1, &empty, hard_state).unwrap();

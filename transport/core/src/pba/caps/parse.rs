@@ -279,7 +279,8 @@ mod tests {
 
     #[test]
     fn too_many_rules_are_rejected() {
-        // Use the shortest possible rule so that the text length limit is not hit first.
+        // Keep each rule short, so that parsing fails on the number of rules and not on the text
+        // length.
         let rules = |count| vec!["fri 9kbit"; count].join(";");
         assert!(rules(CAP_RULES_MAX).parse::<BandwidthCaps>().is_ok());
         assert_eq!(rules(CAP_RULES_MAX + 1).parse::<BandwidthCaps>(), Err(CapsError::TooManyRules));

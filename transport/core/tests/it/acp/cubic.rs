@@ -85,9 +85,11 @@ impl Cubic {
 }
 
 impl HyStart {
-    /// Returns whether to leave slow start. That is the case once the current round trip has eight
-    /// RTT samples and their minimum exceeds that of the previous round trip by an eighth (clamped
-    /// to 4 to 16 ms).
+    /// Returns whether to leave slow start because the RTT has grown.
+    ///
+    /// The minimum RTT of this round trip, over at least eight samples, is compared with that of
+    /// the previous round trip. The required increase is one eighth, clamped to between 4 and 16
+    /// ms.
     fn handle_sample(&mut self, now: Duration, sent: Duration, rtt: Duration) -> bool {
         if sent >= self.round_end {
             (self.last_min, self.min, self.samples) = (self.min, None, 0);

@@ -16,8 +16,8 @@ type Runs = [(u64, u64, u64)];
 const SHORT_RUN: &Runs = &[(2, 300, 4)];
 const FULL_RUNS: &Runs = &[(1, 0, 15), (2, 300, 15), (3, 700, 15)];
 
-/// Asserts that in every second both directions use 90 % of the capacity left by the opposite
-/// flow's ACKs.
+/// Asserts that each direction uses 90 % of its available capacity in every second. The available
+/// capacity excludes the ACKs of the opposite flow.
 fn check(runs: &Runs, name: &str, links: [LinkConfig; 2], hosts: HostModel) {
     for &(seed, second_start, seconds) in runs {
         let possible = links.clone().map(|link| {

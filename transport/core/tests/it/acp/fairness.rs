@@ -81,8 +81,8 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
         network.join_acp(S(0), HostModel::BUSY);
         let late = network.join_acp(S(10), HostModel::BUSY);
         network.run_until(S(13));
-        // `per_tenth` counts packets per 100 ms, which equals this path's RTT. The late flow starts
-        // at index 100, so index 108 is eight RTTs later.
+        // `per_tenth` has one packet count per 100 ms, so each entry covers one RTT of this path.
+        // The late flow starts at entry 100.
         let tenths = &network.flows[late].receiver.per_tenth;
         let share = |range: std::ops::Range<usize>| {
             let packets: u64 = tenths[range.clone()].iter().sum();

@@ -104,8 +104,8 @@ fn fast_paths_are_filled_with_a_short_queue() {
     }
 }
 
-/// Covers random seeds for which the first hundred packets see little loss, so that the sender
-/// initially underestimates the path's loss rate.
+/// With some random seeds, few of the first hundred packets are lost. The sender then
+/// underestimates the loss rate at first, but must still saturate the path.
 #[test]
 fn long_lossy_path_is_saturated_for_any_seed() {
     check_lossy_path(12);
@@ -142,8 +142,8 @@ fn busy_hosts_add_latency_but_keep_goodput() {
     }
 }
 
-/// Both hosts are preempted most of the time, so allow a queueing delay as long as their combined
-/// time off the CPU.
+/// Both hosts are preempted most of the time. The test therefore tolerates a queueing delay of one
+/// sender pause plus one receiver pause.
 #[test]
 fn cpu_contended_hosts_saturate_path() {
     for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {

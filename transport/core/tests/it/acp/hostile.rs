@@ -124,8 +124,7 @@ fn host_processing_delay_does_not_hide_spare_capacity() {
 
 #[test]
 fn a_lan_is_not_limited_by_the_controller() {
-    // 2 Gbit/s is about the most that a test can simulate on one core. The hosts are lightly
-    // loaded.
+    // Use 2 Gbit/s, about the highest rate that one core can simulate in a test.
     let hosts = HostModel { noise: Duration::from_micros(100), ..HostModel::QUIET };
     let config = LinkConfig {
         rate: Rate::mbps(2_000.0),

@@ -91,7 +91,8 @@ pub(crate) struct Network {
     /// Scheduled wakeups of senders and receivers, in time order.
     wakes: BTreeSet<(Duration, usize, Side)>,
     due: BTreeMap<(usize, Side), Duration>,
-    /// Current or next CPU time slice of each sender and receiver.
+    /// For each simulated sender and receiver, the current or next interval in which it has the
+    /// CPU.
     slices: BTreeMap<(usize, Side), Range<Duration>>,
     rng: TestRng,
 }

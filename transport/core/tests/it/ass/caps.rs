@@ -103,8 +103,8 @@ proptest! {
             link.step();
         }
         assert_caps_hold(&link, caps, site);
-        // For caps below 600 kbit/s, the token bucket refills more slowly than the cap (see
-        // bucket.rs), so expect that lower rate.
+        // Compute the bytes per second that a rate cap actually allows. Below 600 kbit/s, the token
+        // bucket refills at less than the configured cap (see bucket.rs).
         let most = |cap: Option<u64>| cap.map_or(f64::INFINITY, |kbit| {
             let bytes = kbit as f64 * 125.0;
             bytes.min(1.02 * bytes - (bytes / 100.0).max(1_500_f64.min(bytes / 4.0)))

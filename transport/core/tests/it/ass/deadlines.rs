@@ -56,8 +56,8 @@ proptest! {
         let tick = Duration::from_micros(tick_us);
         let mut link = Link::new(SchedulerPolicy::default(), rate, tick);
         let freshness = Duration::from_millis(freshness_ms);
-        // Size messages by their transmission time at the link rate: on average 1 ms for telemetry
-        // and up to 200 ms for other classes.
+        // `ms` is the number of bytes that the link sends per millisecond. Mean message sizes are
+        // multiples of it, so that they scale with the link rate.
         let ms = (rate * SECOND).0 / 1_000;
         let mut fresh = Source::new(TrafficClass::Telemetry, rate, telemetry, ms);
         let rest = (0.95 - telemetry - 0.05) / 3.0;
@@ -79,7 +79,8 @@ proptest! {
         prop_assert!(counted.met > 0);
     }
 
-    /// Bulk and migration saturate the link, while telemetry and commands need up to 85 % of it.
+    /// Telemetry and commands need up to 85 % of the link. They compete with bulk and migration
+    /// traffic, which always has data to send.
     #[test]
     fn telemetry_deadlines_are_met_on_saturated_link(
         telemetry in 0.1..0.8_f64,

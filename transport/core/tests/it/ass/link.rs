@@ -120,8 +120,8 @@ impl Link {
             return;
         }
         // A rate cap is delaying the data, so the scheduler must allow sending again within 250 ms.
-        // Allow one timer expiry per traffic class, because a class that gets tokens for its own
-        // cap may still have to wait for the site-wide cap.
+        // This may take several timer expiries, at most one per traffic class. A class may wait
+        // first for its own cap and then for the site-wide cap.
         let mut ass = self.ass.clone();
         let mut at = now;
         for _ in TrafficClass::ALL {

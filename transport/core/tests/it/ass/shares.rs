@@ -80,9 +80,9 @@ proptest! {
         let mut served = [0.0_f64; 5];
         while link.now < 2 * SECOND {
             for (index, class) in SHARED.into_iter().enumerate() {
-                // Queue a burst every 300 ticks on average that takes about 60 ticks to send. Each
-                // of the five classes then uses about a fifth of the link, so the link is only
-                // occasionally idle.
+                // On average, each class queues a burst every 300 ticks, and a burst takes about 60
+                // ticks to send. The five classes together therefore keep the link almost always
+                // busy.
                 if rng.fraction() < 1.0 / 300.0 {
                     let bytes = (per_tick * 110.0 * rng.fraction()) as u64 + 1;
                     link.queue(class, bytes, None);
@@ -97,8 +97,8 @@ proptest! {
                 served[index] += given;
             }
             link.step();
-            // A class may fall behind ideal fair sharing by one `QUANTUM_BYTES` transmission for
-            // each of the five classes, plus two ticks of link capacity for pacing.
+            // Maximum bytes by which a class may lag behind ideal fair sharing. Each of the five
+            // classes may send `QUANTUM_BYTES` in one turn, and pacing may delay data by two ticks.
             let bound = (5 * QUANTUM_BYTES) as f64 + 2.0 * per_tick;
             for (index, class) in SHARED.into_iter().enumerate() {
                 let behind = served[index] - link.ass.sent(class) as f64;

@@ -33,7 +33,8 @@ proptest! {
             link.step();
         }
         for message in link.delivered.iter().filter(|message| message.class.is_urgent()) {
-            // Allow for pacing plus the transmission time of 1,000 urgent bytes.
+            // A message may wait two ticks for pacing, plus the time to send 1,000 bytes of urgent
+            // messages.
             let bound = 2 * tick + ByteCount(1_000) / rate;
             let waited = message.sent_at - message.queued_at;
             prop_assert!(waited <= bound, "{} waited {waited:?}", message.class);
