@@ -16,8 +16,8 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 2))}
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 status=0
-"$CARGO" test --locked --workspace --tests --no-fail-fast -- --skip long:: "$@" 2>&1 | tee "$log" ||
-    status=$?
+"$CARGO" test --config "target.'cfg(unix)'.runner = ['$PWD/tests/scripts/runner.sh']" \
+    --locked --workspace --tests --no-fail-fast -- --skip long:: "$@" 2>&1 | tee "$log" || status=$?
 # Each test binary prints one line such as "test result: ok. 12 passed; 0 failed; ...".
 awk -v status="$status" '
     /^test result:/ { passed += $4; failed += $6 }

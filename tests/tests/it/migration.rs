@@ -525,6 +525,14 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
             })?;
             let later = undisturbed.mul_f64(rand::random());
             assert_never_twice_for(lab, later)?;
+            if matches!(victim, MigrationFault::Libvirtd) && at != from {
+                // If libvirtd 9.0 dies while it launches the destination QEMU, it restarts with a
+                // stale "migration in" job that blocks `destroy`. The agent cannot clear that job.
+                wait::for_true("the destination QEMU to start", LIMIT, || {
+                    let Some(migration) = fleet.vm(VM)?.migration else { return Ok(true) };
+                    Ok(migration.progress.is_some_and(|progress| progress.disk_total.0 > 0))
+                })?;
+            }
             inject_fault(lab, at, victim)?;
             wait_settled(&fleet, VM)?;
             // QEMU may crash when it loses an NBD connection. The agent then restarts the guest.
