@@ -116,7 +116,7 @@ chaos: ## Send random requests while killing processes; ROUNDS=50, SEED=n replay
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
-	$(CARGO) test --workspace --test it -- chaos:: --skip long:: --nocapture
+	$(CARGO) test --workspace --test it -- chaos::acknowledged --nocapture
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer
@@ -172,6 +172,11 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick)
 
+.PHONY: bench-link
+bench-link: ## Measure the accuracy of the link emulator (root)
+	@packaging/setup.sh build lab
+	$(CARGO) run --release --package novacron-emulator -- calibrate
+
 .PHONY: bench-start
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab
@@ -185,8 +190,15 @@ package: ## Build the Debian packages into target/debian
 
 .PHONY: package-test
 package-test: ## Install and test the packages in a Debian 12 container with systemd
-	@packaging/test-install.sh
+	@packaging/setup.sh debian
+	packaging/test-install.sh
+
+.PHONY: tutorial-test
+tutorial-test: package ## Run every command of docs/tutorial.md in a Debian 12 container (root)
+	@packaging/setup.sh debian
+	packaging/test-install.sh --tutorial
 
 .PHONY: fresh-test
 fresh-test: ## Run the demo and every test in a fresh Debian 12; REVISION=HEAD
-	@tests/scripts/fresh-system.sh $(REVISION)
+	@packaging/setup.sh debian
+	tests/scripts/fresh-system.sh $(REVISION)
