@@ -579,7 +579,8 @@ impl VmReconciler {
         (on_disk.restarts, on_disk.actions_started) != (wanted.restarts, wanted.actions_started)
     }
 
-    /// Returns the pending one-shot action once the VM is in its target state.
+    /// Returns the next one-time action to start, such as a reset or snapshot. Returns `None` while
+    /// the VM is still changing to its target state.
     fn next_action(&self) -> Option<OneShotAction> {
         let action = self.desired.action.as_ref()?;
         let is_new = action.number > self.counts.actions_started;

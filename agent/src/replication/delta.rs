@@ -22,7 +22,7 @@ const COMPRESSOR_BYTES: usize = 16 << 20;
 /// Lower bound and initial value of the link speed estimate.
 const BYTES_PER_S_MIN: f64 = 1e6;
 const BYTES_PER_S_MAX: f64 = 1e10;
-/// Factor by which the link speed estimate grows after each block that was sent without waiting.
+/// Factor by which the link speed estimate grows whenever the network accepts a block immediately.
 const GROWTH: f64 = 1.25;
 const UNBLOCKED_SEND_MAX: Duration = Duration::from_millis(1);
 

@@ -149,7 +149,8 @@ fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// Returns `found` if it differs significantly from the last `reported` capacity, else `reported`.
+/// Returns the disk capacity to report: the new measurement (`found`) if it differs significantly
+/// from the value last `reported`, otherwise that last value.
 pub fn with_hysteresis(reported: ByteCount, found: ByteCount) -> ByteCount {
     let least = CHANGE_MIN.0.min(reported.0 / CHANGE_DIVISOR);
     if reported.0.abs_diff(found.0) <= least { reported } else { found }

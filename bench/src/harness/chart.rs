@@ -51,8 +51,6 @@ pub(crate) fn bars(title: &str, unit: &str, groups: &[BarGroup]) -> Result<Strin
         chart
             .configure_mesh()
             .disable_y_mesh()
-            // Disable minor grid lines only on the x axis: plotters 0.3.7 overflows if they are
-            // disabled on an integer axis.
             .x_max_light_lines(0)
             .x_desc(unit)
             .y_labels(rows + 1)

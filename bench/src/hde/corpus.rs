@@ -26,8 +26,7 @@ pub(crate) struct Corpus {
 
 /// Total size of the host files copied into guest memory and the disk image.
 const FILES_BYTES: u64 = 120 << 20;
-/// Number of telemetry batches to generate. An agent sends this many in three hours; the benchmark
-/// samples faster to save time.
+/// Number of telemetry batches in the test data, equal to three hours of one agent's output.
 const SAMPLED: usize = 1_080;
 const SAMPLED_EVERY: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 4096;

@@ -1,4 +1,4 @@
-//! Removal of the temporary files that interrupted backups leave behind.
+//! Removes temporary files left behind by interrupted backups.
 
 use std::fs;
 use std::path::Path;

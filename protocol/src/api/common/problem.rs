@@ -113,7 +113,7 @@ codes! {
     BadGateway = "bad-gateway", 502, "A host or another member sent an invalid response";
     Unavailable = "unavailable", 503, "The cluster is temporarily unavailable";
     /// The request needs a host or another member that is not connected to the responding member.
-    NotConnected = "not-connected", 503, "The required host or member is not connected to this member";
+    NotConnected = "not-connected", 503, "The API server has no connection to the target machine";
     NotLeader = "not-leader", 503, "This member is not the leader";
     NotReady = "not-ready", 503, "This member is not ready";
     LimitReached = "limit-reached", 409, "A system limit has been reached";

@@ -31,8 +31,8 @@ struct FrameHeader {
 
 struct DecodedFrame {
     content: Vec<u8>,
-    /// Ranges of `content` that were read from the local page cache. The bytes between these ranges
-    /// were received from the sender.
+    /// Ranges of `content` that were filled from the local migration cache. The remaining bytes
+    /// arrived over the network.
     cached: Vec<Range<usize>>,
 }
 
