@@ -1,5 +1,5 @@
-//! Dry run of a migration: saturates the link to the destination for two seconds while measuring
-//! the guest's dirty rate.
+//! Dry run of a migration: saturates the link to the destination for two to six seconds while
+//! measuring the guest's dirty rate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::{Bitrate, ByteCount};
-use novacron_transport::{Session, SessionError};
+use novacron_transport::Session;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep};
 
@@ -19,17 +19,13 @@ use crate::blocking;
 use crate::disk::{StorageError, allocated_bytes};
 use crate::hypervisor::DiskKind;
 
-/// Duration of the bandwidth probe; enough for congestion control to ramp up on an intercontinental
-/// link.
-const PROBE_DURATION: Duration = Duration::from_secs(2);
-/// Number of round trips at the start of the bandwidth probe during which congestion control may
-/// still be ramping up.
-const START_ROUND_TRIPS: u32 = 8;
-/// Maximum bytes that a bandwidth probe sends. A link that carries this much within
-/// [`PROBE_DURATION`] is fast enough to migrate any guest.
+/// Duration of one bandwidth sample, long enough to average out batched ACKs.
+const SAMPLE_DURATION: Duration = Duration::from_secs(1);
+/// Time limit for measuring the bandwidth and the dirty rate, which normally takes two seconds. The
+/// control plane waits 10 s for the result.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum bytes that a bandwidth probe sends.
 const PROBE_BYTES: u64 = 256 << 20;
-/// Timeout for the dirty-rate measurement, which normally takes a second.
-const DIRTY_RATE_TIMEOUT: Duration = Duration::from_secs(3);
 const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 
 impl MigrationSource {
@@ -46,7 +42,7 @@ impl MigrationSource {
         let (bandwidth, dirty_rate, (memory, disk)) = tokio::join!(
             probe_bandwidth(&session),
             async {
-                let until = Instant::now() + DIRTY_RATE_TIMEOUT;
+                let until = Instant::now() + MEASURE_TIMEOUT;
                 loop {
                     match estimator.dirty_rate(&self.workers).await {
                         None if Instant::now() < until => sleep(MEASURE_PAUSE).await,
@@ -88,41 +84,70 @@ impl MigrationSource {
 async fn probe_bandwidth(session: &Session) -> Result<Bitrate, String> {
     let padding = tokio::io::repeat(0).take(PROBE_BYTES);
     let began = Instant::now();
-    match session
-        .call_with_body(
-            TrafficClass::Migration,
-            &CallRequest::BandwidthProbe,
-            padding,
-            PROBE_DURATION,
-        )
-        .await
-    {
+    let (class, request) = (TrafficClass::Migration, CallRequest::BandwidthProbe);
+    let response = tokio::select! {
+        rate = measure_rate(|| ByteCount(session.stats().delivered_bytes)) => return rate,
+        sent = session.call_with_body(class, &request, padding, 2 * MEASURE_TIMEOUT) => sent,
+    };
+    match response {
         Ok((CallResponse::Done, _)) => Ok(ByteCount(PROBE_BYTES) / began.elapsed()),
         Ok((CallResponse::Rejected(rejection), _)) => Err(rejection.to_string()),
         Ok(_) => Err("unexpected response from the destination".to_owned()),
-        Err(SessionError::Timeout(_)) => {
-            let stats = session.stats();
-            let most = rate_max(ByteCount(stats.delivered_bytes), stats.rtt_min);
-            Ok(stats.bandwidth.min(most))
-        }
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Returns the highest plausible bandwidth, given the bytes `delivered` during the probe. The
-/// result caps the transport's bandwidth estimate, which can spike when TCP delivers a burst of
-/// data after a retransmission.
-fn rate_max(delivered: ByteCount, rtt: Duration) -> Bitrate {
-    delivered / PROBE_DURATION.saturating_sub(rtt * START_ROUND_TRIPS).max(PROBE_DURATION / 8)
+/// Samples the rate at which the counter `delivered` grows, until two consecutive samples agree
+/// within 25 % or [`MEASURE_TIMEOUT`] expires. Returns the mean of the last two, or an error if
+/// that is zero.
+///
+/// Waiting for agreement skips slow start, stalls and the bursts that follow them. The transport's
+/// own estimate is unsuitable, because it restarts from zero when a session switches to TCP.
+async fn measure_rate(mut delivered: impl FnMut() -> ByteCount) -> Result<Bitrate, String> {
+    let until = Instant::now() + MEASURE_TIMEOUT;
+    let (mut before, mut previous) = (delivered(), 0_u64);
+    let mean = loop {
+        let began = Instant::now();
+        sleep(SAMPLE_DURATION).await;
+        let after = delivered();
+        let Bitrate(rate) = after.saturating_sub(before) / began.elapsed();
+        if rate.abs_diff(previous) < rate / 4 || Instant::now() >= until {
+            break rate.midpoint(previous);
+        }
+        (before, previous) = (after, rate);
+    };
+    if mean == 0 {
+        return Err("cannot measure the bandwidth: the destination acknowledges no data".to_owned());
+    }
+    Ok(Bitrate(mean))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn bandwidth_bound_allows_for_ramp_up_on_long_links() {
-        let rate = |rtt_ms| rate_max(ByteCount(2_000_000), Duration::from_millis(rtt_ms));
-        assert_eq!([0, 125, 600].map(rate), [8, 16, 64].map(Bitrate::mbit));
+    /// Measures a link whose delivered bytes total `totals_kb` after 0, 1, 2... seconds. Checks
+    /// that the measurement ends with the last total.
+    async fn measure(totals_kb: &[u64]) -> Result<Bitrate, String> {
+        let mut totals = totals_kb.iter().map(|kb| ByteCount(kb * 1_000));
+        let rate = measure_rate(|| totals.next().unwrap()).await;
+        assert_eq!(totals.next(), None, "the measurement ended early");
+        rate
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn measurement_lasts_until_the_rate_is_steady() {
+        let link = Ok(Bitrate::mbit(8));
+        assert_eq!(measure(&[5, 1_005, 2_005]).await, link, "steady");
+        assert_eq!(measure(&[0, 0, 0, 1_000, 2_000]).await, link, "late start");
+        assert_eq!(measure(&[0, 100, 500, 1_500, 2_500]).await, link, "slow start");
+        assert_eq!(measure(&[0, 100, 2_000, 3_000, 4_000]).await, link, "burst after a stall");
+        assert_eq!(measure(&[0, 0, 2_000, 2_000, 4_000, 4_000, 6_000]).await, link, "never steady");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_link_is_an_error_instead_of_zero_bandwidth() {
+        let error = measure(&[0, 9, 9, 9, 9, 9, 9]).await.unwrap_err();
+        assert!(error.contains("acknowledges no data"), "{error}");
     }
 }

@@ -29,7 +29,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The operation completes when the VM is on the destination in its previous power state. If the
 /// migration fails or is cancelled before switchover, the VM keeps running on the source. With
-/// `dry_run=true` the link bandwidth and dirty rate are measured for two seconds and the response
+/// `dry_run=true` the link bandwidth and dirty rate are measured for a few seconds and the response
 /// is an estimate.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/migrate", operation_id = "migrate",
     params(("dry_run" = Option<bool>, Query,
