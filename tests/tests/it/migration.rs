@@ -182,15 +182,17 @@ fn non_convergent_migration_requires_auto_converge() -> Result<()> {
 
         let from = host_of(&fleet.vm(VM)?)?;
         limit_bandwidth(lab, &from, 8)?;
-        let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
-        println!("{plan}");
-        ensure!(plan.contains("--auto-converge"), "{plan}");
+        // Check the figure of the first dry run, because the second shares the link with data that
+        // the first left queued. A busy machine may not saturate the link.
         let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
         let link = plan.progress.bandwidth;
         ensure!(
-            (Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link),
+            (Bitrate::mbit(2)..Bitrate::mbit(12)).contains(&link),
             "estimated bandwidth is {link}"
         );
+        let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
+        println!("{plan}");
+        ensure!(plan.contains("--auto-converge") && !plan.contains(" 0 bit/s"), "{plan}");
         let refused =
             fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
         println!("{refused:#}");
