@@ -242,9 +242,14 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         // After 6 s the disk mirror is in write-blocking mode, where guest writes wait for the
         // destination. Check that a partition does not stall those writes forever.
         send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
-        inject_fault(lab, usize::from(from == "h1"), MigrationFault::Partition)?;
+        let destination = lab.hosts[usize::from(from == "h1")].number;
+        lab.network.cut(destination)?;
+        assert_never_twice_for(lab, CUT)?;
+        // A session has a longer idle timeout if connecting was slow.
+        wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(VM)?.operation.is_none()))?;
+        lab.network.heal(destination)?;
         wait_settled(&fleet, VM)?;
-        wait_worked(&fleet, worked(&fleet.console(VM)?) + 1)?;
+        wait_working(&fleet)?;
 
         send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
         remove_bandwidth_limit(lab, &from)?;
@@ -405,6 +410,15 @@ fn wait_worked(fleet: &Fleet, rounds: u64) -> Result<()> {
     })
 }
 
+/// Waits for one more round of work. The count starts over if a fault made the guest restart.
+fn wait_working(fleet: &Fleet) -> Result<()> {
+    let before = worked(&fleet.console(VM)?);
+    wait::for_true("another round of work", LIMIT, || {
+        let rounds = worked(&fleet.console(VM)?);
+        Ok(rounds > 0 && rounds != before)
+    })
+}
+
 /// Collects the values of a log field from each agent in turn. `field` includes the `=`.
 fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
     let mut found = Vec::new();
@@ -470,7 +484,10 @@ fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
         })?;
 
         fleet.cli.run(&["vm", "migrate", OFF])?;
-        let sent = logged(lab, "sent_bytes=")?;
+        // The destination's report can complete the operation before the source logs the result.
+        let sent = wait::until("the source to log the bytes sent", LIMIT, || {
+            Ok(Some(logged(lab, "sent_bytes=")?).filter(|sent| !sent.is_empty()))
+        })?;
         println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
         ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
         let file = destination.boot_disk(&uuid);
@@ -545,7 +562,7 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
             moved += u32::from(host_of(&vm)? != lab.hosts[from].name());
             let console = fleet.console(VM)?;
             ensure!(!console.contains(guest::DAMAGED), "after {victim:?}: {console}");
-            wait_worked(&fleet, worked(&console) + 1)?;
+            wait_working(&fleet)?;
             println!("{victim:?} of h{} after {later:.1?}: runs on {}", at + 1, host_of(&vm)?);
         }
         let uuid = fleet.vm(VM)?.meta.id.to_string();
@@ -616,7 +633,7 @@ fn assert_never_twice(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Partition duration, longer than the session idle timeout.
+/// Partition duration, longer than the usual session idle timeout.
 const CUT: Duration = Duration::from_secs(12);
 
 mod long {
