@@ -12,7 +12,8 @@ use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 const VM: &str = "outfit";
-const LIMIT: Duration = Duration::from_secs(240);
+/// An emulated UEFI boot can take minutes on a loaded machine.
+const LIMIT: Duration = Duration::from_secs(480);
 
 /// Spec of the test VM. The guest prints its hardware and pings each host through three NICs.
 ///
