@@ -34,10 +34,11 @@ fn guest_pauses_on_full_disk_without_data_loss() -> Result<()> {
         {
             let rejection =
                 fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
-            ensure!(
-                format!("{rejection:#}").contains(&vms),
-                "error does not name the full directory: {rejection:#}"
-            );
+            let text = format!("{rejection:#}");
+            // Once the host has reported its reduced capacity, the scheduler rejects the clone
+            // before the agent sees it.
+            let is_infeasible = verb[1] == "clone" && text.contains("disk wanted");
+            ensure!(is_infeasible || text.contains(&vms), "error does not name the cause: {text}");
         }
         wait::for_true("the failed clone to be removed", LIMIT, || Ok(fleet.vms()?.len() == 1))?;
         ensure!(fleet.cli.json::<Vec<SnapshotView>>(&["vm", "snapshot", "list", VM])?.is_empty());
