@@ -160,10 +160,13 @@ fn observe(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Observe
     let mut vms = BTreeMap::new();
     for vm in fleet.vms()? {
         let uuid = vm.meta.id.to_string();
-        let console = fleet.console(vm.meta.name.as_str()).ok();
+        let is_running = vm.state == VmStatus::Running;
+        // A running guest's boot must be observed, or the next round could stop the guest before it
+        // prints its boot marker.
+        let console = fleet.console(vm.meta.name.as_str());
+        let console = if is_running { Some(console?) } else { console.ok() };
         let boots = console.map(|console| guest::boots(&console, &uuid));
         let boots = boots.and_then(|boots| u32::try_from(boots).ok());
-        let is_running = vm.state == VmStatus::Running;
         vms.insert(vm.meta.name.to_string(), ObservedVm { uuid, is_running, boots });
     }
     let (ended, open): (Vec<_>, Vec<_>) =
