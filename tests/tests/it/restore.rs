@@ -7,8 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::TargetState;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};
@@ -64,8 +65,12 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
 
         let restored = fleet.via(1);
         wait::for_true("all hosts to be back", LIMIT, || all_connected(&restored))?;
-        let after = settled(&restored, 15)?;
-        ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
+        // Until a host has resynced, its VMs are listed as they were in the backup.
+        wait::for_true("all hosts to resync", LIMIT, || {
+            let after = settled(&restored, 15)?;
+            ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
+            Ok(true)
+        })?;
         let domains: Vec<Vec<u8>> = lab
             .hosts
             .iter()
@@ -165,11 +170,14 @@ fn all_connected(fleet: &Fleet) -> Result<bool> {
 fn settled(fleet: &Fleet, count: usize) -> Result<Vec<(String, String, String, VmStatus)>> {
     wait::until("all VMs to reach a steady state", LIMIT, || {
         let vms = fleet.vms()?;
-        let rests = |state| matches!(state, VmStatus::Running | VmStatus::Stopped);
-        let done = vms.len() == count && vms.iter().all(|vm| rests(vm.state));
-        let host = |vm: &novacron_protocol::api::vm::VmView| {
-            vm.host.as_ref().map(|host| host.name.to_string()).unwrap_or_default()
+        // The target matters because a VM is also reported as stopped while it starts.
+        let rests = |vm: &VmView| match vm.target {
+            TargetState::Stopped => vm.state == VmStatus::Stopped,
+            _ => vm.state == VmStatus::Running,
         };
+        let done = vms.len() == count && vms.iter().all(rests);
+        let host =
+            |vm: &VmView| vm.host.as_ref().map(|host| host.name.to_string()).unwrap_or_default();
         let all = vms
             .iter()
             .map(|vm| (vm.meta.id.to_string(), vm.meta.name.to_string(), host(vm), vm.state));
