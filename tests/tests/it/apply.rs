@@ -65,7 +65,7 @@ fn manifests_create_update_and_prune_resources() -> Result<()> {
         );
         run("volume create data --size 16MiB --host h1")?;
         let volumes: Vec<VolumeView> = fleet.cli.json(&["get", "volumes"])?;
-        let id = volumes[0].id.to_string();
+        let id = volumes.iter().find(|it| it.name.as_str() == "data").unwrap().id.to_string();
         let ambiguous = run("volume delete data").unwrap_err().to_string();
         assert!(ambiguous.contains(&id), "{ambiguous}");
         run(&format!("volume delete {id}"))?;
