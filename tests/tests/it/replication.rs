@@ -36,6 +36,7 @@ echo "FOUND root=$(head -c 4 /dev/vda) data=$(head -c 4 /dev/vdb) ."
         for disk in vda vdb; do
             echo $n | dd of=/dev/$disk conv=notrunc,fsync 2>/dev/null
         done
+        echo "WROTE $n"
     done
 ) &
 """
@@ -50,7 +51,9 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
         let file = lab.dir().join("vm.toml");
         fs::write(&file, SPEC)?;
         fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
-        fleet.wait_booted(VM, LIMIT)?;
+        wait::for_true("the guest to write its counters", LIMIT, || {
+            Ok(fleet.console(VM)?.contains("WROTE 1012"))
+        })?;
         let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
 
         let first = wait_for_replica(&fleet, None)?;
