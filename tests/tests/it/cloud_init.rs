@@ -35,12 +35,12 @@ mod long {
             let fleet = lab.fleet();
             let (kernel, initrd, disk) = (file("vmlinuz"), file("initrd.img"), file("root.raw"));
             let files = ["--kernel", &kernel, "--initrd", &initrd, "--disk", &disk];
-            let cmdline = ["--cmdline", "console=ttyS0 root=/dev/vda rw"];
+            let cmdline = ["--cmdline", "console=ttyS0 root=/dev/vda rw no_timer_check"];
             fleet
                 .cli
                 .run(&[&["image", "import", "debian"], files.as_slice(), &cmdline].concat())?;
             let key = key.to_string_lossy();
-            let size = ["--memory", "512MiB", "--cpus", "2", "--ssh-key", &key];
+            let size = ["--memory", "512MiB", "--cpus", "2", "--ssh-key", &key, "--detach"];
             fleet
                 .cli
                 .run(&[&["vm", "create", "www", "--image", "debian"], size.as_slice()].concat())?;
