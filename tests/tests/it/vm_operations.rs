@@ -120,7 +120,12 @@ fn console(fleet: &Fleet) -> Result<()> {
     wait_shown(&format!("connected to {VM}"))?;
     wait_shown(guest::TICK)?;
     keys.write_all(b"echo test\r")?;
-    wait_shown("echo test")?;
+    // A heartbeat line, which has no lower-case letters, may interrupt the echo.
+    wait::for_true("the echo on the terminal", BOOT, || {
+        let mut text = shown.lock().expect(NO_PANIC).clone();
+        text.retain(|c| c.is_ascii_lowercase());
+        Ok(text.contains("echotest"))
+    })?;
     keys.write_all(&[0x1d])?;
     let status = terminal.wait()?;
     reader.join().expect("it only reads");
@@ -161,10 +166,8 @@ fn pause_and_reset(fleet: &Fleet) -> Result<()> {
     ensure!(console.contains(guest::STOPPING), "a paused guest was not told to power off");
     ensure!(console.contains(guest::ASKED), "shutdown did not use the guest agent");
     assert_rejected(fleet, &["vm", "screenshot", VM], "is stopped")?;
-    fleet.cli.run(&["vm", "start", VM])?;
-    let boots = boots(fleet)?;
-    fleet.cli.run(&["vm", "reset", VM])?;
-    wait::for_true("the boot after a reset", BOOT, || Ok(self::boots(fleet)? == boots + 1))
+    boot(fleet, "start")?;
+    boot(fleet, "reset")
 }
 
 fn snapshots(fleet: &Fleet) -> Result<()> {
@@ -179,11 +182,11 @@ fn snapshots(fleet: &Fleet) -> Result<()> {
     assert_eq!(kept.iter().map(|snapshot| snapshot.name.as_str()).collect::<Vec<_>>(), ["before"]);
     let then = newest_tick(fleet)?;
     wait::for_true("some more ticks", BOOT, || Ok(newest_tick(fleet)? > then + 5))?;
-    let (boots, later) = (boots(fleet)?, newest_tick(fleet)?);
+    let boots = boots(fleet)?;
     fleet.cli.run(&["vm", "snapshot", "revert", VM, "before"])?;
     // Reverting to the snapshot restores guest memory, so the guest's heartbeat counter goes back
     // without a reboot.
-    wait::for_true("the tick counter to go back", BOOT, || Ok(newest_tick(fleet)? < later))?;
+    wait::for_true("the tick counter to go back", BOOT, || Ok(!all_ticks(fleet)?.is_sorted()))?;
     assert_eq!(self::boots(fleet)?, boots);
     fleet.cli.run(&["vm", "snapshot", "delete", VM, "before"])?;
     assert_rejected(
@@ -220,7 +223,7 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
             assert_eq!(host.files_about(&id)?, Vec::<std::path::PathBuf>::new());
         }
     }
-    fleet.cli.run(&["vm", "start", VM]).map(drop)
+    boot(fleet, "start")
 }
 
 /// Disk, vCPU and memory changes apply to a running guest without a restart.
@@ -415,10 +418,11 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     for (done, correction) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")]
     {
         let domain = vm.meta.id.to_string();
+        virsh(space, &[done, &domain])?;
         if done == "undefine" {
+            // Destroy last, or the agent could restart the domain between the two commands.
             virsh(space, &["destroy", &domain])?;
         }
-        virsh(space, &[done, &domain])?;
         wait::for_true(&format!("the agent to {correction} the domain"), BOOT, || {
             let runs = virsh(space, &["domstate", &domain]).is_ok_and(|s| s.trim() == "running");
             Ok(runs && fleet.vm(VM)?.state == VmStatus::Running)
@@ -551,6 +555,22 @@ fn assert_rejected(fleet: &Fleet, args: &[&str], why: &str) -> Result<()> {
     let text = format!("{error:#}");
     ensure!(text.contains(why), "{line}: {text}");
     Ok(())
+}
+
+/// Runs `vm start` or `vm reset`, and waits for the first heartbeat of the resulting boot.
+fn boot(fleet: &Fleet, verb: &str) -> Result<()> {
+    let before = boots(fleet)?;
+    fleet.cli.run(&["vm", verb, VM])?;
+    wait::for_true(&format!("the boot after a {verb}"), BOOT, || {
+        Ok(boots(fleet)? == before + 1 && !all_ticks(fleet)?.is_empty())
+    })
+}
+
+/// Returns the heartbeat counters that the guest has printed since its last boot.
+fn all_ticks(fleet: &Fleet) -> Result<Vec<u64>> {
+    let console = fleet.console(VM)?;
+    let (_, since_boot) = console.rsplit_once(guest::READY).context("the guest has not booted")?;
+    Ok(since_boot.split_inclusive('\n').filter_map(guest::newest_tick).collect())
 }
 
 fn newest_tick(fleet: &Fleet) -> Result<u64> {
