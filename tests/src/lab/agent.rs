@@ -167,7 +167,7 @@ impl Host {
                 let path = entry?.path();
                 if path.is_dir() {
                     dirs.push(path);
-                } else if path.metadata()?.len() < CONSOLE_BYTES_MAX
+                } else if path.metadata().is_ok_and(|file| file.len() < CONSOLE_BYTES_MAX)
                     && fs::read(&path).is_ok_and(|b| String::from_utf8_lossy(&b).contains(&marker))
                 {
                     return Ok(path);
