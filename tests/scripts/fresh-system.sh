@@ -50,6 +50,7 @@ cat >"$root/steps.sh" <<'STEPS'
 set -euo pipefail
 update-ca-certificates >/dev/null 2>&1
 cd /novacron
+export CARGO_INCREMENTAL=0
 echo "step: make demo ONCE=1"
 make demo ONCE=1
 echo "step: make test"
