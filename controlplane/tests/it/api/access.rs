@@ -108,7 +108,8 @@ fn user_token_is_shown_once_and_revoked_on_delete() {
     let token = member.user("vera", "viewer");
     member.request("GET", "/vms").bearer(&token).send(None).expect(200);
     let listed = member.get("/users").expect(200);
-    assert!(!String::from_utf8_lossy(&listed.body).contains(token.rsplit('_').next().unwrap()));
+    let secret = token.splitn(3, '_').last().unwrap();
+    assert!(!String::from_utf8_lossy(&listed.body).contains(secret));
     assert_eq!(listed.json["items"].as_array().unwrap().len(), 2);
     let taken = member.post("/users", json!({ "name": "vera", "spec": { "role": "admin" } }));
     assert_eq!(taken.problem().code, "name-taken");
