@@ -83,6 +83,10 @@ impl FromStr for JoinToken {
             URL_SAFE_NO_PAD.decode(body).map_err(|_| JoinTokenError("truncated or corrupted"))?;
         let token: Self = codec::decode(&bytes, HELLO_BYTES_MAX)
             .map_err(|_| JoinTokenError("truncated or corrupted"))?;
+        // bincode accepts integers that are longer than necessary, which no valid token contains.
+        if codec::encode(&token) != Ok(bytes) {
+            return Err(JoinTokenError("truncated or corrupted"));
+        }
         if !(1..=MEMBERS_MAX).contains(&token.members.len()) {
             return Err(JoinTokenError("invalid number of member addresses"));
         }
@@ -117,6 +121,15 @@ mod tests {
     fn a_secret_is_not_printed_by_debug() {
         let text = format!("{:?}", token());
         assert!(!text.contains("7, 7") && !text.contains("0707"), "{text}");
+    }
+
+    #[test]
+    fn overlong_port_encoding_is_rejected() {
+        let members = vec![SocketAddr::from(([10, 0, 0, 1], 0x0101))];
+        let mut bytes = codec::encode(&JoinToken { members, ..token() }).unwrap();
+        *bytes.last_mut().unwrap() = 0;
+        let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
+        assert!(text.parse::<JoinToken>().is_err());
     }
 
     proptest! {
