@@ -169,6 +169,9 @@ fn edit_rejects_the_spec_file_of_another_vm() {
 /// SIGINT to the test.
 #[test]
 fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
+    // The editor stays open until all threads of the test have handled the signal and sleep again.
+    const EDITOR: &str =
+        "kill -INT $PPID; while grep -q '^State:.[RD]' /proc/$PPID/task/*/status; do :; done; cat";
     const DRAFTS: &str = "NOVACRON_TEST_DRAFTS";
     let name = "ctrl_c_in_editor_is_ignored_and_temp_file_is_removed";
     if std::env::var_os(DRAFTS).is_none() {
@@ -177,7 +180,7 @@ fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
             .args(["--exact", &format!("commands::tests::flows::{name}")])
             .env(DRAFTS, "1")
             .env("TMPDIR", drafts.path())
-            .env("EDITOR", "kill -INT $PPID; cat")
+            .env("EDITOR", EDITOR)
             .env_remove("VISUAL")
             .output()
             .unwrap();
