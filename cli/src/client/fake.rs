@@ -114,7 +114,8 @@ impl FakeAuthority {
 
     /// Returns an endpoint that refuses connections.
     pub(crate) fn closed_endpoint() -> Endpoint {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        // Fake members listen on 127.0.0.1, where one of them may get the same port.
+        let address = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap();
         format!("https://{address}").parse().unwrap()
     }
 
