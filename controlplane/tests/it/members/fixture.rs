@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, RwLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -232,12 +232,15 @@ struct Ports {
 impl Ports {
     /// Finds a range of free ports below the kernel's ephemeral port range.
     fn free() -> Self {
+        // Concurrent tests get consecutive ranges, because a port looks free until its member runs.
+        static NEXT: LazyLock<AtomicU16> =
+            LazyLock::new(|| AtomicU16::new(rand::random_range(10_000..30_000)));
         let is_free = |port| {
             let address = (Ipv4Addr::LOCALHOST, port);
             TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
         };
         loop {
-            let first = rand::random_range(10_000..32_000);
+            let first = NEXT.fetch_add(2 * MEMBERS_MAX, Ordering::Relaxed);
             if (first..first + 2 * MEMBERS_MAX).all(is_free) {
                 return Self { first };
             }
