@@ -45,7 +45,8 @@ fn no_write_fails_while_members_are_added_removed_and_replaced() {
     for old in 1..=3 {
         fleet.add(old + 5, Some(old));
     }
-    let voters: Vec<_> = fleet.members_seen().iter().map(|one| one["role"].clone()).collect();
+    let page = fleet.client.call("GET", "/members", None);
+    let voters: Vec<_> = page["items"].as_array().unwrap().iter().map(|one| &one["role"]).collect();
     assert_eq!(voters, ["voter"; 3]);
     check(&fleet, &load.stop());
 }
@@ -146,10 +147,14 @@ fn members_can_join_a_restored_cluster() {
     fleet.restore(2, &backup, &key);
     fleet.add(3, None);
     fleet.add(4, None);
+    // Wait until both have applied the last promotion. Until then, their quorum includes member 2.
+    for number in [4, 3] {
+        fleet.client.only(fleet.api(number));
+        fleet.client.call("GET", "/members", None);
+    }
     // Kill member 2, which was restored from the backup. The next write then needs both members 3
     // and 4 for a quorum.
     fleet.kill(2);
-    fleet.client.remove(fleet.api(2));
     fleet.client.call(
         "POST",
         "/users",
