@@ -185,13 +185,15 @@ impl ClusterHandle {
             return Ok(leader);
         }
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let mut started = Ok(());
         while Instant::now() < deadline {
-            match seen.is_leader() {
+            // A rejection is retried too: a new leader may not have heard from the target yet.
+            started = match seen.is_leader() {
                 true => self
                     .start_leadership_transfer(to)
-                    .map_err(|reason| unavailable(reason.to_owned()))?,
-                false => self.request_leadership_transfer(leader, to).await?,
-            }
+                    .map_err(|reason| unavailable(reason.to_owned())),
+                false => self.request_leadership_transfer(leader, to).await,
+            };
             let another = status.wait_for(|now| now.leader.is_some_and(|now| now != leader));
             match timeout(TRANSFER_ATTEMPT_TIMEOUT, another).await {
                 Ok(Ok(now)) => return Ok(now.leader.unwrap_or(leader)),
@@ -199,6 +201,7 @@ impl ClusterHandle {
                 Err(_) => {}
             }
         }
+        started?;
         Err(unavailable(format!("member {leader} is still the leader")))
     }
 
