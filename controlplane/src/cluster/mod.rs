@@ -518,6 +518,9 @@ fn unavailable(reason: String) -> ClusterError {
 
 /// Generates a random idempotency key. Its fingerprint is left as zeros. A fingerprint only detects
 /// two different requests with the same key, which cannot happen with a random key.
+///
+/// The keys are ordered by time, so that a batch of writes copies one path of the state's
+/// copy-on-write key index instead of one path per write.
 pub fn fresh_key() -> RequestKey {
-    RequestKey { id: RequestId::from_uuid(Uuid::new_v4()), fingerprint: Digest([0; 32]) }
+    RequestKey { id: RequestId::from_uuid(Uuid::now_v7()), fingerprint: Digest([0; 32]) }
 }
