@@ -40,7 +40,7 @@ async fn acknowledged_writes_reach_all_members() {
 async fn partitioned_leader_is_replaced_and_catches_up() {
     let group = RaftGroup::of_three().await;
     group.write(1).await;
-    let old = group.net.leader().unwrap();
+    let old = group.net.wait_leader().await;
     group.net.isolate(old);
     let alone = group.net.handle(old);
     let late = async move { alone.propose(create_user(3).encode().unwrap()).await };
@@ -75,7 +75,7 @@ async fn minority_partition_serves_no_reads() {
     let mut group = RaftGroup::of_three().await;
     group.grow(&[MemberId(4), MemberId(5)]).await;
     let written = group.write(1).await;
-    let leader = group.net.leader().unwrap();
+    let leader = group.net.wait_leader().await;
     let mut followers = (1..=5).map(MemberId).filter(|id| *id != leader);
     let reader = followers.next().unwrap();
     group.wait_applied(reader, written).await;
@@ -128,13 +128,14 @@ async fn acknowledged_writes_survive_restart_of_all_members() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_member_receives_snapshot() {
     let group = RaftGroup::of_three().await;
-    let late = if group.net.leader() == Some(MemberId(3)) { MemberId(2) } else { MemberId(3) };
+    let late = if group.net.wait_leader().await == MemberId(3) { MemberId(2) } else { MemberId(3) };
     let before = group.net.inner.lock().unwrap().snapshots;
     group.net.isolate_until_inactive(late).await;
     let mut last = LogIndex(0);
     for n in 1..=250 {
         last = group.write(n).await;
     }
+    group.net.wait_compacted().await;
     group.net.heal();
     let state = group.wait_applied(late, last).await;
     assert_eq!(state.users().count(), 251);
@@ -144,11 +145,12 @@ async fn lagging_member_receives_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_during_snapshot_transfer_need_no_second_snapshot() {
     let group = RaftGroup::of_three().await;
-    let late = if group.net.leader() == Some(MemberId(3)) { MemberId(2) } else { MemberId(3) };
+    let late = if group.net.wait_leader().await == MemberId(3) { MemberId(2) } else { MemberId(3) };
     group.net.isolate_until_inactive(late).await;
     for n in 1..=250 {
         group.write(n).await;
     }
+    group.net.wait_compacted().await;
     let before = {
         let mut inner = group.net.inner.lock().unwrap();
         inner.hold_snapshots = true;
@@ -168,7 +170,7 @@ async fn writes_during_snapshot_transfer_need_no_second_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_accepts_writes_after_member_removal() {
     let group = RaftGroup::of_three().await;
-    let gone = if group.net.leader() == Some(MemberId(3)) { MemberId(2) } else { MemberId(3) };
+    let gone = if group.net.wait_leader().await == MemberId(3) { MemberId(2) } else { MemberId(3) };
     group.propose(Envelope::system(Timestamp(3), Command::delete::<MemberSpec>(gone, None))).await;
     group.change(MembershipChange::Remove(gone), None).await;
     group.net.isolate(gone);
@@ -178,7 +180,7 @@ async fn group_accepts_writes_after_member_removal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacing_dead_member_restores_fault_tolerance() {
     let mut group = RaftGroup::of_three().await;
-    let leader = group.net.leader().unwrap();
+    let leader = group.net.wait_leader().await;
     let [old, other] =
         [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
     else {
@@ -233,7 +235,7 @@ async fn group_in_a_burst() -> RaftGroup {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_member_triggers_deferred_snapshot() {
     let group = group_in_a_burst().await;
-    let leader = group.net.handle(group.net.leader().unwrap());
+    let leader = group.net.handle(group.net.wait_leader().await);
     let late =
         if leader.status().borrow().member == MemberId(3) { MemberId(2) } else { MemberId(3) };
     group.net.isolate_until_inactive(late).await;
@@ -257,7 +259,7 @@ async fn evicted_entries_are_backed_up_and_survive_restart() {
     for n in 1..=350 {
         last = group.write(n).await;
     }
-    let id = group.net.leader().unwrap();
+    let id = group.net.wait_leader().await;
     let copy = group.net.handle(id).copy_log().await.unwrap().unwrap();
     assert!(copy.entries.is_empty() && copy.snapshot.meta.index >= last);
     assert!(copy.snapshot.decode().unwrap() == copy.state);
@@ -272,7 +274,7 @@ async fn deferred_snapshot_is_made_before_membership_change() {
     for n in 1..=350 {
         group.write(n).await;
     }
-    let id = group.net.leader().unwrap();
+    let id = group.net.wait_leader().await;
     let leader = group.net.handle(id);
     let snapshot_count = || leader.metrics().snapshots.0.count();
     let (before, gone) =

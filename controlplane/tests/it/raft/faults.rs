@@ -141,12 +141,13 @@ impl Drop for InboxFlood {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_inbox_loses_neither_snapshot_failure_nor_stop_request() {
     let mut group = RaftGroup::of_three().await;
-    let leader = group.net.leader().unwrap();
+    let leader = group.net.wait_leader().await;
     let late = if leader == MemberId(3) { MemberId(2) } else { MemberId(3) };
     group.net.isolate_until_inactive(late).await;
     for n in 1..=250 {
         group.write(n).await;
     }
+    group.net.wait_compacted().await;
     let flood = InboxFlood::of(group.net.handle(leader), leader);
     let before = {
         let mut inner = group.net.inner.lock().unwrap();
@@ -160,7 +161,7 @@ async fn full_inbox_loses_neither_snapshot_failure_nor_stop_request() {
     let last = group.write(251).await;
     group.wait_applied(late, last).await;
 
-    let leader = group.net.leader().unwrap();
+    let leader = group.net.wait_leader().await;
     let flood = InboxFlood::of(group.net.handle(leader), leader);
     group.stop(leader);
     drop(flood);
@@ -412,8 +413,7 @@ async fn group_with_stalling_disks() -> (RaftGroup, [Arc<AtomicBool>; 3]) {
         stalled
     });
     group.write(2).await;
-    group.net.handle(group.net.leader().unwrap()).transfer_leadership(MemberId(1));
-    eventually(|| (group.net.leader() == Some(MemberId(1))).then_some(())).await;
+    group.net.make_leader(MemberId(1)).await;
     group.write(3).await;
     (group, stalls)
 }
@@ -469,7 +469,7 @@ async fn command_newer_than_cluster_version_is_rejected_until_upgrade() {
     group.start_on(MemberId(1), Box::new(store));
 
     let newer = Envelope { version: SUPPORTED.newest, ..create_user(2) };
-    let leader = group.net.handle(eventually(|| group.net.leader()).await);
+    let leader = group.net.handle(group.net.wait_leader().await);
     let rejection = leader.propose(newer.encode().unwrap()).await.unwrap_err();
     assert_eq!(rejection, ProposeRejection::TooNew(SUPPORTED.newest));
     group.propose(old(Command::Cluster(ClusterCommand::Upgrade { to: SUPPORTED.newest }))).await;
@@ -490,7 +490,7 @@ async fn leader_with_stalled_disk_transfers_leadership() {
     });
     group.start_on(MemberId(1), Box::new(FaultyStore { inner, before_sync, snapshots }));
     group.grow(&[MemberId(2), MemberId(3)]).await;
-    assert_eq!(group.net.leader(), Some(MemberId(1)));
+    group.net.make_leader(MemberId(1)).await;
     hangs.store(true, Ordering::Relaxed);
     let written = group.write(1).await;
     let mut status = group.net.handle(MemberId(2)).status();

@@ -2,10 +2,12 @@
 //! partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use novacron_controlplane::cluster::fresh_key;
 use novacron_controlplane::raft::{
     Driver, DriverError, DriverOptions, HardState, LoadedLog, LogStore, MembershipChange, Outbound,
     RaftHandle, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
@@ -23,12 +25,14 @@ use novacron_protocol::wire::raft::{RaftEntry, RaftMessage, SnapshotMeta};
 use novacron_protocol::{
     ClusterId, Digest, HostId, LogIndex, MemberId, RequestId, Term, Timestamp, TokenId, UserId,
 };
+use rustix::fs::{FlockOperation, flock};
 use uuid::Uuid;
 
 /// Log index of the first member's initial snapshot.
 pub(crate) const FIRST_INDEX: LogIndex = LogIndex(1);
 pub(crate) const FIRST_TERM: Term = Term(1);
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+const SNAPSHOT_EVERY: u64 = 100;
 
 /// In-process network that delivers Raft messages between members, unless either member is
 /// isolated.
@@ -89,6 +93,33 @@ impl TestNetwork {
             (status.ready && !inner.isolated.contains(id)).then_some(*id)
         };
         inner.handles.iter().find_map(leads)
+    }
+
+    /// Waits for a leader. A slow fsync can cause an election at any time.
+    pub(crate) async fn wait_leader(&self) -> MemberId {
+        eventually(|| self.leader()).await
+    }
+
+    /// Transfers leadership to `id`, unless it is the leader already.
+    pub(crate) async fn make_leader(&self, id: MemberId) {
+        eventually(|| {
+            let leader = self.leader()?;
+            if leader != id {
+                self.handle(leader).transfer_leadership(id);
+            }
+            (leader == id).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until the leader has saved a periodic snapshot and compacted its log.
+    pub(crate) async fn wait_compacted(&self) {
+        let leader = self.handle(self.wait_leader().await);
+        let deadline = Instant::now() + TIMEOUT;
+        while leader.copy_log().await.unwrap().unwrap().snapshot.meta.index.0 < SNAPSHOT_EVERY {
+            assert!(Instant::now() < deadline, "no snapshot within {TIMEOUT:?}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 }
 
@@ -246,6 +277,9 @@ impl RaftGroup {
         drop(handle);
         let end = self.threads.remove(&id).unwrap().join();
         assert!(end.is_ok() || std::thread::panicking(), "the driver of {id} panicked");
+        // Wait for the WAL's lock, which a background thread holds while it saves a snapshot.
+        let lock = File::open(self.log(id).join("lock")).unwrap();
+        flock(&lock, FlockOperation::LockExclusive).unwrap();
     }
 
     /// Starts a group of three voters.
@@ -272,7 +306,7 @@ impl RaftGroup {
         self.propose(create_token(id)).await;
         self.propose(redeem(id)).await;
         self.change(MembershipChange::AddLearner(id), Some(MemberRole::Learner)).await;
-        let leader = self.net.handle(self.net.leader().unwrap());
+        let leader = self.net.handle(self.net.wait_leader().await);
         let known = leader.state().borrow().applied();
         self.wait_applied(id, known).await;
     }
@@ -304,7 +338,8 @@ impl RaftGroup {
     }
 
     /// Proposes on the current leader, retrying until the command is applied.
-    pub(crate) async fn propose(&self, envelope: Envelope) -> LogIndex {
+    pub(crate) async fn propose(&self, mut envelope: Envelope) -> LogIndex {
+        envelope.request.get_or_insert_with(fresh_key);
         let command = envelope.encode().unwrap();
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
@@ -365,7 +400,7 @@ fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
         election_ticks: 100,
         heartbeat_ticks: 2,
         read_lease: Duration::ZERO,
-        snapshot_every: 100,
+        snapshot_every: SNAPSHOT_EVERY,
         snapshot_pause: net.inner.lock().unwrap().snapshot_pause,
         keep_entries: 10,
         nonce: rand::random(),
