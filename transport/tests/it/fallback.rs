@@ -317,16 +317,17 @@ async fn a_session_changes_to_tcp_and_back_without_losing_a_message() {
     let setup = ProxiedPair::new(|_| ()).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
         assert_eq!(setup.network.tcp_connections.load(Ordering::Relaxed), 0);
+        let through_udp = setup.member.remote_addr();
         setup.network.block_udp();
         until(|| setup.network.tcp_connections.load(Ordering::Relaxed) == 1).await;
         let received = setup.host.stats().received_bytes;
         until(|| setup.host.stats().received_bytes > received + 20_000).await;
+        until(|| setup.member.stats().transport == PacketTransport::Tunnel).await;
         setup.network.open_udp();
         // The host's next UDP probe succeeds, so the host and then the member switch back from TCP
         // to UDP.
-        let through_udp = setup.network.addr.ip();
         until(|| setup.host.stats().transport == PacketTransport::Udp).await;
-        until(|| setup.member.remote_addr().ip() == through_udp).await;
+        until(|| setup.member.remote_addr() == through_udp).await;
     })
     .await;
 }
