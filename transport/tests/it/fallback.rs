@@ -44,9 +44,14 @@ struct FaultyProxy {
 
 impl FaultyProxy {
     async fn to(member: SocketAddr) -> Self {
-        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = tcp.local_addr().unwrap();
-        let udp = UdpSocket::bind(addr).await.unwrap();
+        // A free TCP port may be in use for UDP.
+        let (tcp, udp, addr) = loop {
+            let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let addr = tcp.local_addr().unwrap();
+            if let Ok(udp) = UdpSocket::bind(addr).await {
+                break (tcp, udp, addr);
+            }
+        };
         let network = Self {
             addr,
             udp_open: Arc::new(AtomicBool::new(true)),

@@ -184,10 +184,11 @@ async fn incompatible_peer_receives_supported_versions() {
 async fn an_unreachable_port_does_not_harm_the_endpoint() {
     let cluster = Cluster::new();
     let host = endpoint(cluster.host(1));
-    let closed_port = {
-        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.local_addr().unwrap()
-    };
+    // A socket that is connected to itself reserves its port, and the kernel still answers other
+    // senders with "port unreachable".
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let closed_port = socket.local_addr().unwrap();
+    socket.connect(closed_port).unwrap();
     let refused = soon(host.connect(closed_port, member(1))).await.unwrap_err();
     assert!(matches!(refused, ConnectError::Unreachable { .. }), "{refused}");
     SessionPair::between(host, endpoint(cluster.member(1))).await;
