@@ -1,10 +1,9 @@
 //! A session survives fallback to TCP, the return to UDP and NAT rebinding, without losing,
 //! duplicating or reordering messages.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
@@ -36,10 +35,10 @@ struct FaultyProxy {
     /// Switches to a new source port towards the member, like a NAT rebinding.
     rebind_tx: watch::Sender<()>,
     /// While true, the proxy withholds UDP packets addressed to the host. When this becomes false,
-    /// the proxy delivers the last two withheld packets together.
+    /// the proxy delivers the withheld packets together.
     holding_tx: watch::Sender<bool>,
-    /// Number of UDP packets to the host that the proxy has withheld so far.
-    held: Arc<AtomicU64>,
+    /// The withheld packets, oldest first.
+    held: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 impl FaultyProxy {
@@ -66,8 +65,7 @@ impl FaultyProxy {
         let rebind_rx = network.rebind_tx.subscribe();
         let hold = HeldPackets {
             holding_rx: network.holding_tx.subscribe(),
-            packets: VecDeque::new(),
-            count: Arc::clone(&network.held),
+            packets: Arc::clone(&network.held),
         };
         let filter = PacketFilter {
             open: Arc::clone(&network.udp_open),
@@ -108,21 +106,10 @@ impl PacketFilter {
     }
 }
 
-/// The last two UDP packets that the proxy withheld instead of forwarding them to the host.
+/// The UDP packets that the proxy withheld instead of forwarding them to the host.
 struct HeldPackets {
     holding_rx: watch::Receiver<bool>,
-    packets: VecDeque<Vec<u8>>,
-    count: Arc<AtomicU64>,
-}
-
-impl HeldPackets {
-    fn add(&mut self, packet: &[u8]) {
-        if self.packets.len() == 2 {
-            self.packets.pop_front();
-        }
-        self.packets.push_back(packet.to_vec());
-        self.count.fetch_add(1, Ordering::Relaxed);
-    }
+    packets: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 async fn carry_udp(
@@ -148,13 +135,17 @@ async fn carry_udp(
             }
             Ok((length, _)) = outside.recv_from(&mut out_buffer) => {
                 if *hold.holding_rx.borrow() {
-                    hold.add(&out_buffer[..length]);
+                    hold.packets.lock().unwrap().push(out_buffer[..length].to_vec());
                 } else if let Some(host) = host && filter.lets_pass() {
                     let _ = inside.send_to(&out_buffer[..length], host).await;
                 }
             }
             Ok(()) = hold.holding_rx.changed() => {
-                for packet in hold.packets.drain(..) {
+                if *hold.holding_rx.borrow() {
+                    continue;
+                }
+                let packets = std::mem::take(&mut *hold.packets.lock().unwrap());
+                for packet in packets {
                     let _ = inside.send_to(&packet, host.expect("the host has sent a packet")).await;
                 }
             }
@@ -276,7 +267,7 @@ async fn session_uses_tcp_when_udp_is_blocked() {
 async fn session_uses_tcp_when_only_udp_responses_are_blocked() {
     let setup = ProxiedPair::new(|network| _ = network.holding_tx.send_replace(true)).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
-        let responses = || setup.network.held.load(Ordering::Relaxed);
+        let responses = || setup.network.held.lock().unwrap().len();
         let before = responses();
         until(|| responses() > before).await;
     })
@@ -406,9 +397,15 @@ async fn close_reason_survives_a_following_stateless_reset() {
     // The message is never acknowledged, so the host keeps retransmitting it.
     host.send(TrafficClass::Event, &0_u64).await.unwrap();
     soon(serving.close(CloseReason::ShuttingDown)).await;
+    // Keep only the newest packets, so that the host reads the close and the reset in one batch.
+    let held = {
+        let mut packets = network.held.lock().unwrap();
+        let older = packets.len().saturating_sub(2);
+        packets.drain(..older);
+        packets.len()
+    };
     // The member has dropped the session, so it responds with a stateless reset.
-    let held = network.held.load(Ordering::Relaxed);
-    until(|| network.held.load(Ordering::Relaxed) > held).await;
+    until(|| network.held.lock().unwrap().len() > held).await;
     network.holding_tx.send_replace(false);
     let end = soon(host.closed()).await;
     assert!(matches!(end, SessionError::Closed(CloseReason::ShuttingDown)), "{end:?}");
