@@ -7,7 +7,6 @@ use novacron_transport::{CloseReason, Endpoint, SessionError};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use quinn::ConnectionError;
 
 use crate::cluster::{Cluster, SessionPair, accept_session, any_request, endpoint, soon};
 use crate::raw::{self, frame};
@@ -85,26 +84,17 @@ async fn random_first_bytes_never_take_the_member_down() {
     let joiner = raw::RawClient::joiner();
     let mut runner = TestRunner::deterministic();
     let bytes = prop::collection::vec(any::<u8>(), 0..200);
-    let mut reasons = 0;
     for _ in 0..40 {
         let bytes = bytes.new_tree(&mut runner).unwrap().current();
         for client in [&harness.client, &joiner] {
             for bytes in [bytes.clone(), frame(&bytes)] {
                 let connection = soon(client.begin_with(harness.server.local_addr(), &bytes)).await;
-                // The server forgets a closed connection within milliseconds, and answers later
-                // packets with a stateless reset. quinn may then report that reset to a slow client
-                // instead of the close reason.
-                if soon(connection.closed()).await == ConnectionError::Reset {
-                    continue;
-                }
-                let reason = raw::close_reason(&connection).await;
+                let reason = soon(raw::close_reason(&connection)).await;
                 // Random bytes may decode as a hello from an unknown cluster.
                 assert!(matches!(reason, CloseReason::Violation(_) | CloseReason::WrongCluster));
-                reasons += 1;
             }
         }
     }
-    assert!(reasons > 0, "no connection received a close reason");
     harness.others_are_served().await;
 }
 

@@ -1,14 +1,19 @@
 //! A raw QUIC client, for sending data that violates the session protocol.
 
-use std::net::SocketAddr;
+use std::io::{self, IoSliceMut};
+use std::net::{SocketAddr, UdpSocket};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use novacron_protocol::encoding::codec;
 use novacron_protocol::encoding::frame::put_frame;
 use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION, SUPPORTED};
 use novacron_protocol::wire::hello::Hello;
 use novacron_transport::CloseReason;
-use quinn::{Connection, ConnectionError};
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, Connection, ConnectionError, Runtime as _, UdpPoller};
+use quinn_proto::{ConnectionId, ConnectionIdGenerator as _, HashedConnectionIdGenerator};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
@@ -53,7 +58,7 @@ impl RawClient {
         tls.alpn_protocols = vec![alpn.to_vec()];
         let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         Self {
-            endpoint: quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap(),
+            endpoint: client_endpoint(),
             config: quinn::ClientConfig::new(Arc::new(crypto)),
             hello: Vec::new(),
         }
@@ -126,6 +131,62 @@ pub(crate) async fn close_reason(connection: &Connection) -> CloseReason {
             code => panic!("closed with code {code}"),
         },
         other => panic!("expected an application close, got: {other}"),
+    }
+}
+
+fn client_endpoint() -> quinn::Endpoint {
+    let runtime = Arc::new(quinn::TokioRuntime);
+    let socket = runtime.wrap_udp_socket(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
+    let socket = Arc::new(ResetFilter(socket));
+    let mut config = quinn::EndpointConfig::default();
+    config.cid_generator(|| Box::new(connection_ids()));
+    quinn::Endpoint::new_with_abstract_socket(config, None, socket, runtime).unwrap()
+}
+
+fn connection_ids() -> HashedConnectionIdGenerator {
+    HashedConnectionIdGenerator::from_key(1)
+}
+
+/// A socket that drops incoming stateless resets.
+///
+/// The server forgets a closed connection within milliseconds, and answers later packets with a
+/// reset. quinn would report that reset to a slow client instead of the close reason.
+#[derive(Debug)]
+struct ResetFilter(Arc<dyn AsyncUdpSocket>);
+
+impl AsyncUdpSocket for ResetFilter {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Arc::clone(&self.0).create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        self.0.try_send(transmit)
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let count = ready!(self.0.poll_recv(context, buffers, metas))?;
+        let ids = connection_ids();
+        for (packet, meta) in buffers.iter().zip(metas).take(count) {
+            // A reset has a short header with random bytes in place of the connection ID.
+            let id = ConnectionId::new(&packet[1..=ids.cid_len()]);
+            if packet[0] & 0x80 == 0 && ids.validate(&id).is_err() {
+                meta.len = 0;
+            }
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.0.max_receive_segments()
     }
 }
 
