@@ -223,11 +223,12 @@ fn orphaned_namespaces_are_swept() {
     if !runs_here() {
         return;
     }
-    // Name the namespace after the PID of an exited process, so that it looks orphaned.
+    // Name the namespace after the PID of an exited process, so that it looks orphaned. Reap the
+    // process only afterwards, or another test could sweep the namespace during its creation.
     let mut dead = std::process::Command::new("true").spawn().expect("spawn");
-    dead.wait().expect("wait for the child");
     let orphan = format!("nclink-{}-0a", dead.id());
     novacron_tests::lab::namespace::NetNamespace::create(&orphan).expect("root can make one");
+    dead.wait().expect("wait for the child");
     drop(link(LinkConfig::default()));
     assert!(!namespaces().contains(&orphan));
 }
