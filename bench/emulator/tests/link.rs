@@ -96,7 +96,8 @@ fn bytes_cross_a_bad_link_unchanged() {
     assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
     let traffic = link.traffic(Direction::AToB);
     assert!(traffic.link.lost > 0 && traffic.link.duplicated > 0, "{traffic:?}");
-    assert!(traffic.reads < traffic.link.entered / 2, "offloads work: {traffic:?}");
+    // Without offloads, each read returns one packet. The batch size depends on TCP's rate.
+    assert!(traffic.reads < traffic.link.entered, "offloads work: {traffic:?}");
 }
 
 #[test]
