@@ -17,17 +17,16 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn of(pid: u32) -> Result<Self> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         Ok(Self {
-            rss_bytes: kib_line(&status, "VmRSS:")?,
+            rss_bytes: kib_line(&rollup, "Rss:")?,
             pss_bytes: kib_line(&rollup, "Pss:")?,
-            anonymous_bytes: kib_line(&status, "RssAnon:")?,
+            anonymous_bytes: kib_line(&rollup, "Anonymous:")?,
         })
     }
 }
 
-/// Parses a line such as `VmRSS:     1234 kB` into bytes.
+/// Parses a line such as `Rss:     1234 kB` into bytes.
 fn kib_line(text: &str, key: &str) -> Result<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key));
     let kib = rest.and_then(|rest| rest.trim().strip_suffix(" kB"));
