@@ -98,7 +98,7 @@ const CACHE_BYTES: u64 = 1 << 20;
 /// sled keeps a few buffers of this size; a larger record goes to a file of its own.
 const SEGMENT_BYTES: usize = 64 << 10;
 /// Time to wait for another process to release the journal's lock.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY: Duration = Duration::from_millis(5);
 
 impl JournalStore {
