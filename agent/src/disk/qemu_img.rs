@@ -233,8 +233,8 @@ fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> StorageResult<
 fn wait(mut child: Child, should_abort: &dyn Fn() -> bool) -> io::Result<(Option<bool>, String)> {
     let status = loop {
         match child.try_wait()? {
+            _ if should_abort() => break None,
             Some(status) => break Some(status.success()),
-            None if should_abort() => break None,
             None => std::thread::sleep(POLL),
         }
     };
@@ -319,10 +319,7 @@ mod tests {
         assert!(fs::metadata(&copy_at).unwrap().len() > 1 << 20, "it has the image's content now");
         assert_eq!(rejection_of(&fs::read(&copy_at).unwrap()), None);
         assert!(!is_open(&copy_at));
-        // Opening a FIFO blocks, so qemu-img cannot finish before it is cancelled.
-        let fifo = dir.path().join("fifo");
-        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
-        let aborted = copy(&fifo, &copy_at, None, &|| true);
+        let aborted = copy(&disk, &copy_at, None, &|| true);
         assert!(matches!(aborted, Err(StorageError::Unavailable(_))), "{aborted:?}");
         fs::write(&disk, b"guest data").unwrap();
         let data = dir.path().join("data.qcow2");
