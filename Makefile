@@ -31,13 +31,15 @@ FAILOVERS ?= 20
 TRACES ?=
 
 LAB := target/debug/novacron-lab
-JEMALLOC := --features novacron-controlplane/jemalloc
 # Selecting one small test makes Cargo resolve features as it does for tests, so `make test` reuses
 # every library from this build.
 BUILD := $(CARGO) build --locked --workspace --test tidy \
 	--bin novacron --bin novacron-agent --bin novacron-controlplane --bin novacron-lab
-BUILD_RELEASE := $(CARGO) build --release $(JEMALLOC) --package novacron-controlplane \
-	--package novacron-agent --package novacron-cli --package novacron-bench
+# One build serves both simulator programs. Only novacron-sim-bugs activates the injected bugs.
+BUILD_SIMULATOR := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
+	--features novacron-simulator/planted --bin novacron-sim --bin novacron-sim-bugs
+BUILD_RELEASE := $(CARGO) build --release --features novacron-controlplane/jemalloc \
+	--package novacron-controlplane --package novacron-agent --package novacron-cli --package novacron-bench
 
 .PHONY: help
 help: ## List the targets
@@ -73,11 +75,11 @@ test: ## Run the unit, integration and end-to-end tests; FILTER=name selects som
 	tests/scripts/test.sh $(FILTER)
 
 .PHONY: test-long
-test-long: ## Run the soak tests and the cloud-init test, optimised; FILTER=name selects some
+test-long: ## Run the soak tests and the cloud-init test; FILTER=name selects some
 	@packaging/setup.sh build lab test debian
-	export NOVACRON_BIN_DIR="$$PWD/target/soak"
-	$(BUILD) --profile soak $(JEMALLOC)
-	$(CARGO) test --locked --workspace --tests --no-fail-fast --profile soak $(JEMALLOC) -- $(or $(FILTER),long::)
+	export NOVACRON_BIN_DIR="$$PWD/target/debug"
+	$(CARGO) build --locked --workspace --bins --tests
+	$(CARGO) test --locked --workspace --tests --no-fail-fast -- $(or $(FILTER),long::)
 
 .PHONY: check
 check: ## Check formatting, lints, licences, source rules and systemd units
@@ -102,13 +104,15 @@ fix: ## Format the code and apply clippy's suggestions
 .PHONY: sim
 sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one
 	@packaging/setup.sh build
-	$(CARGO) run --quiet --profile soak --package novacron-simulator --bin novacron-sim -- --seeds $(SEEDS) --seconds $(SECONDS) \
+	$(BUILD_SIMULATOR)
+	target/debug/novacron-sim --seeds $(SEEDS) --seconds $(SECONDS) \
 		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS))
 
 .PHONY: sim-bugs
 sim-bugs: ## Inject known bugs one at a time and check that the simulator detects each
 	@packaging/setup.sh build
-	$(CARGO) run --quiet --profile soak --package novacron-simulator --features planted --bin novacron-sim-bugs -- $(BUG)
+	$(BUILD_SIMULATOR)
+	target/debug/novacron-sim-bugs $(BUG)
 
 .PHONY: chaos
 chaos: ## Send random requests while killing processes; ROUNDS=50, SEED=n replays

@@ -15,17 +15,14 @@ fn limits(length: Duration) -> CaseLimits {
     CaseLimits { length, clients: None, faults: None }
 }
 
-fn check_seeds(first: u64, seeds: u64) {
-    let mut failed = Vec::new();
-    run_seeds(first, seeds, &limits(LENGTH), |(case, result)| {
-        failed.extend(result.err().map(|failure| format!("{case}\n  {}", failure.violation)));
-    });
-    assert!(failed.is_empty(), "seeds from {first}:\n{}", failed.join("\n"));
-}
-
+/// `make sim` runs the same checks on many random seeds.
 #[test]
 fn fixed_seeds_keep_all_invariants() {
-    check_seeds(0, 6);
+    let mut failed = Vec::new();
+    run_seeds(0, 6, &limits(LENGTH), |(case, result)| {
+        failed.extend(result.err().map(|failure| format!("{case}\n  {}", failure.violation)));
+    });
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
 #[test]
@@ -79,13 +76,6 @@ fn check_leader_stability(seeds: u64, length: Duration) {
 }
 
 mod long {
-    /// Runs 200 random seeds, or as many as `NOVACRON_SEEDS` specifies.
-    #[test]
-    fn random_seeds_keep_all_invariants() {
-        let seeds = std::env::var("NOVACRON_SEEDS").ok().and_then(|text| text.parse().ok());
-        super::check_seeds(rand::random::<u32>().into(), seeds.unwrap_or(200));
-    }
-
     #[test]
     fn packet_loss_and_disk_stalls_cause_no_election() {
         super::check_leader_stability(4, std::time::Duration::from_secs(640));
