@@ -75,8 +75,9 @@ pub struct Config {
     /// Watchdog device that resets this machine if an HA VM would otherwise keep running after the
     /// host's lease expires.
     pub watchdog: Option<PathBuf>,
-    /// Paths of the agent binary and its configuration file, with which the agent spawns the fencer
-    /// process. Set only when no service manager starts the fencer.
+    /// Paths of the agent binary and its configuration file. The agent uses them to spawn the
+    /// fencer, the process that kills HA VMs when the host's lease runs out. `None` if a service
+    /// manager starts the fencer.
     #[serde(skip)]
     pub fencer_program: Option<(PathBuf, PathBuf)>,
 }

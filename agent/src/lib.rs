@@ -1,4 +1,4 @@
-//! The host daemon: reconciles this host's VMs with the desired set from the control plane.
+//! The host daemon: keeps this host's VMs in the state that the control plane requests.
 //!
 //! `novacron-agent-core` makes the decisions, and this crate performs the I/O. Each module depends
 //! only on modules below it:

@@ -1,4 +1,4 @@
-//! Test fixtures: desired VMs and host storage.
+//! Test fixtures that build a VM's desired state and a host's VM storage.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -46,7 +46,7 @@ use system::System;
 pub(crate) enum Experiment {
     /// Measure bulk goodput across rates, RTTs and loss rates
     Goodput,
-    /// Measure one-way command latency alongside four bulk streams
+    /// Measure the one-way latency of small messages while four bulk streams saturate the link
     Command,
     /// Measure RTT during a bulk transfer over links with large queues
     Queueing,
@@ -91,8 +91,8 @@ pub(crate) struct DwcpArguments {
     /// Set the number of runs for transports other than NovaCron [default: same as --runs]
     #[arg(long)]
     peer_runs: Option<usize>,
-    /// Run emulated links in parallel as long as their rates add up to at most this value; 0 runs
-    /// one link at a time
+    /// Limit the combined rate of the emulated links that are measured in parallel; 0 measures one
+    /// link at a time
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
     /// Try each measurement up to this many times if CPU steal time is high [default: 3, or 1 with
@@ -128,7 +128,8 @@ pub(crate) struct TransportBench {
     out: PathBuf,
 }
 
-/// Path parameters selected on the command line. An empty list matches all values.
+/// The values of `--rate`, `--rtt`, `--loss` and `--buffer`, which select the emulated links to
+/// measure. An empty list accepts any value of that parameter.
 #[derive(Debug, Default)]
 struct PathFilter {
     rates_mbps: Vec<f64>,

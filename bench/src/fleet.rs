@@ -21,7 +21,7 @@ pub(crate) mod peer;
 pub(crate) mod quorum;
 mod switch;
 
-/// Fleet benchmark that can be run separately.
+/// One part of the `fleet` benchmark. The user can select the parts to run on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FleetCase {
     /// Measure the time from a create request to a running VM

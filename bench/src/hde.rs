@@ -71,11 +71,12 @@ const QUICK: HdeScale = HdeScale {
 const LINKS: [u32; 3] = [5, 50, 500];
 /// CPU time in seconds above which a compression measurement is not repeated.
 const REPEATED_SECONDS_MAX: f64 = 1.5;
-/// Total CPU seconds for which a short compression measurement is repeated, to reduce noise.
+/// To reduce noise, a short compression measurement is repeated until it has used about this many
+/// CPU seconds in total.
 const REPEATED_SECONDS_MIN: f64 = 0.3;
 const ROUNDS_MAX: usize = 30;
-/// Number of codecs, fastest first, that enter a final comparison with adaptive compression. That
-/// comparison repeats until adaptive compression has used about `FINAL_SECONDS` of CPU time.
+/// How many of the fastest codecs are measured again, for a more precise comparison with adaptive
+/// compression.
 const FINALISTS: usize = 2;
 const FINAL_SECONDS: f64 = 3.0;
 /// Repetitions of the wall-clock loopback measurement.
@@ -132,9 +133,9 @@ fn over_links(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Result<(
     Ok(())
 }
 
-/// Repeatedly measures adaptive compression and the codecs in `finalists` in turn, and keeps the
-/// fastest result of each. Repetition is needed because measurement noise exceeds the differences
-/// between the codecs.
+/// Compares adaptive compression with the fastest fixed codecs, `finalists`. Their differences are
+/// smaller than the measurement noise, so each is measured repeatedly and its fastest result
+/// counts. Updates `finalists` in place and returns the result of adaptive compression.
 fn compare_finalists(
     content: &Bytes,
     bytes_per_s: f64,
@@ -167,8 +168,8 @@ fn rounds(content: &Bytes, fixed: FixedCodec, at_least: usize) -> Result<Vec<Vec
 }
 
 fn over_loopback(report: &mut Report, corpus: &Corpus, scale: HdeScale) -> Result<()> {
-    // Skip zstd levels above 3: they compress at under a tenth of loopback bandwidth, so they
-    // cannot be fastest.
+    // Skip zstd levels above 3. Loopback TCP is over ten times faster than those levels can
+    // compress, so they cannot give the fastest transfer.
     let choices = Codec::all().filter(|choice| !matches!(choice, Codec::Zstd(4..)));
     let run = |fixed, bytes_per_s| {
         let options = EncoderOptions { fixed, ..EncoderOptions::default() };

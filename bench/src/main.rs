@@ -44,13 +44,13 @@ enum Benchmark {
     Start(start::StartArguments),
     /// Compare bandwidth prediction with simple predictors on recorded traces
     Predict(predict::PredictArguments),
-    /// Run the NovaCron server or sender of the `dwcp` benchmark
+    /// Run a server or client that uses NovaCron's transport (internal to the transport benchmark)
     #[command(hide = true)]
     DwcpPeer {
         #[command(subcommand)]
         end: dwcp::novacron::PeerRole,
     },
-    /// Run the ping server or sender of the `dwcp` benchmark
+    /// Run a UDP ping server or client to measure RTT (internal to the transport benchmark)
     #[command(hide = true)]
     DwcpPing {
         #[command(subcommand)]

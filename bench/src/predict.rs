@@ -1,10 +1,12 @@
-//! `predict`: compares NovaCron's bandwidth predictor (PBA) with simple predictors on recorded
-//! traces.
+//! `predict`: compares NovaCron's bandwidth predictor with simple predictors, such as a moving
+//! average. Each predictor is scored on its forecasts for 1 s and 5 s ahead.
 //!
-//! Each trace consists of numbered recordings. Odd-numbered recordings are the training set, and
-//! even-numbered ones are the test set. The simple predictors are tuned separately for each trace.
-//! PBA uses the same constants for all traces; `--priors` computes them from the training sets.
-//! Every predictor is scored on its forecasts for 1 s and 5 s ahead.
+//! The inputs are trace files, each with several numbered recordings of a link's bandwidth.
+//! Odd-numbered recordings are used for training, and even-numbered ones for scoring.
+//!
+//! The simple predictors are tuned separately for each trace file. NovaCron's predictor uses the
+//! same built-in constants for all files. `--priors` recomputes those constants from the training
+//! data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,8 +37,8 @@ pub(crate) struct PredictArguments {
     /// Write results to this file [default: bench/predict.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Print the training error of each forecasting model in NovaCron's bandwidth predictor, for
-    /// use as its built-in priors, and exit
+    /// Print each forecasting model's error on the training data and exit; NovaCron's bandwidth
+    /// predictor uses these values as its initial error estimates
     #[arg(long)]
     priors: bool,
 }

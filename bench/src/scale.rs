@@ -197,8 +197,8 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         let app = (number * VMS_PER_HOST + nth) % 500;
         let spec = VmSpec {
             labels: Labels::from_pairs([format!("app=a{app}").as_str(), "tier=web"])?,
-            // Pin the VM to this host by label, so that the leader's scheduler picks the same host
-            // as the `Place` command below.
+            // This benchmark assigns the VM to a host itself, but the cluster's scheduler may do so
+            // first. Require the host's label, so that both choose the same host.
             host_labels: Labels::from_pairs([format!("host={name}").as_str()])?,
             ..VmSpec::new(VcpuCount(2), ByteCount::gib(2), image)
         };
@@ -210,8 +210,8 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
             operation: OperationId::from_uuid(Uuid::now_v7()),
         };
         apply(client, Command::Vm(VmCommand::Create(new))).await?;
-        // Ignore a rejection of the `Place` command: the leader's scheduler may have placed the VM
-        // already.
+        // Assign the VM to the host. Ignore a rejection, because the cluster's scheduler may have
+        // assigned the VM already.
         let _ = client.propose(Command::Vm(VmCommand::Place { vm, host })).await?;
         let revision = Generation(nth.into());
         let seen = ObservedVm::new(vm, revision, VmState::Running);

@@ -31,7 +31,7 @@ pub(crate) struct StartArguments {
 }
 
 const VM: &str = "bench";
-/// Target upper bound on NovaCron's start time relative to `virsh`.
+/// Performance target: `novacron vm start` takes at most this many times as long as `virsh start`.
 const RATIO_MAX: f64 = 1.2;
 
 pub(crate) fn run(arguments: StartArguments) -> Result<()> {

@@ -1,11 +1,12 @@
 //! Synchronous HTTPS client for the admin API.
 //!
-//! A request goes to the member that responded last and fails over to the context's other
-//! endpoints. Mutating requests carry an idempotency key that is reused across retries, so a lost
-//! response never applies a change twice.
+//! Each request first goes to the control-plane member that responded most recently. If that fails,
+//! the client tries the other configured members. A mutating request keeps the same idempotency key
+//! across retries, so the cluster never applies it twice.
 //!
-//! `503` and `429` responses with `Retry-After` are retried for [`RETRY_TIMEOUT`]. Connection
-//! failures are retried only if the cluster has already responded to this process.
+//! After a `503` or `429` response with `Retry-After`, the client retries for up to
+//! [`RETRY_TIMEOUT`]. If no member is reachable, the client retries only if it has received a
+//! response before.
 
 mod error;
 pub(crate) mod events;
@@ -92,7 +93,8 @@ enum AttemptError {
     Permanent(ClientError),
 }
 
-/// Failure of all endpoints. `pause` is the delay before a retry, if retrying may help.
+/// The error after a request has failed on every API endpoint. `pause` is the delay before trying
+/// them again, or `None` if a retry would not help.
 struct RoundError {
     error: ClientError,
     pause: Option<Duration>,

@@ -16,7 +16,8 @@ type Cleanup = Box<dyn FnOnce() + Send>;
 /// Hint to print and cleanup to run on Ctrl-C.
 static HINT: Mutex<Option<(String, Cleanup)>> = Mutex::new(None);
 static WATCH: Once = Once::new();
-/// Whether a child process is handling Ctrl-C.
+/// True while the CLI ignores Ctrl-C because a child process, such as an editor, is using the
+/// terminal.
 static IGNORED: AtomicBool = AtomicBool::new(false);
 
 /// Exit code of a command interrupted by SIGINT: 128 + 2, by shell convention.

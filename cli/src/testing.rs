@@ -16,7 +16,7 @@ pub(crate) fn files(files: &[(&str, &str)]) -> TempDir {
     dir
 }
 
-/// Completes the JSON of a resource with defaults for the metadata that a test does not set.
+/// Adds default values for any metadata fields that are missing from the JSON of a test resource.
 pub(crate) fn with_meta(mut view: Value) -> Value {
     let defaults = json!({ "name": view["id"], "project": "default", "labels": {}, "etag": 1 });
     for (key, value) in defaults.as_object().unwrap() {

@@ -86,8 +86,8 @@ pub(crate) fn until_end(
          operation cancel {id}`"
     ));
     let progress = Progress::start();
-    // Most operations finish during the first long poll, so do not display a reason for the wait
-    // until that poll returns.
+    // The progress line can show why the operation is still running. Leave that text empty during
+    // the first poll, because most operations finish before the poll returns.
     let mut waits_for = String::new();
     while operation.view.status == OperationStatus::Running {
         progress.set(title(&operation.view), waits_for);

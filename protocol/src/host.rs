@@ -28,7 +28,8 @@ pub struct HostInventory {
     pub networks: Option<HostNetworks>,
     /// Labels from the agent's configuration.
     pub labels: Labels,
-    /// Address at which the agent accepts migrations and replicas; `None` if it accepts none.
+    /// Address on which the agent listens for incoming VM migrations and disk replication. `None`
+    /// if the agent accepts neither.
     pub address: Option<SocketAddr>,
     /// Detached volumes, sorted by id.
     pub volumes: Vec<Volume>,
@@ -77,7 +78,7 @@ pub struct HostCpu {
     pub threads: u32,
 }
 
-/// Allocatable size of the file system that holds a storage pool.
+/// Disk space that VMs may use in a storage pool. The space is counted per file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolCapacity {
     /// Number that identifies the pool's file system on this host. Several pools may share a file

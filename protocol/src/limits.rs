@@ -19,8 +19,8 @@ pub const TAGGED_DEPTH_MAX: usize = 32;
 pub const HELLO_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a Raft entry. Larger commands are rejected before they are proposed.
 pub const COMMAND_BYTES_MAX: usize = 256 << 10;
-/// Maximum size of an on-disk record, enough for a snapshot with 50,000 VMs of 24 KiB. A larger
-/// record is treated as corrupt.
+/// Maximum size of an on-disk record. It fits a Raft snapshot of 50,000 VMs with 24 KiB of metadata
+/// each. A larger record is treated as corrupt.
 pub const RECORD_BYTES_MAX: usize = 1536 << 20;
 
 /// Maximum length in bytes of descriptions, reasons and kernel command lines. Longer user input is
@@ -50,8 +50,8 @@ pub const OPERATIONS_RETAINED: usize = 10_000;
 /// Maximum number of operations in progress. At the limit, a new operation is rejected unless it
 /// supersedes an operation on the same object.
 pub const OPERATIONS_OPEN_MAX: usize = 20_000;
-/// Number of results retained for idempotent retries. After eviction, a retry counts as a new
-/// request.
+/// Number of request results that the cluster keeps, so that a retried request gets its original
+/// result. Once a result is evicted, a retry runs as a new request.
 pub const REQUESTS_RETAINED: usize = 50_000;
 
 /// Minimum number of vCPUs of a VM.
@@ -66,13 +66,14 @@ pub const MEMORY_MAX: ByteCount = ByteCount::tib(16);
 pub const DISK_MAX: ByteCount = ByteCount::tib(64);
 /// Maximum number of data disks of a VM. A `q35` machine has enough slots for these and the NICs.
 pub const DISKS_MAX: usize = 16;
-/// Maximum number of detached volumes on a host. At the limit, disks can be neither detached nor
-/// kept when a VM is deleted.
+/// Maximum number of volumes (disks not attached to a VM) on a host. At the limit, a user cannot
+/// detach a disk or keep the disks of a deleted VM, because both create volumes.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
 /// Maximum number of storage pools on a host.
 pub const POOLS_PER_HOST_MAX: usize = 256;
-/// Maximum number of bridges and libvirt networks in a host's inventory, which must fit in a Raft
-/// entry. An agent with more logs a warning and reports its networks as unknown.
+/// Maximum number of bridges and libvirt networks that a host may report. The limit keeps the
+/// host's inventory small enough for one Raft entry. If a host has more, its agent logs a warning
+/// and reports the networks as unknown.
 pub const NETWORKS_PER_HOST_MAX: usize = 2_048;
 /// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
@@ -82,7 +83,8 @@ pub const NETWORKS_MAX: usize = 8;
 pub const INTERFACE_NAME_LEN_MAX: usize = 15;
 /// Highest VLAN (IEEE 802.1Q); 0 and 4095 are reserved.
 pub const VLAN_MAX: u16 = 4094;
-/// Maximum grace period of a shutdown. It must stay below the operation deadline of 15 minutes.
+/// Maximum time that a guest may be given to shut down before it is forced off. It must stay below
+/// 15 minutes, after which the control plane times the stop operation out.
 pub const STOP_GRACE_MAX: Millis = Millis(600_000);
 /// Highest priority of a VM.
 pub const PRIORITY_MAX: u8 = 100;
@@ -103,11 +105,13 @@ pub const STOP_AFTER_MIN: Millis = Millis(30_000);
 pub const REPLICATE_MIN: Millis = Millis(60_000);
 /// Maximum disk replication interval. An older replica is too stale for failover.
 pub const REPLICATE_MAX: Millis = Millis(7 * 86_400_000);
-/// Maximum number of replicas stored on a host. At the limit, placement treats the host as full.
+/// Maximum number of VMs whose disk replicas one host may store. At the limit, the scheduler
+/// assigns no more disk replicas to the host.
 pub const REPLICAS_PER_HOST_MAX: usize = 1_000;
 /// Replication errors are truncated to this many bytes, so that a host's report fits in a frame.
 pub const REPLICA_ERROR_LEN_MAX: usize = 512;
-/// Maximum number of files in a replica: the root disk, the data disks and the UEFI NVRAM.
+/// Maximum number of files in a VM's disk replica: the root disk, the data disks and the UEFI
+/// NVRAM.
 pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 2;
 
 /// Size in bytes of the chunks that image files are split into; a file's last chunk may be shorter.
@@ -150,7 +154,8 @@ pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 128;
 /// for telemetry, which drops its oldest batch.
 pub const CLASS_QUEUE_MESSAGES: usize = 256;
 
-/// Maximum number of rules, such as `fri 9kbit`, in a schedule of bandwidth caps.
+/// Maximum number of rules in a bandwidth cap schedule. For example, the rule `fri 9kbit` caps the
+/// bandwidth at 9 kbit/s on Fridays.
 pub const CAP_RULES_MAX: usize = 64;
 /// Maximum number of concurrent migrations during a drain.
 pub const DRAIN_PARALLEL_MAX: u32 = 16;

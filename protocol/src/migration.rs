@@ -23,21 +23,22 @@ pub enum MigrationRole {
     Resident,
     /// This host is the migration source.
     Source(MigrationTarget),
-    /// The migration from this host was cancelled. The source reports the actual outcome, because
-    /// the handover may already have happened.
+    /// This host is the source of a migration that is being cancelled. The cancellation may come
+    /// too late if the destination already owns the VM. This host therefore reports whether the
+    /// migration aborted or completed.
     Cancelling(MigrationTarget),
     /// This host is the migration destination. It must not run the VM until the source confirms the
     /// handover or the role becomes [`Self::Received`].
     Destination { attempt: u32, from: HostId },
     /// The source has handed the VM over to this host, which must resume it.
     Received,
-    /// The VM was handed over to another host. This host must not run the VM, even if the agent's
-    /// journal says otherwise.
+    /// The VM has migrated away, and the destination now owns it. This host must not run the VM,
+    /// even if the state that its agent saved on disk says that it should.
     HandedOver(MigrationTarget),
 }
 
 impl MigrationRole {
-    /// Returns whether this host owns the VM and no transfer is in progress.
+    /// Returns whether this host owns the VM and is not migrating it.
     pub const fn is_resident(&self) -> bool {
         matches!(self, Self::Resident | Self::Received)
     }
@@ -58,7 +59,7 @@ pub struct MigrationTarget {
 pub enum MigrationOutcome {
     /// The VM remains on the source. `reason` has at most `TEXT_LEN_MAX` bytes.
     Aborted { attempt: u32, reason: String },
-    /// The destination owns the VM.
+    /// The migration succeeded, and the destination now owns the VM.
     Completed { attempt: u32 },
 }
 
@@ -106,8 +107,8 @@ pub enum MigrationSocket {
 }
 
 impl MigrationSocket {
-    /// One variant for each socket file of a migration. `Multifd` is omitted, because its channels
-    /// use the socket file of `Memory`.
+    /// The migration connections that have their own Unix socket file. `Multifd` is not listed,
+    /// because multifd channels share the socket file of `Memory`.
     pub const ALL: [Self; 3] = [Self::Control, Self::Memory, Self::Disks];
 
     /// Returns the name of the socket file.
@@ -119,7 +120,8 @@ impl MigrationSocket {
         }
     }
 
-    /// Returns whether the connection carries bulk data, which the tunnel compresses.
+    /// Returns whether the agents compress this connection's data between source and destination.
+    /// They compress guest memory and disk data, but not libvirt's RPCs.
     pub const fn is_compressed(self) -> bool {
         !matches!(self, Self::Control)
     }

@@ -9,9 +9,10 @@ use strum::VariantArray;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 #[repr(u8)]
 pub enum InjectedBug {
-    /// Raft messages are sent before the state that they acknowledge is fsynced.
+    /// Injected bug: a member sends Raft acknowledgements before it has fsynced the acknowledged
+    /// data.
     AcknowledgeBeforeSync = 1,
-    /// A Raft vote is not persisted.
+    /// Injected bug: a member does not persist its Raft vote.
     ForgetVote,
     /// Injected bug: a linearizable read skips the quorum check (ReadIndex).
     ReadWithoutQuorum,
@@ -21,10 +22,10 @@ pub enum InjectedBug {
     AcceptLowerGeneration,
     /// Injected bug: the result of applying a Raft entry depends on hash map iteration order.
     HashOrder,
-    /// A learner votes before it has caught up.
+    /// Injected bug: a Raft learner is promoted to voter before its log has caught up.
     PromoteEarly,
-    /// A new leader ignores a host's first report, and so misses operations that finished during
-    /// the election.
+    /// Injected bug: a new leader ignores the first VM status report from each host. It therefore
+    /// misses VM operations that finished during the election.
     LoseOperation,
     /// Injected bug: WAL recovery mistakes the last complete write for a torn write and discards
     /// it.
@@ -32,7 +33,8 @@ pub enum InjectedBug {
     /// Injected bug: the leader renews a host's lease before the host has learned that its VMs
     /// failed over.
     GrantLeaseTwice,
-    /// An upgraded leader proposes commands that older members cannot decode.
+    /// Injected bug: during a rolling upgrade, the leader proposes commands that members on the
+    /// older release cannot decode.
     WriteTooNew,
 }
 

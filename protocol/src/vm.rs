@@ -165,14 +165,16 @@ pub struct DesiredVm {
     #[serde(default, skip_serializing_if = "is_default")]
     pub restarts: u32,
     pub spec: VmSpec,
-    /// The image that the VM boots from; `None` for an adopted VM.
+    /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
+    /// NovaCron took over.
     pub boot: Option<ImageBoot>,
     /// The image in the VM's CD-ROM drive.
     #[serde(default, skip_serializing_if = "is_default")]
     pub iso: Option<ImageBoot>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub migration_role: MigrationRole,
-    /// The most recently requested one-shot action.
+    /// The latest action, such as a reset or snapshot, that was requested for the VM. The agent
+    /// runs it at most once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub action: Option<OneShotAction>,
     /// Initial content of the VM's disks; ignored once they exist.
@@ -198,25 +200,28 @@ impl DesiredVm {
 /// Source of the initial content of a VM's disks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskOrigin {
-    /// The root disk is based on the image, and data disks are empty.
+    /// The root disk starts with the content of the VM's boot image. Data disks start empty.
     #[default]
     Image,
     /// The disks are cloned from another VM on the same host.
     Vm(VmId),
-    /// The disks are created from the VM's disk replica on this host. If the replica is missing,
-    /// the VM's image is not used instead.
+    /// The disks are created from the VM's disk replica on this host, after a failover. If the
+    /// replica is missing, the agent does not fall back to the boot image, which lacks the VM's
+    /// data.
     Replica,
 }
 
-/// Which disks of a VM stay on its host as volumes when the VM is removed there.
+/// Selects the disks that a host keeps when a VM is removed from it. The kept disks become
+/// standalone volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskRetention {
-    /// Deletes all disks in the VM's spec, and keeps only disks that were detached earlier. Used
-    /// when another host has the current disks, such as after a migration.
+    /// The host deletes all disks that are attached to the VM. It keeps disks that were detached
+    /// earlier. Used when another host has an up-to-date copy of the disks, such as after a
+    /// migration.
     #[default]
     DetachedOnly,
-    /// Keeps disks that were standalone volumes before the VM attached them. Also keeps disks that
-    /// were detached earlier.
+    /// The host keeps an attached disk only if that disk was originally a standalone volume. It
+    /// also keeps disks that were detached from the VM earlier.
     Volumes,
     All,
 }
@@ -232,8 +237,9 @@ pub struct DesiredSet {
     pub disarmed: bool,
     /// The host's VMs, sorted by id.
     pub vms: Vec<DesiredVm>,
-    /// Disk replicas that this host sends or stores, sorted by VM id. The agent deletes any other
-    /// replica, unless it still needs that replica to create a VM's disks.
+    /// Disk replicas that this host sends or stores, sorted by VM id. The agent deletes stored
+    /// replicas that are not listed here. It makes an exception for a VM that is failing over to
+    /// this host, because that VM's disks are created from the replica.
     pub replicas: Vec<DesiredReplica>,
 }
 
@@ -246,15 +252,16 @@ pub struct ObservedVm {
     /// The [`DesiredVm::revision`] that the agent acted on.
     pub revision: Generation,
     pub state: VmState,
-    /// Number of restart requests that the agent has handled for this VM. Includes restarts that a
-    /// later pause request cancelled.
+    /// Number of restart requests that the agent has handled for this VM. A restart also counts as
+    /// handled if it was cancelled by a request to pause the VM.
     pub restarts: u32,
-    /// Why the VM is `Failed` or still `Preparing`, or how it has drifted; may be empty. At most
-    /// `TEXT_LEN_MAX` bytes.
+    /// Explains why the VM is `Failed` or still `Preparing`, or describes a change made to the VM
+    /// outside NovaCron. May be empty. At most `TEXT_LEN_MAX` bytes.
     pub reason: String,
     /// Outcome of the migration in [`DesiredVm::migration_role`], once it is final.
     pub migration_outcome: Option<MigrationOutcome>,
-    /// [`OneShotAction::number`] of the last finished action.
+    /// Sequence number of the last [`OneShotAction`], such as a reset or snapshot, that the agent
+    /// finished for this VM.
     pub actions: u32,
     /// Error message of the last [`OneShotAction`], such as a reset or snapshot. Empty on success.
     /// At most `TEXT_LEN_MAX` bytes.

@@ -1,14 +1,14 @@
-//! Messages between processes, by family.
+//! Messages that host agents and control-plane members exchange over QUIC.
 //!
-//! | family | from, to | carried by |
+//! | module | peers | transport |
 //! |---|---|---|
-//! | [`hello`] | both | first frame of every session |
-//! | [`join`] | joining node, member | the join ALPN, before there is a certificate |
-//! | [`agent`] | agent, member | long-lived streams, one per class |
-//! | [`member`] | member, member | long-lived streams and calls |
-//! | [`raft`] | member, member | `lease`-class frames, our own bounded encoding of raft messages |
-//! | [`call`] | both | one stream per RPC |
-//! | [`telemetry`] | agent, member | `telemetry`-class frames |
+//! | [`hello`] | any two nodes | first frame of every session |
+//! | [`join`] | joining node and member | a separate ALPN that needs no client certificate |
+//! | [`agent`] | agent and member | one long-lived stream per traffic class (send priority) |
+//! | [`member`] | two members | long-lived streams and RPCs |
+//! | [`raft`] | two members | frames in traffic class `lease` |
+//! | [`call`] | any two nodes | one stream per RPC |
+//! | [`telemetry`] | agent and member | frames in traffic class `telemetry` |
 
 pub mod agent;
 pub mod call;

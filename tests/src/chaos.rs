@@ -71,8 +71,8 @@ struct ExpectedVm {
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     vms: BTreeMap<String, ExpectedVm>,
-    /// Alternative expected state of each VM whose last request got no response. This state assumes
-    /// that the request took effect.
+    /// A request without a response may or may not have taken effect. For each VM with such a
+    /// request, this map holds the state to expect if it did.
     also: BTreeMap<String, ExpectedVm>,
     acknowledged: usize,
     lost: usize,
@@ -223,7 +223,8 @@ impl ExpectedVm {
     }
 }
 
-/// Reports VMs that are defined on two hosts. Valid at any time, even before the fleet settles.
+/// Reports VMs whose libvirt domain is defined on two hosts. The chaos test may run this check at
+/// any time, even while requests are in progress.
 pub fn duplicate_domains(domains: &[BTreeMap<String, bool>]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = domains.iter().flat_map(BTreeMap::keys);
@@ -262,8 +263,8 @@ const REQUESTS_MAX: usize = 3;
 /// Maximum delay between sending VM requests and killing a process. Requests are acknowledged in
 /// about 50 ms and complete in about 3 s, so a kill can hit any phase of a request.
 const KILL_AFTER_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum delay before a killed process is restarted. With this limit, only some outages outlast
-/// the election, session and reconnect timeouts, so both cases are tested.
+/// Maximum delay before the chaos test restarts a killed process. The value makes some outages
+/// shorter than the election, session and reconnect timeouts, and others longer.
 const DEAD_FOR_MAX: Duration = Duration::from_secs(4);
 
 #[cfg(test)]

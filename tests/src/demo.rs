@@ -148,7 +148,7 @@ fn run_vms(narrator: &mut Narrator, fleet: &Fleet, guest: &Guest, driver: Driver
     Ok(())
 }
 
-/// Shows each guest's boot marker from its serial console.
+/// Shows the line that each guest prints on its serial console once it has booted.
 fn show_consoles(narrator: &mut Narrator, fleet: &Fleet) -> Result<()> {
     narrator.step("guests", "waiting for the guests to boot");
     let mut text = String::new();

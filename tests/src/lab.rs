@@ -72,15 +72,16 @@ pub struct Lab {
     /// Whether [`Self::take_down`] or [`Self::leave_running`] was called. If not, dropping the lab
     /// assumes that the test failed and saves the logs.
     is_settled: bool,
-    /// Keeps concurrent test runs from using the same lab name.
+    /// File lock that keeps concurrent tests from creating test fleets with the same name.
     _name_lock: Option<File>,
 }
 
 impl Lab {
-    /// Creates the namespaces, mounts and configuration, without starting any daemon.
+    /// Creates the test fleet's namespaces, mounts and configuration files, without starting any
+    /// daemon.
     ///
     /// # Errors
-    /// If the plan is invalid or the process is not root.
+    /// If `plan` is invalid or the process does not run as root.
     pub fn lay_out(plan: Plan) -> Result<Self> {
         ensure!(is_lab_name(&plan.name), "invalid lab name {:?}", plan.name);
         ensure!((1..=MEMBERS_MAX).contains(&plan.members), "1 to {MEMBERS_MAX} members");
@@ -210,10 +211,11 @@ impl Lab {
         self.hosts[at].agent.start()
     }
 
-    /// Returns the CLI, authenticated as admin.
+    /// Returns a handle that runs the `novacron` CLI against this test fleet as the admin user.
     pub fn cli(&self) -> Cli {
         let context = self.dir.join("admin.toml");
-        // List all members as endpoints, so that the CLI survives the loss of the first.
+        // List all members in the CLI's configuration, so that the CLI still works when the first
+        // member is down.
         let made = self.members[0].admin_context();
         if !context.exists() && made.exists() {
             let _ = fleet::write_context(&made, &context, self.plan.members);
@@ -317,7 +319,8 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // On Ctrl-C the signal handler removes the lab.
+        // After Ctrl-C, skip the cleanup here, because the signal handler thread removes the test
+        // fleet.
         if self.is_settled || interrupt::is_interrupted() {
             return;
         }

@@ -1,7 +1,8 @@
 //! Test harness for the demo and the end-to-end tests.
 //!
-//! Runs real members, agents, libvirt and QEMU on one machine, each host in its own network and
-//! mount namespaces. No product binary links this crate.
+//! Runs a whole fleet, called a *lab*, on one machine. A lab has real control-plane members, host
+//! agents, libvirt and QEMU. Each host has its own network and mount namespaces. No production
+//! binary links this crate.
 
 pub mod chaos;
 pub mod demo;

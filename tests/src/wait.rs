@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 /// Lower bound of the pause between polls.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// The pause is this multiple of the last poll's duration, so that polling leaves CPU time for the
-/// system under test.
+/// The pause between two polls is the duration of the previous poll times this factor. Slow polls
+/// thus run less often and leave CPU time for the system under test.
 const PAUSE_FACTOR: u32 = 3;
 
 /// Calls `poll` until it returns a value. Errors are retried, because the target may be restarting.

@@ -51,7 +51,7 @@ impl CloseReason {
         }
     }
 
-    /// Returns the reason phrase sent with the code.
+    /// Returns the reason phrase for the QUIC `CONNECTION_CLOSE` frame.
     pub(crate) fn text(&self) -> String {
         let text = match self {
             Self::Violation(text) | Self::Version(text) | Self::Other { text, .. } => text.clone(),

@@ -1,12 +1,15 @@
-//! The QUIC driver: an async runtime around quinn-proto's state machines.
+//! The QUIC driver, which runs quinn-proto's state machines on tokio.
 //!
-//! quinn's own driver copies writes straight into its send buffers, where later data cannot
-//! overtake them, and its pacing cannot be replaced. This driver holds data until it can be sent.
-//! For each send, congestion control (ACP) sets a byte budget, the stream scheduler (ASS) picks the
-//! streams, and only those bytes go to quinn-proto. Urgent data therefore waits behind at most one
-//! burst of bulk data, which is sent in one system call.
+//! It replaces the `quinn` crate's driver, which has two drawbacks. Its pacing cannot be replaced.
+//! It also copies every write straight into its send buffers, where urgent data cannot overtake
+//! earlier data.
 //!
-//! Lock order: never lock the endpoint's state while holding a connection's.
+//! Our driver keeps data in its own queues until the data can be sent. The congestion controller
+//! (ACP) decides how many bytes to send, and the stream scheduler (ASS) decides from which streams.
+//! Only those bytes go to quinn-proto. Urgent data therefore waits for at most one burst of bulk
+//! data. A burst is the group of packets sent in one system call.
+//!
+//! Lock order: never lock the endpoint's state while holding a connection's lock.
 
 pub(crate) mod config;
 mod congestion;

@@ -40,8 +40,9 @@ pub struct EndpointOptions {
     /// Idle timeout of sessions opened by this endpoint. It applies to both sides.
     pub idle_timeout: Duration,
     pub tcp: TcpListen,
-    /// Runtime for the receive loop and for sessions with members, which keeps Raft traffic from
-    /// queueing behind host sessions. `None` uses the runtime that calls [`Endpoint::bind`].
+    /// Tokio runtime for receiving packets and for sessions with control-plane members. A separate
+    /// runtime keeps sessions with VM hosts from delaying Raft messages. `None` uses the runtime
+    /// that calls [`Endpoint::bind`].
     pub members_runtime: Option<runtime::Handle>,
 }
 
@@ -132,7 +133,8 @@ struct EndpointContext {
 /// Maximum connections waiting for [`Endpoint::accept`]. Further handshakes block, and are
 /// eventually refused.
 const INCOMING_WAITING_MAX: usize = 64;
-/// Idle timeout of bulk sessions to another site: a 30 s outage plus time to re-establish a path.
+/// Idle timeout of a session for large transfers to a peer outside the LAN. It lets the session
+/// survive a 30 s network outage, with time left to recover.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a closing endpoint waits for its connections to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -230,7 +232,8 @@ impl Endpoint {
     pub async fn close(&self, reason: CloseReason) {
         self.shared.core.close(reason);
         let idle = self.shared.core.quic.wait_idle();
-        // Unreachable peers never acknowledge; their idle timeout ends the session.
+        // Limit the wait, because an unreachable peer never confirms the close. Such a peer ends
+        // its session when its idle timeout expires.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, idle).await;
     }
 }

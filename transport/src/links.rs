@@ -56,9 +56,9 @@ struct LinkHandle {
 /// Shared reference to the current session with one member, or `None` while disconnected.
 type SessionSlot = Arc<Mutex<Option<Session>>>;
 
-/// When one member becomes reachable, pending connection attempts to other members are restarted if
-/// they are older than this. Such old attempts have backed off and might not retransmit for
-/// seconds.
+/// Age at which a pending connection attempt is restarted when the network seems to have recovered.
+/// A successful connection to any other control-plane member counts as recovery. Without a restart,
+/// exponential backoff could delay the attempt's next packet by seconds.
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
 /// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;

@@ -28,11 +28,14 @@ pub enum RenewError {
     Identity(#[from] IdentityError),
 }
 
-/// Renews the identity in `store` whenever it is due, retrying failures. Never returns.
+/// Renews this node's certificate in `store` before it expires, and retries on failure. Never
+/// returns.
 ///
-/// `sign` turns a CSR into a certificate (DER): a host uses [`request_certificate`], a member its
-/// own CA. The new identity is saved in `dir` and presented on live sessions without interrupting
-/// them.
+/// `sign` turns a CSR into a certificate (DER). A VM host passes [`request_certificate`]. A
+/// control-plane member signs with its own copy of the CA key.
+///
+/// Each new key and certificate are saved in `dir`. Open sessions send the new certificate to their
+/// peers and are not interrupted.
 pub async fn keep_renewed<A, F>(store: Arc<IdentityStore>, dir: &Path, sign: A)
 where
     A: Fn(Vec<u8>) -> F,

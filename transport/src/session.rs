@@ -386,8 +386,8 @@ impl Session {
         self.shared.connection.quic.set_rate_max(rate);
     }
 
-    /// Sets the path's typical bandwidth, which the forecast uses while it has no recent
-    /// measurements.
+    /// Sets the historical bandwidth to the peer. The session's bandwidth forecast uses it when
+    /// there are no recent measurements.
     pub fn set_typical_bandwidth(&self, typical: Option<TypicalBandwidth>) {
         self.shared.connection.quic.set_typical_bandwidth(typical);
     }
@@ -425,7 +425,8 @@ impl Session {
         let exchange = async {
             let connection = &self.shared.connection;
             let (mut writer, recv) = self.open_stream(class).await?;
-            // The peer may respond without reading the whole request.
+            // Do not treat `STOP_SENDING` as an error, because the peer may respond without reading
+            // the whole request.
             match body {
                 None => connection.ignore_stopped(writer.write_last(request).await)?,
                 Some(body) => {

@@ -37,7 +37,7 @@ pub struct SessionStats {
     pub rate_max: Option<Bitrate>,
     /// Application data rate over the last second.
     pub goodput: Bitrate,
-    /// Predicted bandwidth one second ahead, with an 80 % interval.
+    /// Bandwidth forecast for one second from now, including an 80 % prediction interval.
     pub in_one_second: Prediction,
     pub in_five_seconds: Prediction,
     /// Number of open send streams.
@@ -65,10 +65,10 @@ pub struct ClassStats {
     pub sent_bytes: u64,
     /// Bytes queued but not yet sent.
     pub queued_bytes: u64,
-    /// Bytes that the class is expected to send in the next second.
+    /// Forecast of the bytes that this traffic class will send in the next second.
     pub allocated: ByteCount,
     /// Reason for which the stream scheduler last selected this traffic class to send.
     pub reason: Option<GrantReason>,
-    /// Why the class cannot send right now, if it cannot.
+    /// Whether this traffic class is currently prevented from sending, and why.
     pub hold: HoldReason,
 }

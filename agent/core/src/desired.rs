@@ -1,7 +1,10 @@
-//! Validation of desired sets, and the journal that the agent writes before acting on them.
+//! Validates desired sets, and defines the journal in which the agent saves them before acting on
+//! them.
 //!
-//! A member always sends a host's complete set with a generation number. The highest generation
-//! wins. A lower one comes from a delayed message or a lagging member and is rejected.
+//! A desired set lists all VMs assigned to one host, each with its desired state. The control plane
+//! always sends the complete set, with a version number called the generation. The agent rejects a
+//! set that is older than its current one. Such a set comes from a delayed message or a lagging
+//! control-plane member.
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 use std::collections::BTreeMap;
@@ -12,16 +15,19 @@ use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{DesiredSet, DesiredVm, LocalOverride};
 use novacron_protocol::{Generation, VmId};
 
-/// Result of validating a desired set.
+/// Result of validating a [`DesiredSet`], the list of VMs that the control plane assigns to this
+/// host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceptance {
-    /// The offered desired set replaces the agent's current set once it is written to the journal.
+    /// The received VM assignments are newer than the current ones. They take effect after the
+    /// agent has written them to its journal.
     Accepted,
-    /// The offered desired set equals the agent's current set.
+    /// The received VM assignments are identical to the current ones.
     Unchanged,
 }
 
-/// Why a desired set was rejected. The agent keeps its current set.
+/// Why the agent rejected a list of VM assignments from the control plane. The agent keeps its
+/// current list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DesiredRejection {
     #[error("desired set generation {offered} is older than the current generation {current}")]
@@ -44,21 +50,25 @@ pub struct JournalState {
     pub overrides: BTreeMap<VmId, LocalOverride>,
 }
 
-/// Journaled progress of a VM's restarts and one-shot actions.
+/// Records which requested restarts and one-time actions (such as a reset or snapshot) a VM has
+/// already had. The record is saved in the journal, so that the agent does not repeat them after a
+/// crash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VmProgress {
-    /// Number of [`DesiredVm::restarts`] completed.
+    /// Number of requested restarts already carried out. A restart is pending while
+    /// [`DesiredVm::restarts`] is higher.
     pub restarts: u32,
-    /// Sequence number of the last one-shot action that was started.
+    /// Sequence number of the last one-time action (such as a reset or snapshot) that was started.
     pub actions_started: u32,
-    /// Sequence number of the last one-shot action that has finished.
+    /// Sequence number of the last one-time action (such as a reset or snapshot) that has finished.
     pub actions_finished: u32,
     /// The revision of the VM's desired state from which its libvirt domain was last defined.
     pub defined: Generation,
 }
 
 impl VmProgress {
-    /// Returns counters with no pending restart or action, for a VM that is new on this host.
+    /// Returns counters that mark all restarts and one-time actions requested for `vm` as done.
+    /// Used for a VM that is new on this host, so that old requests do not run again.
     pub fn settled(vm: &DesiredVm) -> Self {
         let actions = vm.action.as_ref().map_or(0, |action| action.number);
         Self {
@@ -73,7 +83,8 @@ impl VmProgress {
 /// An update to the [`JournalState`] that must be written atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalUpdate {
-    /// Replaces the desired set and drops the records of VMs that are not in it.
+    /// The new list of VMs assigned to this host, if it changed. Journal records of VMs outside
+    /// this list are deleted.
     pub desired: Option<Arc<DesiredSet>>,
     pub counts: BTreeMap<VmId, VmProgress>,
     pub outcomes: BTreeMap<VmId, MigrationOutcome>,
@@ -102,11 +113,12 @@ impl JournalUpdate {
     }
 }
 
-/// Decides whether the `offered` desired set replaces the `current` one.
+/// Decides whether the VM assignments just received from the control plane (`offered`) replace the
+/// agent's `current` ones.
 ///
 /// # Errors
-/// If `offered` has a lower generation, has the same generation but different content, or is not
-/// sorted by VM id.
+/// If `offered` has a lower generation (version number), has the same generation but different
+/// content, or is not sorted by VM id.
 pub fn validate_set(
     current: &DesiredSet,
     offered: &DesiredSet,
@@ -130,7 +142,8 @@ pub fn validate_set(
     }
 }
 
-/// Returns whether a local override still applies. It expires when the VM's revision changes.
+/// Returns whether `local_override`, a power state requested directly on this host, still applies.
+/// It expires when the control plane sends a new revision of the VM's desired state.
 pub(crate) fn override_applies(set: &DesiredSet, vm: VmId, local_override: &LocalOverride) -> bool {
     let at = set.vms.binary_search_by_key(&vm, |entry| entry.id);
     at.is_ok_and(|at| set.vms[at].revision == local_override.revision)

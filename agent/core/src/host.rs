@@ -1,8 +1,10 @@
-//! The host reconciler, which drives one [`VmReconciler`] per VM of the desired set.
+//! The host reconciler, which runs one [`VmReconciler`] for each VM assigned to this host.
 //!
-//! The reconciler learns domain states only by polling, that is, by listing all domains. Domain
-//! events can be late or reordered, so they merely trigger a poll. A poll may be stale if it
-//! started before a VM's last task finished. Its result is then ignored for that VM.
+//! The reconciler learns the states of libvirt domains only by polling, that is, by listing all
+//! domains. libvirt's events can be late or reordered, so they merely trigger a poll.
+//!
+//! A task, such as starting a VM, can change a domain during a poll. The poll's result for a VM is
+//! therefore ignored if the poll began before that VM's last task finished.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +33,8 @@ use poll::HypervisorPoller;
 /// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAction {
-    /// Write this update durably, then call [`HostReconciler::handle_persisted`]. At most one is in
-    /// flight.
+    /// Write this update durably to the agent's journal, then call
+    /// [`HostReconciler::handle_persisted`]. Only one write runs at a time.
     WriteJournal(JournalUpdate),
     /// List all domains, then call [`HostReconciler::handle_observed`]. If the hypervisor is
     /// unreachable, call [`HostReconciler::handle_observe_failed`] instead. Only one `Observe`
@@ -40,8 +42,8 @@ pub enum HostAction {
     Observe,
     /// Run `task`, then call [`HostReconciler::handle_task_done`]. At most one per VM is in flight.
     Perform { vm: VmId, task: VmTask },
-    /// Cancel the running preparation or outbound migration of `vm`, on a best-effort basis. The
-    /// task's outcome must still be reported.
+    /// Try to cancel the running task of `vm`, which is either preparing the VM's disks or
+    /// migrating the VM away. The caller must still report how the task ended.
     Abandon { vm: VmId },
 }
 
@@ -52,9 +54,10 @@ pub enum HostAction {
 /// [`Self::poll_timeout`]. All times are on the agent's monotonic clock.
 #[derive(Debug)]
 pub struct HostReconciler {
-    /// The journaled desired set that is being reconciled.
+    /// The VMs assigned to this host and their desired states, as saved in the journal.
     desired: Arc<DesiredSet>,
-    /// A desired set that the agent has accepted but not yet written to its journal.
+    /// Newer VM assignments from the control plane. They replace `desired` after they are written
+    /// to the journal.
     incoming: Option<Arc<DesiredSet>>,
     vms: BTreeMap<VmId, ManagedVm>,
     /// Power states requested on this host (local overrides) that are already in the journal.
@@ -66,8 +69,8 @@ pub struct HostReconciler {
     lease: HostLease,
     /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
-    /// Time until which reconciliation is suspended. It resumes earlier if the control plane sends
-    /// the current desired set.
+    /// Time until which reconciliation is suspended. Reconciliation resumes earlier if the control
+    /// plane sends this host's current VM assignments.
     hold_until: Option<Duration>,
     health: HypervisorHealth,
     version: u64,
@@ -83,7 +86,7 @@ struct ManagedVm {
     protected_since: Option<Duration>,
 }
 
-/// Why a local override was rejected.
+/// Why the agent rejected a power state request that was made directly on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideRejection {
     #[error("this host has no such VM")]
@@ -95,8 +98,9 @@ pub enum OverrideRejection {
 /// Hypervisor poll interval while a guest shuts down. It is short so that a lost libvirt event
 /// barely delays the user's stop request.
 const POLL_INTERVAL_STOPPING: Duration = Duration::from_secs(1);
-/// How long a starting agent waits for the control plane's desired set before it acts on its
-/// journaled copy. Even a distant control-plane member responds within a second.
+/// How long a starting agent waits for the control plane to send this host's VM assignments. After
+/// that, the agent uses the assignments saved in its journal. Even a distant control-plane member
+/// responds within a second.
 const STARTUP_HOLD: Duration = Duration::from_secs(5);
 
 impl HostReconciler {
@@ -127,17 +131,17 @@ impl HostReconciler {
         self.handle_contact(now, sent);
     }
 
-    /// Records that the leader acknowledged the heartbeat sent at `sent`, without renewing the
-    /// lease.
+    /// Records contact with the control plane: its leader acknowledged the heartbeat that was sent
+    /// at time `sent`. Unlike [`Self::handle_lease`], this method does not renew the host's lease.
     pub fn handle_contact(&mut self, now: Duration, sent: Duration) {
         self.lease.handle_contact(sent);
         self.handle_now(now);
         self.review_leases();
     }
 
-    /// Suspends reconciliation until the control plane sends the desired set or a short timeout
-    /// expires. The journaled set may be stale: after an outage, its VMs may be running on other
-    /// hosts.
+    /// Suspends reconciliation until the control plane sends this host's VM assignments, or a short
+    /// timeout expires. The assignments saved in the journal may be stale: after an outage, those
+    /// VMs may be running on other hosts.
     pub fn await_desired_set(&mut self, now: Duration) {
         if self.generation() > Generation(0) {
             self.hold_until = Some(now + STARTUP_HOLD);
@@ -151,10 +155,12 @@ impl HostReconciler {
         self.hold_until = Some(Duration::MAX);
     }
 
-    /// Accepts a desired set from a member. It takes effect once it is journaled.
+    /// Handles a list of VM assignments from the control plane. The list takes effect after it is
+    /// written to the journal.
     ///
     /// # Errors
-    /// If the set is stale, conflicting or unsorted.
+    /// If `set` is older than the current list, has the same generation but different content, or
+    /// is not sorted by VM id.
     pub fn handle_desired(
         &mut self,
         now: Duration,
@@ -166,15 +172,16 @@ impl HostReconciler {
             self.hold_until = self.hold_until.filter(|_| self.incoming.is_some());
             return Ok(Acceptance::Unchanged);
         }
-        // If reconciliation is suspended, extend the suspension until the new desired set is
-        // journaled. Resuming earlier would act on the old set.
+        // If reconciliation is suspended, keep it suspended until the new VM assignments are in the
+        // journal. Otherwise the reconciler could act on the old assignments.
         self.hold_until = self.hold_until.map(|_| Duration::MAX);
         let set = Arc::new(set);
         let vms = &self.vms;
         let is_new = |vm: &&DesiredVm| !contains_vm(&current, vm.id) && !vms.contains_key(&vm.id);
         for vm in set.vms.iter().filter(is_new) {
-            // The journal has no record of this VM, because the VM is new here or the journal was
-            // lost. Mark its restarts and one-shot actions as done, so that they do not run again.
+            // The journal has no record of this VM: either the VM is new on this host, or the
+            // journal was lost. Treat all restarts and one-time actions (such as a reset) requested
+            // so far as done, so that they do not run again.
             self.unwritten.counts.entry(vm.id).or_insert_with(|| VmProgress::settled(vm));
         }
         self.unwritten.desired = Some(Arc::clone(&set));
@@ -235,8 +242,8 @@ impl HostReconciler {
         self.changed();
     }
 
-    /// Completes [`HostAction::Observe`] with all domains of the hypervisor, including unmanaged
-    /// ones.
+    /// Handles the result of a hypervisor poll ([`HostAction::Observe`]). `domains` lists all
+    /// domains, including those that NovaCron does not manage.
     pub fn handle_observed(&mut self, now: Duration, domains: &[DomainInfo]) {
         self.handle_now(now);
         self.poller.handle_success();
@@ -279,14 +286,15 @@ impl HostReconciler {
         }
     }
 
-    /// Starts a drift check of the domain definition of `vm`, or returns `false` if the VM is busy.
-    /// Report the result with [`Self::handle_drift_checked`].
+    /// Begins a check of whether the libvirt definition of `vm` was edited outside NovaCron.
+    /// Returns `false` if the VM cannot be checked now. Otherwise the caller performs the check and
+    /// passes the result to [`Self::handle_drift_checked`].
     pub fn begin_drift_check(&mut self, vm: VmId) -> bool {
         self.vms.get_mut(&vm).is_some_and(|entry| entry.reconciler.begin_drift_check())
     }
 
-    /// Completes a drift check. `changes` names the parts of the domain modified since the agent
-    /// defined it.
+    /// Handles the result of checking whether the libvirt definition of `vm` was edited outside
+    /// NovaCron. `changes` names the parts that were edited since the agent defined the domain.
     pub fn handle_drift_checked(&mut self, now: Duration, vm: VmId, changes: &[String]) {
         self.handle_now(now);
         let Some(entry) = self.vms.get_mut(&vm) else { return };
@@ -295,7 +303,7 @@ impl HostReconciler {
         }
     }
 
-    /// Completes a [`HostAction::Perform`].
+    /// Handles the result of a VM task that [`HostAction::Perform`] requested.
     pub fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
         self.handle_now(now);
         let Some(entry) = self.vms.get_mut(&vm) else { return };
@@ -335,7 +343,8 @@ impl HostReconciler {
         accepted
     }
 
-    /// Retries failed image fetches at once, because a member is reachable again.
+    /// Handles a new connection to a control-plane member. Tasks that failed temporarily, such as
+    /// image downloads, are retried at once.
     pub fn handle_member_connected(&mut self, now: Duration) {
         self.handle_now(now);
         for entry in self.vms.values_mut() {
@@ -409,8 +418,10 @@ impl HostReconciler {
         })
     }
 
-    /// Returns the desired set and the state of each of its VMs. Returns `None` before the first
-    /// hypervisor poll and while a newer set is being journaled.
+    /// Returns the VMs assigned to this host, and the last known state of each.
+    ///
+    /// Returns `None` before the first successful hypervisor poll, and while newer assignments are
+    /// being written to the journal.
     pub fn resync_state(&self) -> Option<(&DesiredSet, Vec<VmState>)> {
         if !self.poller.has_succeeded() || self.incoming.is_some() {
             return None;
@@ -426,7 +437,7 @@ impl HostReconciler {
         self.version
     }
 
-    /// Returns the generation of the journaled desired set.
+    /// Returns the version number of this host's VM assignments, as saved in the journal.
     pub fn generation(&self) -> Generation {
         self.desired.generation
     }
@@ -435,7 +446,7 @@ impl HostReconciler {
         self.health
     }
 
-    /// Returns the journaled desired set.
+    /// Returns the VMs assigned to this host and their desired states, as saved in the journal.
     pub fn desired(&self) -> &DesiredSet {
         &self.desired
     }
@@ -465,15 +476,17 @@ impl HostReconciler {
         self.vms.contains_key(&vm)
     }
 
-    /// Iterates over the VMs that may run only while the host holds a lease. A VM that previously
-    /// needed no lease is paired with the time at which it began to need one.
+    /// Iterates over the VMs that may run only while this host holds a lease from the control
+    /// plane. If a spec change made a VM require the lease, the second tuple element is the time of
+    /// that change.
     pub fn protected(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
         let all = self.vms.values();
         all.map(|entry| (&**entry.reconciler.desired(), entry.protected_since))
             .filter(|(vm, _)| needs_lease(&self.desired, vm))
     }
 
-    /// Returns the active local override of `vm`.
+    /// Returns the power state that was requested for `vm` directly on this host, if that request
+    /// still overrides the control plane's.
     pub fn local_override(&self, vm: VmId) -> Option<LocalOverride> {
         self.overrides.get(&vm).copied()
     }
@@ -484,7 +497,8 @@ impl HostReconciler {
         all.map(|entry| (&**entry.reconciler.desired(), entry.reconciler.observed()))
     }
 
-    /// Returns the digests of all image files needed by the current and the incoming desired set.
+    /// Returns the digests of all image files that this host's VMs need. This includes newly
+    /// assigned VMs that are not in the journal yet.
     pub fn files_in_use(&self) -> Vec<Digest> {
         let entry = self.vms.values().map(|entry| &**entry.reconciler.desired());
         let incoming = self.incoming.iter().flat_map(|set| &set.vms);
@@ -499,7 +513,8 @@ impl HostReconciler {
         digests
     }
 
-    /// Passes a journaled desired set to the VM reconcilers.
+    /// Passes each VM's desired state to that VM's reconciler. `desired` must already be saved in
+    /// the journal.
     fn apply_desired(
         &mut self,
         desired: Arc<DesiredSet>,
@@ -550,8 +565,11 @@ impl HostReconciler {
         }
     }
 
-    /// Marks VMs whose lease or `stop-after` delay has run out as not allowed to run, and computes
-    /// the earliest stop deadline of the other VMs.
+    /// Checks each VM's deadline for running without contact with the control plane. The deadline
+    /// comes from the host's lease or from the VM's `stop-after` policy.
+    ///
+    /// A VM past its deadline is marked to be stopped. The earliest remaining deadline is stored in
+    /// `lease_ends`.
     fn review_leases(&mut self) {
         let now = self.poller.now();
         self.lease_ends = None;
@@ -576,7 +594,8 @@ impl HostReconciler {
             if entry.reconciler.poll_abandon() {
                 return Some(HostAction::Abandon { vm: *vm });
             }
-            // A VM whose lease has run out must be stopped even while reconciliation is suspended.
+            // While reconciliation is suspended, skip all VMs except those that must be stopped
+            // because the control plane has been unreachable for too long.
             if self.hold_until.is_some() && !entry.reconciler.is_held() {
                 continue;
             }

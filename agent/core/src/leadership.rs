@@ -10,8 +10,9 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Records a member's announcement and returns whether the leader changed. A newer term without
-    /// a leader clears the old leader.
+    /// Records the Raft term and leader that a control-plane member reported. Returns whether the
+    /// known leader changed. If the term is newer and has no leader yet, the old leader is
+    /// forgotten.
     pub fn handle_announcement(&mut self, term: Term, leader: Option<MemberId>) -> bool {
         let before = self.leader;
         if term > self.term {

@@ -34,12 +34,13 @@ impl HostLease {
         self.granted = self.granted.max(Some(sent));
     }
 
-    /// Returns when and how a VM must be stopped if the control plane stays unreachable, or `None`
-    /// if the VM may run indefinitely.
+    /// Returns when and how a VM must be stopped if the control plane stays unreachable. Returns
+    /// `None` if the VM may run indefinitely.
     ///
-    /// `protected_since` is the time at which a spec change made the VM require a lease. The VM
-    /// gets a full lease period from that time. This is safe because the control plane cannot fail
-    /// the VM over until the agent has acknowledged the spec change.
+    /// A spec change, such as enabling HA, can make a VM depend on the host's lease.
+    /// `protected_since` is the time of that change. The VM may run for one full lease period from
+    /// that time, even if the lease is not renewed. This is safe because the control plane cannot
+    /// restart the VM on another host until the agent has acknowledged the change.
     pub fn stop_deadline(
         &self,
         spec: &VmSpec,

@@ -1,21 +1,24 @@
-//! The agent's decision logic: desired set validation, VM reconciliation and reporting.
+//! The agent's decision logic. It validates the VM assignments from the control plane, brings each
+//! VM to its desired state, and reports the result.
 //!
 //! This crate uses no clock, socket, disk or hypervisor. The caller passes `now`, the time since an
 //! arbitrary origin. To drive a [`HostReconciler`]:
 //!
-//! 1. Create it from the journal.
+//! 1. Create it from the journal, the agent's state on disk.
 //! 2. Pass events, in order, to the `handle_*` methods.
 //! 3. After each event, drain [`HostReconciler::poll_action`]. Actions may complete in any order.
-//! 4. Call [`HostReconciler::handle_timeout`] at [`HostReconciler::poll_timeout`].
+//! 4. Call [`HostReconciler::handle_timeout`] at the time given by
+//!    [`HostReconciler::poll_timeout`].
 //! 5. Send [`HostReconciler::report`] when [`HostReconciler::report_version`] increases.
 //!
 //! Invariants:
 //!
-//! - A desired set is journaled before it takes effect.
+//! - VM assignments are written to the journal before they take effect.
 //! - A VM has at most one task in flight.
-//! - No action refers to a VM outside the desired set.
+//! - Actions refer only to VMs assigned to this host.
 //! - A VM's state comes from the hypervisor and is never guessed.
-//! - An HA VM starts only under a lease, and begins to stop before the lease expires.
+//! - An HA VM starts only while the host holds a lease, and begins to stop before the lease
+//!   expires.
 
 mod backoff;
 pub mod desired;

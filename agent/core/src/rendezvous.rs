@@ -1,12 +1,13 @@
-//! Chooses the member that receives a host's telemetry, by rendezvous hashing (Thaler and
-//! Ravishankar, 1998).
+//! Chooses the control-plane member to which a host sends its telemetry. Uses rendezvous hashing
+//! (Thaler and Ravishankar, 1998).
 //!
-//! Agents choose independently and spread evenly. Adding or removing a member reassigns only that
-//! member's hosts.
+//! The hosts spread evenly over the members without coordinating. When a member is added or
+//! removed, only the hosts that map to that member change their choice.
 
 use novacron_protocol::{Digest, HostId, MemberId};
 
-/// Returns the member that receives the telemetry of `host`, or `None` if `members` is empty.
+/// Returns the control-plane member to which `host` sends its telemetry, or `None` if `members` is
+/// empty.
 pub fn choose(host: HostId, members: impl IntoIterator<Item = MemberId>) -> Option<MemberId> {
     members.into_iter().max_by_key(|member| (weight(host, *member), *member))
 }

@@ -1,15 +1,21 @@
-//! The reconciler of one VM, which chooses the next step towards the VM's desired state.
+//! The reconciler of one VM, which chooses the next task that brings the VM closer to its desired
+//! state.
 //!
-//! [`VmReconciler`] runs the table in [`transition`] and adds timers, retries and journaled
-//! counters:
+//! [`VmReconciler`] runs the state machine in [`transition`] and adds these rules:
 //!
-//! - A rejected step marks the VM `Failed` and is retried slowly. A new revision clears the error.
-//! - A step with an unavailable dependency, such as an image source, is retried soon.
+//! - If a task fails with a lasting error, the VM is marked `Failed` and the task is retried after
+//!   a long delay. A new revision of the desired state clears the error.
+//! - If a task fails temporarily, for example because an image cannot be downloaded, it is retried
+//!   soon.
 //! - A guest that stops unexpectedly is restarted with exponential backoff.
-//! - Drift is reverted, unless the VM's policy adopts it as a local override.
-//! - A VM whose lease or `stop-after` delay ran out is kept stopped, regardless of any backoff.
-//! - A restart is journaled while the VM is off, so a crash never repeats it. A pause cancels it.
-//! - A one-shot action waits for the target state, and is journaled before it runs.
+//! - A power state change made outside NovaCron is reverted, unless the VM's policy is to accept
+//!   such changes.
+//! - If the control plane is unreachable for longer than the VM's lease or `stop-after` policy
+//!   allows, the VM is kept stopped. Retry delays do not postpone that stop.
+//! - A requested restart is recorded in the journal while the VM is off, so an agent crash never
+//!   repeats it. A request to pause the VM cancels a pending restart.
+//! - A one-time action, such as a snapshot, waits until the VM is in its target state. It is
+//!   recorded in the journal before it runs.
 
 mod domain;
 mod drift;
@@ -40,7 +46,7 @@ use transition::{VmEvent, VmGoal, VmPhase, VmStep};
 #[derive(Debug)]
 pub struct VmReconciler {
     desired: Arc<DesiredVm>,
-    /// Whether the VM was dropped from the desired set. No new task starts then.
+    /// Whether the VM is no longer assigned to this host. If so, the reconciler starts no new task.
     unlisted: bool,
     /// Set while the VM must stay stopped because the control plane is unreachable. The value says
     /// how to stop the VM.
@@ -49,12 +55,14 @@ pub struct VmReconciler {
     /// The VM state to report to the control plane. It keeps its last value while the actual state
     /// is unknown.
     reported_state: VmState,
-    /// The last journaled value of `counts`, which counts the VM's restarts and one-shot actions.
+    /// The value of the `counts` field that was last written to the journal.
     journaled: VmProgress,
     counts: VmProgress,
-    /// The VM's restart and one-shot action counters as last submitted for a journal write.
+    /// The value of the `counts` field that was last queued for writing to the journal. The write
+    /// may not have finished.
     submitted: VmProgress,
-    /// The next one-shot action to run. It waits here until the journal records it as started.
+    /// The next one-time action, such as a reset or snapshot. It runs only after the journal has
+    /// recorded it as started, so that an agent crash cannot repeat it.
     action: Option<OneShotAction>,
     action_failure: String,
     retry: Option<RetryState>,
@@ -65,16 +73,18 @@ pub struct VmReconciler {
     abandon: AbandonState,
     handover: Handover,
     drift: DriftTracker,
-    /// Whether the migration role changed during the current task. The hypervisor must then be
-    /// polled before the next step.
+    /// Whether this host's role in the VM's migration changed while the current task was running.
+    /// If so, the known domain state may be stale, and the hypervisor must be polled before the
+    /// next task.
     role_changed: bool,
     /// The revision of the VM's desired state that the running task is applying to the libvirt
     /// domain.
     defining: Generation,
     has_snapshots: bool,
     shutoff_reason: ShutoffReason,
-    /// Whether the domain definition is being checked for external changes. Starting a VM task
-    /// clears the flag, which discards the check's result.
+    /// Whether the agent is checking the domain's definition for edits made outside NovaCron. A VM
+    /// task may change the definition too, so starting a task clears this flag. The check's result
+    /// is then ignored.
     is_checking_drift: bool,
     /// Description of external changes to the domain definition; empty if there are none.
     drift_message: String,
@@ -105,8 +115,8 @@ enum AbandonState {
     Requested,
 }
 
-/// Initial and maximum retry delay after a rejected step. They are long because such errors rarely
-/// clear by themselves.
+/// Initial and maximum delay before retrying a VM task that ended with [`TaskOutcome::Rejected`].
+/// The delays are long because such errors rarely clear by themselves.
 const FAILED_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Initial and maximum retry delay while a dependency is unavailable, short enough to notice a
 /// recovered link within seconds.
@@ -118,9 +128,11 @@ const CRASHED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration:
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
 /// Reason reported when the hypervisor connection fails during a step.
 const UNREACHABLE: &str = "the hypervisor did not respond";
-/// Reason reported for a VM that is kept stopped by an expired lease or by its disconnect policy.
+/// Status message for a VM that is kept stopped because the control plane has been unreachable for
+/// too long.
 const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
-/// Error reported for a one-shot action with an unknown result.
+/// Error message for a one-time action, such as a snapshot, that was interrupted before its result
+/// was known.
 const INTERRUPTED: &str = "interrupted: the action may or may not have completed";
 /// Reason reported when the domain disappears during a task.
 const DOMAIN_MISSING: &str = "the domain no longer exists";
@@ -251,7 +263,8 @@ impl VmReconciler {
         true
     }
 
-    /// Stops reconciling a VM that was dropped from the desired set, leaving its domain as it is.
+    /// Stops reconciling the VM because it is no longer assigned to this host. Its libvirt domain
+    /// is left unchanged.
     pub fn handle_unlisted(&mut self) {
         self.unlisted = true;
         if self.state == VmPhase::Preparing && self.abandon == AbandonState::No {
@@ -276,13 +289,15 @@ impl VmReconciler {
         true
     }
 
-    /// Handles a power state request that the user made on this host. The request supersedes any
-    /// earlier power state change made outside NovaCron.
+    /// Handles a power state request that the user made directly to this host's agent. Forgets any
+    /// earlier power state change made outside NovaCron (for example with `virsh`), because the new
+    /// request takes precedence.
     pub fn handle_override(&mut self) {
         self.drift.forget();
     }
 
-    /// Returns whether an expired lease or the VM's disconnect policy forbids the VM to run.
+    /// Returns whether the VM must stay stopped because the control plane has been unreachable for
+    /// too long.
     pub fn is_held(&self) -> bool {
         self.hold.is_some()
     }
@@ -293,15 +308,16 @@ impl VmReconciler {
         self.shutoff_reason = domain.map(|domain| domain.shutoff_reason).unwrap_or_default();
     }
 
-    /// Starts a drift check if the domain exists and is idle. A task that starts meanwhile
-    /// invalidates the check.
+    /// Begins a check of whether the domain's definition was edited outside NovaCron. Returns
+    /// `false` if no check is possible now, for example because the domain is missing or a task is
+    /// running. If a task starts during the check, the check's result is ignored.
     pub fn begin_drift_check(&mut self) -> bool {
         self.is_checking_drift = self.has_domain() && !self.unlisted && self.role().is_resident();
         self.is_checking_drift
     }
 
-    /// Records which parts of the domain definition were changed externally. Returns whether the
-    /// report changed.
+    /// Records which parts of the domain's definition were edited outside NovaCron. Returns whether
+    /// the VM's status message about such edits changed.
     pub fn handle_drift_checked(&mut self, changes: &[String]) -> bool {
         let drift_message = match changes {
             [] => String::new(),
@@ -350,8 +366,8 @@ impl VmReconciler {
         }
     }
 
-    /// Marks the state unknown because the hypervisor is unreachable. A task in flight is
-    /// unaffected.
+    /// Marks the VM's state as unknown because the hypervisor is unreachable. Has no effect while a
+    /// task is running for the VM.
     pub fn handle_unreachable(&mut self) {
         if !self.state.is_busy() {
             self.state = VmPhase::Unknown;
@@ -437,7 +453,7 @@ impl VmReconciler {
         }
     }
 
-    /// Records that `counts` is now in the journal.
+    /// Records that `counts`, a result of [`Self::poll_progress`], has been written to the journal.
     pub fn handle_progress_journaled(&mut self, counts: VmProgress) {
         self.journaled = counts;
     }
@@ -465,13 +481,14 @@ impl VmReconciler {
         has_changed.then_some(counts)
     }
 
-    /// Returns a power state that was set outside NovaCron and should now be recorded as a local
-    /// override.
+    /// Returns a power state that was set outside NovaCron (for example with `virsh`) and should
+    /// now be accepted. The caller saves it as an override of the control plane's requested state.
     pub fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         self.drift.poll_override(now)
     }
 
-    /// Returns a migration outcome that must be journaled before the next step.
+    /// Returns the outcome of an outgoing migration if the caller must write it to the journal. The
+    /// VM's next task waits for that write.
     pub fn poll_migration_outcome(&mut self) -> Option<MigrationOutcome> {
         self.handover.poll_outcome()
     }
@@ -533,7 +550,8 @@ impl VmReconciler {
         is_known && !self.state.is_busy() && self.state.towards(self.goal()).1.is_none()
     }
 
-    /// Returns the VM's last known state, ignoring errors.
+    /// Returns the VM's last known state. Unlike [`Self::observed`], this method does not
+    /// substitute `Failed` after a failed task.
     pub fn reported_state(&self) -> VmState {
         self.reported_state
     }
@@ -543,7 +561,8 @@ impl VmReconciler {
         self.state == VmPhase::Unknown
     }
 
-    /// Returns whether the reconciler can be dropped.
+    /// Returns whether this reconciler can be dropped: its VM is no longer assigned to this host,
+    /// and no task is running.
     pub fn is_gone(&self) -> bool {
         self.unlisted && !self.state.is_busy()
     }
@@ -573,7 +592,8 @@ impl VmReconciler {
         }
     }
 
-    /// Returns whether a journal write must complete before the next step.
+    /// Returns whether a restart or one-time action must still be recorded in the journal before
+    /// the VM's next task may start.
     fn is_journaling(&self) -> bool {
         let (on_disk, wanted) = (&self.journaled, &self.counts);
         (on_disk.restarts, on_disk.actions_started) != (wanted.restarts, wanted.actions_started)
@@ -585,8 +605,8 @@ impl VmReconciler {
         let action = self.desired.action.as_ref()?;
         let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
-        // Run no one-shot action while the VM must stay stopped: reverting to a live snapshot would
-        // start the guest.
+        // Start no action while the VM must stay stopped because the control plane is unreachable.
+        // An action could start the guest, for example by reverting to a live snapshot.
         (is_new && at_rest && self.hold.is_none()).then(|| action.clone())
     }
 
@@ -644,9 +664,10 @@ impl VmReconciler {
         let is_up = self.state.is_up();
         let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
         match self.handover.goal(self.role(), goal) {
-            // The VM migrated to this host, but its domain has disappeared. Use the `Resume` goal,
-            // which never recreates a domain. A recreated VM would look like a successful
-            // migration, so the source would delete the only valid copy of the disks.
+            // The VM migrated to this host, but its domain has disappeared. The domain must not be
+            // recreated: the migration would then look successful, and the source host would delete
+            // the only valid copy of the disks. Return `Resume`, because that goal never creates a
+            // domain.
             VmGoal::Stop(_) | VmGoal::Restart(_) | VmGoal::Pause if is_missing => VmGoal::Resume,
             // The host's lease ran out during an outgoing migration. Force the VM off before
             // checking whether the migration completed.
@@ -659,8 +680,9 @@ impl VmReconciler {
         let next = self.state.after(event);
         self.enter(next);
         self.on_since = (next == VmPhase::On).then(|| self.on_since.unwrap_or(now));
-        // If losing the control plane caused this stop, take the stop mode from `hold`.
-        // `desired.stop_mode` applies only to stops that the user requested.
+        // Choose the stop mode, which sets the shutdown grace period. `self.hold` applies if the VM
+        // is stopping because the control plane is unreachable. `desired.stop_mode` applies if the
+        // user requested the stop.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
         let grace_over = now + Duration::from(mode.grace());
         self.grace_until =

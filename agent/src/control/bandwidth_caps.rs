@@ -1,8 +1,10 @@
-//! Enforces the configured bandwidth caps on this host's link to the control plane.
+//! Enforces the configured bandwidth caps on this host's traffic to and from the control plane.
 //!
-//! The caps apply to all sessions together, so each session gets a share based on its recent
-//! traffic. Outbound traffic is limited locally, and members are asked to limit inbound traffic.
-//! Usage is saved to disk so that daily and monthly quotas survive restarts.
+//! The agent has one session (connection) to each control-plane member. The caps apply to the sum
+//! of all sessions, so each session gets a share based on its recent traffic. The agent limits its
+//! own send rate, and asks each member to limit the rate in the other direction.
+//!
+//! The bytes used so far are saved to disk, so that daily and monthly quotas survive restarts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +20,8 @@ use novacron_transport::pba::{BandwidthCaps, QuotaMeter, divide};
 
 use crate::files;
 
-/// Interval at which the bandwidth cap is divided again among the control-plane sessions.
+/// How often the agent recomputes each control-plane connection's share of the host's bandwidth
+/// cap.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of one-second ticks between saves of the bandwidth usage to disk. A crash loses at most a
 /// minute of accounting.
@@ -42,8 +45,8 @@ struct SessionUsage {
     /// Bytes sent since the session started.
     sent: u64,
     received: u64,
-    /// The rate limit that the control-plane member was last asked to apply when sending to this
-    /// host.
+    /// The inbound rate limit that this host last sent to the control-plane member. The member
+    /// enforces the limit when it sends to this host.
     announced_rate: Option<Bitrate>,
 }
 
@@ -89,8 +92,8 @@ impl CappedLink {
         }
         let inward = shares(rate_max, &received);
         for ((session, usage), rate) in sessions.iter().zip(&mut usages).zip(inward) {
-            // If the send queue is full, the next call to `rebalance` retries sending the rate
-            // limit to the member.
+            // Tell the control-plane member how fast it may send to this host. If the send queue is
+            // full, the next call to `rebalance` tries again.
             if usage.announced_rate != rate
                 && session.try_send(TrafficClass::Command, &FromAgent::RateMax(rate)).is_ok()
             {

@@ -84,7 +84,8 @@ impl MembersFile {
     }
 }
 
-/// Returns this host's source address for reaching the members, or `None` if there is no route.
+/// Returns the local IP address that this host uses to reach the control-plane `members`, or `None`
+/// if there is no route to any of them.
 pub fn own_address(members: &[MemberAddress]) -> Option<IpAddr> {
     members.iter().find_map(|member| {
         let any: IpAddr = match member.cluster {

@@ -39,7 +39,7 @@ pub struct RpcHandler {
 /// A query to the event loop. The response is `None` until the agent has listed the host's domains.
 #[derive(Debug)]
 pub enum LoopQuery {
-    /// Requests the host's desired set and observed state.
+    /// Requests the desired and observed state of the VMs assigned to this host.
     HostState(oneshot::Sender<Option<Box<HostState>>>),
     /// Asks whether the agent manages a VM.
     Owns(VmId, oneshot::Sender<Option<bool>>),
@@ -49,8 +49,8 @@ pub enum LoopQuery {
 /// serves five calls per client at once, so a limit of two leaves three for VM lifecycle
 /// operations.
 const SLOW_CALLS_MAX: usize = 2;
-/// How long an RPC waits while [`SLOW_CALLS_MAX`] slow hypervisor calls are running before it is
-/// rejected as busy.
+/// How long an RPC may wait for one of the [`SLOW_CALLS_MAX`] slots for slow hypervisor calls.
+/// After this time, the RPC is rejected as busy.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 
@@ -160,8 +160,8 @@ impl RpcHandler {
         self.workers.call(operation).await.map_err(rejection_of)
     }
 
-    /// Runs a hypervisor call that may hang on a guest or an unmanaged disk, without blocking VM
-    /// lifecycle operations.
+    /// Runs a hypervisor call that may hang, for example on an unresponsive guest or disk. At most
+    /// [`SLOW_CALLS_MAX`] such calls run at once, so that libvirt can still start and stop VMs.
     async fn call_slow<T: Send + 'static>(
         &self,
         operation: impl DriverCall<T>,
@@ -176,8 +176,9 @@ impl RpcHandler {
         result.map_err(rejection_of)
     }
 
-    /// Links the disks of an unmanaged domain into a VM directory. The links are harmless if the
-    /// adoption never completes.
+    /// Prepares to bring an existing libvirt domain under NovaCron's management. Creates links to
+    /// the domain's disk files in the new VM's directory. The links are harmless if NovaCron never
+    /// takes the domain over.
     async fn adopt(&self, vm: VmId, name: Name) -> Result<UnmanagedDomain, CallRejection> {
         if self.query_loop(|response_tx| LoopQuery::Owns(vm, response_tx)).await? {
             return Err(CallRejection::Rejected(

@@ -50,7 +50,8 @@ pub struct ControlMessage {
     pub message: ToAgent,
 }
 
-/// Capacity of the message queue. A full queue applies backpressure to the sessions.
+/// Capacity of the queue that carries control-plane messages to the agent's event loop. While the
+/// queue is full, the agent reads no further messages from the control plane.
 const MESSAGES_MAX: usize = 64;
 /// Maximum concurrent RPCs per member; further ones wait in its session.
 const CONCURRENT_CALLS_MAX: usize = 8;
@@ -61,8 +62,9 @@ const BLOB_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Uplink {
-    /// Binds the endpoint and starts connecting to `members`. Returns receivers for link events and
-    /// messages.
+    /// Binds the agent's network endpoint and starts connecting to the control-plane `members`.
+    /// Also returns two receivers: one for connection state changes, and one for messages from the
+    /// members.
     ///
     /// # Errors
     /// If no UDP port can be bound.
@@ -136,12 +138,12 @@ impl Uplink {
         Arc::clone(&self.links)
     }
 
-    /// Returns the open sessions to members.
+    /// Returns the agent's open connections to control-plane members.
     pub fn sessions(&self) -> Vec<Session> {
         self.links.sessions().into_iter().map(|(_, session)| session).collect()
     }
 
-    /// Returns a source of image blobs backed by the connected members.
+    /// Returns a client that downloads VM image data from the connected control-plane members.
     pub fn blobs(&self) -> MemberBlobs {
         MemberBlobs { links: Arc::clone(&self.links), next_member: AtomicUsize::new(0) }
     }
@@ -187,7 +189,8 @@ pub struct MemberBlobs {
 }
 
 impl MemberBlobs {
-    /// Tries `fetch` on each connected member, in round-robin order, until it succeeds.
+    /// Calls `fetch` for one connected control-plane member after another, until a call succeeds.
+    /// The member to try first is chosen round-robin.
     async fn try_members<T, F>(&self, fetch: impl Fn(Session) -> F) -> StorageResult<T>
     where
         F: Future<Output = Result<T, String>>,
@@ -221,8 +224,9 @@ impl BlobSource for MemberBlobs {
     }
 }
 
-/// Fetches an image chunk from a control-plane member, either compressed or as a delta against the
-/// local data `base`, whichever is smaller.
+/// Downloads one chunk of a VM image from a control-plane member. `base` is similar data that this
+/// host already has. The member sends either the compressed chunk or its differences from `base`,
+/// whichever is smaller.
 async fn fetch_delta(
     session: Session,
     chunk: ImageChunk,
@@ -284,7 +288,8 @@ async fn receive_messages(
     messages_tx: mpsc::Sender<ControlMessage>,
 ) {
     loop {
-        // Ignore the receive error: the event loop learns of the closed session from a `LinkEvent`.
+        // A receive error means that the session has closed. There is no need to report it here,
+        // because the event loop gets a separate `LinkEvent`.
         let Ok((_, bytes)) = session.recv().await else { return };
         match codec::decode::<ToAgent>(&bytes, FRAME_BYTES_MAX) {
             Ok(message) => {
@@ -301,8 +306,10 @@ async fn receive_messages(
     }
 }
 
-/// Serves another agent's RPCs. Adds no concurrency limit beyond the session's own, because
-/// migration RPCs stay open for a long time and would block the others.
+/// Serves migration and disk replication RPCs from the agent of another host.
+///
+/// This function does not limit concurrent RPCs; only the transport does. Migration RPCs stay open
+/// for a long time, so they would use up a lower limit and block other RPCs.
 async fn serve_host(
     host: HostId,
     session: Session,
@@ -326,8 +333,8 @@ async fn serve_host(
         });
     }
     inbound.close(id);
-    // Wait for the session's remaining RPCs, then drop its incoming migrations again. One of those
-    // RPCs may have registered a new migration.
+    // An RPC that is still running may register a new incoming migration after the cleanup above.
+    // Wait for all RPCs of this session, then clean up again.
     calls.close();
     calls.wait().await;
     inbound.close(id);

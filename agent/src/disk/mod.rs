@@ -30,7 +30,7 @@ pub type StorageResult<T> = Result<T, StorageError>;
 pub struct DiskCopy {
     pub from: PathBuf,
     pub to: PathBuf,
-    /// The backing image shared by the source and destination disks.
+    /// The qcow2 backing image of both `from` and `to`, and its path.
     pub base: Option<(ImageFile, PathBuf)>,
 }
 

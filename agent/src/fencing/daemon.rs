@@ -38,12 +38,13 @@ const LOCK: &str = "fencer.lock";
 /// before the lease expires, so the interval must be shorter than that margin.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs the fencer until `stop` completes. The fencer reads the lease file in `data_dir` and kills
-/// VMs before their lease expires. If another fencer is running, this function first waits for it
-/// to exit.
+/// Runs the fencer until `stop` completes. The fencer reads the lease file in `data_dir`. Shortly
+/// before the host's lease expires, it kills the VMs that depend on the lease. If another fencer is
+/// running, this function first waits for it to exit.
 ///
-/// The fencer does not exit while it is waiting for the hardware watchdog to reset the host.
-/// Closing the watchdog device would restart its timer.
+/// If a VM cannot be killed, the fencer lets the hardware watchdog reset the host. While that reset
+/// is pending, the fencer keeps running even after `stop`. Exiting would close the watchdog device,
+/// which restarts its timer and delays the reset.
 ///
 /// # Errors
 /// If the lock or lease file cannot be opened, or the watchdog cannot be disarmed.
@@ -84,13 +85,14 @@ pub async fn run(
     }
 }
 
-/// Returns the VMs whose kill deadline has passed at time `at`.
+/// Returns the VMs that must be killed by time `at` unless the host's lease is renewed.
 fn due(held: &LeaseRecord, at: Duration) -> BTreeSet<VmId> {
     held.protected.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
 }
 
-/// Returns whether it is safe to postpone the watchdog's host reset until `reset`. It is safe if no
-/// running guest's lease expires before then.
+/// Returns whether it is safe to feed the hardware watchdog, which postpones the host's reset until
+/// the time `reset`. Feeding is safe if no running guest depends on a lease that expires before
+/// that time.
 fn may_live_until(pids_dir: &Path, held: &LeaseRecord, reset: Duration) -> bool {
     guests(pids_dir, &due(held, reset.saturating_sub(KILL_MARGIN))).next().is_none()
 }
@@ -146,7 +148,8 @@ fn guest_of(file: &Path) -> io::Result<Option<(VmId, OwnedFd)>> {
     Ok(words.nth(1).and_then(|id| id.parse().ok()).map(|vm| (vm, process)))
 }
 
-/// The agent's handle to the fencer process.
+/// Lets the agent monitor and start the fencer, the separate process that kills HA VMs when the
+/// host's lease runs out.
 #[derive(Debug)]
 pub struct FencerHandle {
     lock: PathBuf,
@@ -156,8 +159,9 @@ pub struct FencerHandle {
 }
 
 impl FencerHandle {
-    /// Creates a handle. If `program` (agent binary, configuration file) is given, the agent starts
-    /// the fencer itself.
+    /// Creates a handle to the fencer process. `program` holds the paths of the agent binary and
+    /// its configuration file, which are needed to spawn that process. Pass `None` if a service
+    /// manager starts it.
     pub fn new(data_dir: &Path, program: Option<(PathBuf, PathBuf)>) -> Self {
         Self { lock: data_dir.join(LOCK), program, started: None }
     }
@@ -178,8 +182,8 @@ impl FencerHandle {
         if let Some((program, config)) = self.program.as_ref().filter(|_| !starting) {
             let mut command = Command::new(program);
             command.arg("fencer").arg("--config").arg(config).stdin(Stdio::null());
-            // Use a separate process group, so that signals to the agent's group do not reach the
-            // fencer.
+            // The fencer process must keep running if the agent is killed. Give it its own process
+            // group, so that signals to the agent's group do not reach it.
             std::os::unix::process::CommandExt::process_group(&mut command, 0);
             self.started = Some(command.spawn()?);
         }

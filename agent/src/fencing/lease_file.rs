@@ -1,7 +1,10 @@
-//! The file through which the agent tells the fencer which VMs need a lease and when it expires.
+//! The lease file, which records when the host's lease was renewed and which VMs depend on it.
 //!
-//! The agent writes the file before acting on its content, so either process can die without
-//! affecting the other. Times are relative to boot, and a reboot invalidates the lease.
+//! The agent writes the file. The fencer, a separate process, reads it and kills those VMs if the
+//! lease runs out. The agent writes each change before acting on it, so the file is valid even if
+//! the agent dies.
+//!
+//! Times are measured from host boot, and a reboot invalidates the lease.
 
 use std::fs;
 use std::io;
@@ -40,8 +43,9 @@ pub struct ProtectedVm {
     pub id: VmId,
     /// The VM's name, stored only for debugging.
     pub name: Name,
-    /// When a spec change made the VM require a lease, measured from host boot. The VM gets a full
-    /// lease period from that time.
+    /// Time of the spec change that made this VM depend on the host's lease, measured from host
+    /// boot. The VM may run for one full lease period after that time, even if the lease is not
+    /// renewed.
     pub since: Option<Millis>,
 }
 
@@ -60,8 +64,8 @@ impl LeaseFile {
         Ok(Self { path: data_dir.join(FILE), boot, ballast })
     }
 
-    /// Reads the file, discarding a lease from an earlier boot. A missing file yields an empty
-    /// record.
+    /// Reads the lease file. A lease obtained before the host's last reboot is treated as expired.
+    /// Returns an empty record if the file is missing.
     ///
     /// # Errors
     /// If the file is unreadable or has an unsupported format version.
@@ -87,7 +91,8 @@ impl LeaseFile {
         Ok(lease_record)
     }
 
-    /// Replaces the file without fsync, since no lease survives a power loss.
+    /// Replaces the lease file. No fsync is needed: a power loss reboots the host, and a reboot
+    /// invalidates the lease anyway.
     ///
     /// # Errors
     /// If the file cannot be written.

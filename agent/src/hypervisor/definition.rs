@@ -44,8 +44,11 @@ impl DefinitionDigest {
         Ok(Self(digests.collect()))
     }
 
-    /// Adds digests of the vCPU count and the hot-pluggable devices in `xml`. Pass the live XML for
-    /// a running guest, or the persistent XML for a guest that is about to start.
+    /// Adds hashes of the guest's vCPU count and hot-pluggable devices, so that hot-plug changes
+    /// made outside NovaCron can be detected.
+    ///
+    /// `xml` is the live domain XML of a running guest, or the persistent XML of a guest that is
+    /// about to start.
     ///
     /// # Errors
     /// If `xml` is malformed.
@@ -68,8 +71,8 @@ impl DefinitionDigest {
         Ok(self)
     }
 
-    /// Returns the names of the domain XML elements that changed since `before`. The running
-    /// guest's devices are compared only if both digests include them.
+    /// Returns the names of the domain XML elements that differ between `before` and `self`. The
+    /// running guest's devices are compared only if [`Self::with_guest`] was called on both values.
     pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<&'a str> {
         let tags = self.0.keys().chain(before.0.keys().filter(|tag| !self.0.contains_key(*tag)));
         let has_changed = |tag: &&String| match (self.0.get(*tag), before.0.get(*tag)) {

@@ -256,7 +256,8 @@ fn render_nic(xml: &mut XmlWriter, nic: &DomainNic) {
     xml.close("interface");
 }
 
-/// Allocates disk target names such as `vda` and `sdb`; holds the names in use.
+/// Allocator of disk target names such as `vda` and `sdb`. The set contains the names that are
+/// already taken.
 #[derive(Default)]
 pub(super) struct DeviceNames(BTreeSet<String>);
 

@@ -222,8 +222,8 @@ impl ImportedDomain {
         self.spec.networks.push(nic);
     }
 
-    /// Records each child element of `node` that is not in `known` as a reason why the domain
-    /// cannot be adopted.
+    /// Checks that the XML element `node` has only the children named in `known`. Any other child
+    /// is recorded as an unsupported feature, which prevents NovaCron from taking over the domain.
     fn allow(&mut self, context: &str, node: Node<'_, '_>, known: &[&str]) {
         let others = elements(node).map(|it| it.tag_name().name()).filter(|it| !known.contains(it));
         self.blockers.extend(others.map(|tag| format!("{context}: {tag}")));

@@ -62,7 +62,7 @@ pub struct Libvirt {
     /// The domain type (KVM or TCG), cached after the first probe.
     domain_type: Mutex<Option<DomainType>>,
     copy_pauses: CopyPauses,
-    /// Limits concurrent shutdowns through guest agents.
+    /// Limits how many shutdown requests to QEMU guest agents (`qemu-ga`) run at once.
     powering_off: Arc<Semaphore>,
 }
 
@@ -113,7 +113,7 @@ impl Libvirt {
             .map_err(|error| HypervisorError::Unreachable(error.message().to_owned()))
     }
 
-    /// Returns the cached connection if it is still alive.
+    /// Returns the shared libvirt connection, or `None` if there is none or it has died.
     fn live_connection(&self) -> Option<Arc<Connection>> {
         let mut held = self.connection.lock();
         let (live, gone) = match held.take() {

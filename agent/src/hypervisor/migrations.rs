@@ -43,8 +43,8 @@ pub trait MigrationDriver: Send + Sync {
     /// Returns a pidfd of the guest's QEMU process, which becomes readable when the process exits.
     fn process(&self, vm: VmId) -> HypervisorResult<OwnedFd>;
 
-    /// Whether an incoming guest is complete and paused here, and libvirt can no longer roll the
-    /// migration back.
+    /// Returns whether an incoming migration has fully transferred the guest to this host. The
+    /// guest is then paused, and libvirt can no longer roll the migration back.
     fn has_arrived(&self, vm: VmId) -> HypervisorResult<bool>;
 
     /// Aborts the outgoing migration, so that [`Self::send`] fails. Has no effect after the
@@ -81,18 +81,22 @@ pub trait MigrationDriver: Send + Sync {
     /// measurement.
     fn dirty_rate(&self, vm: VmId) -> HypervisorResult<Option<Bitrate>>;
 
-    /// Aborts any leftover migration job and resumes the guest if it is still here. A VM that was
-    /// started only for the transfer is stopped again.
+    /// Cleans up on the source host after a migration attempt. Aborts any leftover migration job,
+    /// and resumes the guest if it has not moved.
+    ///
+    /// A cold migration starts a stopped VM in paused mode to transfer its disks. Such a VM is
+    /// stopped again instead of resumed.
     fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus>;
 
-    /// Resolves `link` for an incoming guest's NIC, starting the libvirt network if needed.
+    /// Returns this host's bridge or network for a NIC of a guest that is migrating here. `link` is
+    /// the network that the NIC requests. Starts the libvirt network if needed.
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink>;
 
     /// Returns the socket on which this host's libvirt daemon accepts incoming migrations.
     fn control_socket(&self) -> PathBuf;
 }
 
-/// Location of a migrating guest, as seen by the source.
+/// Which host currently has a migrating guest, according to the source host's hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GuestLocation {
     Source,
@@ -106,8 +110,9 @@ pub enum GuestLocation {
 /// Sockets and path mappings for an outgoing migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MigrationRoute {
-    /// Directory of the tunnel sockets. [`MigrationSocket::as_str`] gives their file names. The
-    /// path is the same on both hosts, because libvirt uses the same socket URI on both.
+    /// Directory of the Unix sockets through which the agents tunnel the migration.
+    /// [`MigrationSocket::as_str`] gives their file names. The directory has the same path on the
+    /// source and the destination, because libvirt uses the same socket URI on both.
     pub dir: PathBuf,
     /// Pairs of a path on the migration source and the corresponding path on the destination.
     pub path_map: Vec<(String, String)>,

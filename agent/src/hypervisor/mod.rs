@@ -106,8 +106,8 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Err(unsupported("snapshots"))
     }
 
-    /// Reverts disks, memory and hardware to a snapshot, discarding the current state. Returns the
-    /// domain's revision at the time of the snapshot.
+    /// Reverts a domain's disks, memory and hardware to a snapshot, discarding the current state.
+    /// Returns the revision of the VM's spec that the domain was using when the snapshot was taken.
     fn revert(&self, _vm: VmId, _name: &Name) -> HypervisorResult<Generation> {
         Err(unsupported("snapshots"))
     }
@@ -117,12 +117,14 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Err(unsupported("snapshots"))
     }
 
-    /// Makes point-in-time copies of an active domain's disks. Each destination must be empty and
-    /// have the same backing image as its source.
+    /// Makes point-in-time copies of an active domain's disks. Each target must be an empty disk
+    /// with the same backing image as the original. Copying stops once `should_abort` returns true.
     ///
-    /// Disks that no guest has open are skipped and returned; the caller copies them as plain
-    /// files. Copying stops once `should_abort` returns true. Pass an empty disk list to only abort
-    /// the mirror jobs left by an earlier call.
+    /// Returns the disks that were skipped because no guest has them open. The caller must copy
+    /// those as plain files.
+    ///
+    /// With an empty list of disks, this method only aborts mirror jobs left over from an earlier
+    /// call.
     fn copy_disks(
         &self,
         _vm: VmId,
@@ -192,7 +194,8 @@ pub struct HostInfo {
     pub memory: ByteCount,
     /// Capacity for VM disks, or `None` if the agent must measure the host's file system.
     pub disk: Option<ByteCount>,
-    /// Capacity of each storage pool. Filled in by the agent, not the driver.
+    /// Capacity of each storage pool. The hypervisor driver leaves this map empty, and the agent
+    /// fills it in afterwards.
     pub pools: BTreeMap<Name, PoolCapacity>,
     /// The result of [`Hypervisor::networks`].
     pub networks: Option<HostNetworks>,

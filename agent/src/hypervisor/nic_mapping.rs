@@ -10,8 +10,8 @@ use roxmltree::{Document, Node};
 use crate::hypervisor::xml::{element, elements};
 use crate::hypervisor::{DomainNic, NicLink, domain_xml};
 
-/// Key under which the migration destination reports its default network, in the same key-value
-/// list as its storage paths.
+/// Key of the default network in the key-value list that a migration destination sends to the
+/// source. The other entries in that list are storage paths.
 const DEFAULT: &str = "default-network";
 /// Child elements of libvirt's `interface` element that describe the NIC's attachment to a host
 /// network.
@@ -29,8 +29,8 @@ pub(crate) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
     Some((DEFAULT.to_owned(), text))
 }
 
-/// Pairs the MAC address of each NIC on the host's default network with the migration destination's
-/// default network.
+/// Selects the NICs that use the host's default network, which may be different on the migration
+/// destination. Returns `(MAC address, destination's default network)` for each of them.
 pub(crate) fn moves(nics: &[DomainNic], places: &[(String, String)]) -> Vec<(MacAddress, NicLink)> {
     let Some(link) = default_of(places) else { return Vec::new() };
     let on_default = nics.iter().filter(|nic| nic.link == NicLink::HostDefault);
@@ -49,12 +49,12 @@ fn default_of(places: &[(String, String)]) -> Option<NicLink> {
     name.parse().ok().map(link)
 }
 
-/// Rewrites domain `xml` so that the NICs in `moves` attach to the migration destination's
-/// networks.
+/// Rewrites the domain `xml` for the migration destination. `moves` gives the new network of each
+/// NIC, by MAC address.
 ///
-/// `from` is this host's default network. A NIC that is not currently attached to `from` is left
-/// unchanged. That happens with user-mode networking, or if the NIC was reconfigured and the VM has
-/// not restarted yet.
+/// A NIC is changed only if it is currently attached to `from`, this host's default network. A NIC
+/// in `moves` can be attached elsewhere if it uses user-mode networking, or if its spec changed and
+/// the VM has not restarted yet.
 pub(crate) fn replug(
     xml: &str,
     from: &str,

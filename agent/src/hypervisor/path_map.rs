@@ -20,7 +20,8 @@ pub(crate) fn translate(xml: &str, paths: &[(String, String)]) -> String {
     paths.sort_by_key(|(from, _)| std::cmp::Reverse(from.len()));
     let mut out = String::with_capacity(xml.len());
     let mut rest = xml;
-    // In domain XML, a path can begin only after an attribute's quote or a tag's `>`.
+    // Look for paths only at the start of an attribute value (after a quote) or of an element's
+    // text (after `>`).
     while let Some(at) = rest.find(['\'', '"', '>']) {
         let (head, tail) = rest.split_at(at + 1);
         out.push_str(head);

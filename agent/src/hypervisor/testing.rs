@@ -1,4 +1,4 @@
-//! Domains and event sinks for tests.
+//! Test helpers that build domain specs and record hypervisor events.
 
 use std::sync::{Arc, Mutex};
 

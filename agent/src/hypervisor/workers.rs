@@ -43,7 +43,8 @@ pub struct HypervisorWorkers {
 }
 
 impl HypervisorWorkers {
-    /// Creates workers with their own concurrency limit and the default timeout.
+    /// Creates a worker pool for calls to `hypervisor`, with the default call timeout. The pool
+    /// does not share its concurrency limit with other pools.
     pub fn new(hypervisor: &Arc<dyn Hypervisor>) -> Self {
         Self {
             hypervisor: Arc::clone(hypervisor),

@@ -19,11 +19,13 @@ pub struct Ballast {
 
 const FILE: &str = "ballast";
 const LEN: u64 = 8 << 20;
-/// Bytes of reserved disk space released at a time; enough for a journal update.
+/// When the disk is full, the file that reserves space for the journal shrinks by this many bytes
+/// at a time. That is enough for one journal write.
 const PIECE_LEN: u64 = 512 << 10;
 
 impl Ballast {
-    /// Returns a handle to the file that reserves disk space in `dir`. Does not create the file.
+    /// Returns a handle to the ballast file in `dir`, a placeholder file that reserves disk space
+    /// for the journal. Does not create the file.
     pub fn of(dir: &Path) -> Self {
         Self { path: dir.join(FILE) }
     }
@@ -37,8 +39,8 @@ impl Ballast {
         }
     }
 
-    /// Frees disk space by shrinking the ballast file by 512 KiB. Returns `false` if the file
-    /// cannot shrink further.
+    /// Releases 512 KiB of the disk space reserved for the journal. Returns `false` if no more
+    /// space can be released.
     pub fn release_chunk(&self) -> bool {
         self.try_release_chunk().unwrap_or(false)
     }

@@ -1,13 +1,21 @@
-//! The agent's durable state: its desired set, and the progress of one-shot actions and migrations.
+//! The journal, which is the agent's state on disk. It holds the VMs assigned to this host, and the
+//! progress of migrations and one-time actions such as snapshots.
 //!
-//! The journal is a sled database with records per VM. Each change is one atomic batch that
-//! increments a sequence number and is fsynced before the agent acts on it. The header record holds
-//! that number and a digest of the content, and a separate `mark` file repeats the number. Missing
-//! records fail the digest check, and lost recent changes fail the mark check. A damaged journal is
-//! rejected, never repaired or reset, because a stale desired set would undo user requests.
+//! The journal is a sled database with separate records for each VM. Each change is one atomic
+//! batch that increments a sequence number. The batch is fsynced before the agent acts on it.
 //!
-//! The cluster signs the desired set for this host, so a copied or edited journal is rejected too.
-//! [`Ballast`] keeps the journal writable on a full disk.
+//! Opening the journal runs three checks:
+//!
+//! - A header record holds the sequence number and a digest of the content. The digest reveals
+//!   missing records.
+//! - A separate file, `mark`, repeats the sequence number. It reveals the loss of recent changes.
+//! - The control plane signs the VM assignments for this host. The signature reveals a journal that
+//!   was edited or copied from another host.
+//!
+//! A journal that fails a check is rejected, never repaired or reset. Acting on stale VM
+//! assignments would undo user requests.
+//!
+//! [`Ballast`] reserves disk space, so that the journal stays writable on a full disk.
 
 pub mod ballast;
 pub mod signature;
@@ -39,7 +47,7 @@ pub struct JournalStore {
     /// In-memory copy of the journal's content on disk.
     persisted: JournalState,
     sequence: u64,
-    /// The desired set exactly as the cluster signed it.
+    /// This host's VM assignments, in the exact encoding that the control plane signed.
     signed: SignedDesiredSet,
     ballast: Ballast,
 }
@@ -156,7 +164,9 @@ impl JournalStore {
         Ok((store, journal))
     }
 
-    /// Durably writes `change`. `signed` is the signed form of its desired set, if it has one.
+    /// Writes `change` to the journal and fsyncs it. If `change` contains new VM assignments,
+    /// `signed` must hold those assignments as the control plane signed them. Otherwise `signed`
+    /// must be `None`.
     ///
     /// # Errors
     /// [`JournalError::Full`] if the disk is full, or [`JournalError::Io`].
@@ -257,9 +267,11 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
     }
 }
 
-/// Reads all records and verifies them against the header. An empty store is a new journal.
+/// Reads all journal records and verifies them against the digest in the header record. An empty
+/// database counts as a new journal.
 ///
-/// Returns the per-VM state, the sequence number and the still encoded desired set.
+/// Returns the per-VM state, the journal's sequence number and the host's signed VM assignments.
+/// The assignments are not decoded yet.
 fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, SignedDesiredSet), JournalError> {
     fn decode<T: Decode<()>>(dir: &Path, value: &[u8]) -> Result<T, JournalError> {
         record::decode(FORMAT, value).map_err(|error| bad_record(dir, error))
@@ -369,8 +381,8 @@ mod tests {
         let change = set(1, &[1]);
         let desired = change.desired.as_deref().unwrap();
         let mut signed = SignedDesiredSet::unsigned(desired);
-        // Mimic another release's encoding: add a field with its default value, which this release
-        // omits, to the VM's CBOR map.
+        // Simulate another NovaCron release that encodes the same VM differently. Add `restarts: 0`
+        // to the VM's CBOR map; this release omits that field when it is 0.
         let vm = signed.vms.values_mut().next().unwrap();
         vm[0] += 1;
         vm.extend(b"\x68restarts\0");

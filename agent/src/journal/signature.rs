@@ -1,7 +1,7 @@
-//! Verifies the cluster's signatures of desired sets.
+//! Verifies the control plane's signature on the list of VMs assigned to this host.
 //!
-//! Each signature is journaled with its set, so the agent rejects a journal that was edited or
-//! copied from another host.
+//! The signature is saved in the agent's journal together with the list. The agent can therefore
+//! reject a journal that was edited or copied from another host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::{Generation, HostId};
 use novacron_transport::Identity;
 
-/// Verifies the cluster's signature on this host's desired sets, and keeps each signed set until it
-/// is journaled.
+/// Verifies the control plane's signature on each list of VM assignments for this host. Also keeps
+/// the signed bytes of each accepted list until they are written to the journal.
 #[derive(Debug)]
 pub struct SignatureVerifier {
     host: HostId,
@@ -24,17 +24,19 @@ impl SignatureVerifier {
         Self { host, identity, admitted: BTreeMap::new() }
     }
 
-    /// Whether the cluster has signed `set` for this host.
+    /// Returns whether the cluster's CA signed the VM assignments in `set` for this host.
     pub fn is_valid(&self, set: &SignedDesiredSet) -> bool {
         self.identity.verify_ca_signature(&set.signing_input(self.host), &set.signature)
     }
 
-    /// Stores the signed form of an accepted desired set until it is written to the journal.
+    /// Keeps the signed VM assignments `set` in memory until [`Self::take`] fetches them for a
+    /// journal write.
     pub fn admit(&mut self, generation: Generation, set: SignedDesiredSet) {
         self.admitted.insert(generation, set);
     }
 
-    /// Removes and returns the signed desired set of `generation`, discarding older generations.
+    /// Removes and returns the signed VM assignments with the version number `generation`. Discards
+    /// all older versions.
     pub fn take(&mut self, generation: Generation) -> Option<SignedDesiredSet> {
         self.admitted = self.admitted.split_off(&generation);
         self.admitted.remove(&generation)

@@ -1,16 +1,19 @@
 //! Cache of memory and disk pages from VMs that migrated away. If a VM migrates back, only pages
 //! missing from this cache are sent.
 //!
-//! During an outgoing migration, a [`CacheWriter`] passes each memory stream to a background
-//! thread. After the switchover that thread appends the disks' pages and a signature of page
-//! hashes. For a migration back, the source receives the signature and replaces known pages by
-//! references.
+//! During an outgoing migration, a [`CacheWriter`] passes each of QEMU's memory streams to a
+//! background thread, which stores the pages. After the switchover, that thread appends the pages
+//! of the VM's disks. It then appends the list of all page hashes, called the signature.
 //!
-//! An entry is one file named after the VM: `page* signature pages_len:u64` (little-endian).
+//! When the VM migrates back, this host sends the signature to the other host. That host then sends
+//! a short reference in place of each cached page.
 //!
-//! Pages are looked up by hash and verified on use, so a stale, partial or corrupt entry costs
-//! bandwidth but cannot damage a guest. The cache therefore drops data when the disk is too slow,
-//! and is evicted when disk space runs low.
+//! Each VM has one cache file, named after the VM. The file contains the pages, the signature, and
+//! the pages' total size in bytes as a little-endian `u64`.
+//!
+//! Pages are looked up by hash and verified on use. A stale, partial or corrupt file therefore
+//! costs bandwidth but cannot damage a guest. This makes it safe to skip data when the disk is too
+//! slow, and to delete files when disk space runs low.
 
 mod buffers;
 mod disks;
@@ -71,8 +74,8 @@ pub(crate) struct CacheEntry {
     file: Arc<LargeFile>,
     /// Bytes of page data in `file`.
     len: u64,
-    /// Pages added to this cache entry during the incoming migration. Their offsets continue after
-    /// the pages in `file`.
+    /// Further pages that are cached while the VM migrates back to this host. They are addressed as
+    /// if they followed the last page in `file`.
     extension: Arc<CacheExtension>,
 }
 
@@ -95,8 +98,8 @@ pub(crate) struct CacheWriter {
     batch: StreamBatch,
 }
 
-/// A contiguous part of a migration's memory stream, with its byte offset in the stream. Its memory
-/// returns to the pool `buffers` on drop.
+/// A contiguous part of QEMU's migration stream of guest memory. `position` is its byte offset in
+/// the stream. Dropping the batch returns its buffers to the buffer pool.
 #[derive(Debug)]
 struct StreamBatch {
     stream: u32,
@@ -126,8 +129,8 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The migration cache leaves `1 / FREE_DIVISOR` of its file system free, or [`FREE_MAX`] if that
 /// is less.
 const FREE_DIVISOR: u64 = 10;
-/// Free disk space that the migration cache leaves on a large file system. Even a fast disk cannot
-/// fill this much between two free-space checks.
+/// Upper bound on the disk space that the migration cache must leave free. This margin is enough on
+/// any file system, because even a fast disk cannot write this much between two free-space checks.
 const FREE_MAX: ByteCount = ByteCount::gib(8);
 /// Each time a cache file grows by this many bytes, the writer thread fsyncs it and checks free
 /// space. The value is small to keep each fsync short. A long fsync could overflow the thread's
@@ -212,8 +215,11 @@ impl MigrationCache {
         }
     }
 
-    /// Makes `temp_path` the migration cache entry of `vm`, unless the existing entry is at least
-    /// as large. Returns the bytes of usable page data in `temp_path`.
+    /// Turns the file at `temp_path` into the migration cache entry of `vm`. If the VM already has
+    /// an entry that is at least as large, keeps that entry instead.
+    ///
+    /// In both cases, returns the file's size in bytes, capped at the maximum entry size and
+    /// rounded down to whole pages.
     fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
         fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
         let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());
@@ -230,8 +236,8 @@ impl MigrationCache {
         (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX)
     }
 
-    /// Appends the page hashes of the first `len` bytes of `path`, fsyncs the file, and renames it
-    /// to the cache file of `vm`.
+    /// Turns the temporary file at `path` into the migration cache file of `vm`. Truncates the file
+    /// to `len` bytes and appends the hash of each page. Then fsyncs and renames the file.
     fn publish(&self, vm: VmId, path: &Path, len: u64) -> io::Result<()> {
         let file = File::options().read(true).write(true).open(path)?;
         file.set_len(len)?;
@@ -257,7 +263,7 @@ impl MigrationCache {
         let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
     }
 
-    /// Opens the migration cache entry of `vm`.
+    /// Opens the pages of `vm` that this host cached during an earlier migration.
     pub(crate) fn find(&self, vm: VmId) -> io::Result<CacheEntry> {
         let file = File::open(self.path(vm))?;
         let (len, signature) = read_signature(&file)?;
@@ -282,9 +288,11 @@ impl MigrationCache {
         }
     }
 
-    /// Periodically evicts cache entries that are too old, exceed the size limit or belong to
-    /// deleted VMs, and frees idle buffers. `existing` filters VM ids down to those that still
-    /// exist, or returns `None` if it cannot tell.
+    /// Cleans up the migration cache periodically. Evicts old entries and those of deleted VMs,
+    /// enforces the cache's size limit, and frees unused buffers.
+    ///
+    /// The callback `existing` takes VM ids and returns those that still exist in the cluster, or
+    /// `None` if it cannot tell.
     pub(crate) async fn run_cleanup(&self, existing: impl AsyncFn(Vec<VmId>) -> Option<Vec<VmId>>) {
         loop {
             sleep(CLEANUP_INTERVAL).await;
@@ -446,8 +454,9 @@ impl PendingEntry {
 }
 
 impl CacheWriter {
-    /// Records the next part of the memory stream in the cache, without blocking. The data is not
-    /// cached if the disk cannot keep up.
+    /// Queues `content`, the next bytes of QEMU's outgoing memory stream, for writing to the
+    /// migration cache. Never blocks: if the disk cannot keep up, the bytes are left out of the
+    /// cache.
     pub(crate) fn record(&mut self, content: &Bytes) {
         self.batch.pieces.push(content.clone());
         self.batch.len += content.len();
@@ -496,11 +505,11 @@ struct EntryBuilder {
     len: u64,
     /// Size in bytes to which the cache entry may grow before free disk space is checked again.
     len_max: u64,
-    /// Maximum bytes of guest memory pages in the cache entry. The limit leaves space for disk
-    /// pages, which are more likely to be unchanged when the VM migrates back.
+    /// Maximum bytes of guest RAM to store in this cache entry. The remaining space is kept for the
+    /// VM's disk data, which is more likely than RAM to be unchanged when the VM migrates back.
     memory_bytes_max: u64,
-    /// Bytes by which the cache entry may grow after each free-space check, or 0 once the cache is
-    /// full.
+    /// Bytes of disk space to reserve each time the cache file needs to grow. Set to 0 once the
+    /// cache is full.
     growth: u64,
     checked_at: Instant,
     streams: BTreeMap<u32, StreamCursor>,
@@ -515,8 +524,9 @@ struct StreamCursor {
     position: u64,
 }
 
-/// Returns how many bytes of migration data the cache may hold in RAM until the switchover. Writing
-/// them to disk earlier would take CPU time from the migration.
+/// Returns how many bytes of an outgoing migration the cache may buffer in RAM. The cache postpones
+/// its disk writes until after the switchover where possible, because they would take CPU time from
+/// the migration.
 fn buffered_bytes_max() -> usize {
     usize::try_from(rustix::system::sysinfo().totalram / BUFFER_DIVISOR).unwrap_or(usize::MAX)
 }
@@ -565,8 +575,9 @@ impl EntryBuilder {
         let _ = files::remove(&self.path);
     }
 
-    /// Receives memory stream data until the migration ends, and writes the oldest data to disk
-    /// whenever the RAM limit is exceeded. Returns the data that is still in RAM.
+    /// Buffers the outgoing migration's guest memory data from `batches_rx` until the migration
+    /// ends. Whenever the buffer exceeds [`buffered_bytes_max`], moves the oldest data to the cache
+    /// file. Returns the buffered data that is not written yet.
     fn write(&mut self, batches_rx: &Receiver<StreamBatch>) -> io::Result<VecDeque<StreamBatch>> {
         let buffered_max = buffered_bytes_max();
         let (mut buffered, mut buffered_bytes) = (VecDeque::new(), 0);
@@ -649,8 +660,9 @@ impl EntryBuilder {
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
-        // Eviction looks at file sizes, so extend the cache file before evicting. The new size
-        // covers the next `growth` bytes of pages and all page hashes.
+        // Extend this file first, so that `evict`, which adds up file sizes, makes room for the
+        // data still to come. The new size includes `growth` more bytes of pages, plus the hashes
+        // of all pages.
         let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
         reserve(self.len + self.growth)?;
         if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
@@ -689,8 +701,8 @@ mod tests {
         assert_eq!(migration_cache.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
     }
 
-    /// Records a migration of `vm` with `pages` pages in the cache, and marks it as completed if
-    /// `has_left`.
+    /// Simulates an outgoing migration of `vm` that writes the given number of pages to the cache.
+    /// `has_left` says whether the migration completes or aborts.
     fn write_entry(migration_cache: &MigrationCache, vm: VmId, pages: u8, has_left: bool) {
         let pending = migration_cache.begin(vm, Vec::new()).unwrap();
         let mut cache_writer = pending.cache_writer();

@@ -64,7 +64,8 @@ struct IncomingMigration {
     consumed: BTreeMap<MigrationSocket, watch::Sender<u64>>,
 }
 
-/// A request from a migration source that the event loop must decide.
+/// A request from the source host of an incoming migration. The RPC handler forwards it to the
+/// agent's event loop, which decides the response.
 pub(crate) type MigrationRequest = (SourceAttempt, MigrationQuery);
 
 /// The kind of a [`MigrationRequest`], with the channel for its response.
@@ -85,14 +86,16 @@ const CACHE_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval for polling whether the migrating guest has fully arrived. It is short because the
 /// delay adds to downtime.
 const ARRIVAL_POLL: Duration = Duration::from_millis(2);
-/// The destination sends the migration source a flow-control update after delivering this many
-/// bytes to QEMU, or after [`ACK_DELAY`].
+/// For flow control, the migration destination acknowledges the data that it has passed to QEMU. It
+/// sends an acknowledgement after this many bytes or after [`ACK_DELAY`], whichever comes first.
 const ACK_BYTES: u64 = 1 << 20;
 const ACK_DELAY: Duration = Duration::from_millis(2);
 /// Polling interval while this host prepares for the VM.
 const PREPARE_POLL: Duration = Duration::from_millis(10);
-/// Send buffer size of the socket to QEMU, in bytes; the kernel caps it at `net.core.wmem_max`. The
-/// buffer holds a whole disk write, which avoids five wakeups per write.
+/// Send buffer size of the socket to QEMU, in bytes. The kernel caps it at `net.core.wmem_max`.
+///
+/// One write request of the disk mirror fits in this buffer. With the default size, the agent would
+/// wake up five times to forward each request.
 const SOCKET_BYTES: usize = 1 << 20;
 
 const UNEXPECTED: &str = "the destination does not expect this VM";
@@ -166,8 +169,9 @@ impl MigrationDestination {
                 unavailable(NOT_CACHED)
             }
             CallRequest::CacheExtension { vm, attempt } => {
-                // Do not hold a handle to the cache entry while sending its page hashes.
-                // `send_hashes` runs until all handles are dropped, so it would never return.
+                // Drop the `CacheEntry` here and keep only the receiver of its page hashes.
+                // `send_hashes` returns only after every clone of the entry is dropped, so keeping
+                // a clone would make it run forever.
                 let hashes = self.cache_entry(from(vm, attempt)).map(|cached| cached.follow());
                 if let Some(hashes) = hashes {
                     let (_, writer) = call.open_channel(&CallResponse::Done).await?.split();
@@ -260,8 +264,8 @@ impl MigrationDestination {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let status = self.query_loop(from, MigrationQuery::Prepare).await?;
-            // Keep waiting even if the VM is unexpected: the desired set that assigns it to this
-            // host may not have arrived yet.
+            // Keep waiting even if the status is `Unexpected`. The control plane's message that
+            // announces this migration may not have reached this host yet.
             if status.0 == DestinationReadiness::Ready || Instant::now() >= until {
                 return Some(status);
             }
@@ -289,7 +293,8 @@ impl MigrationDestination {
         let vm = from.vm;
         match self.query_loop(from, MigrationQuery::HandOver).await {
             Some(true) => {
-                // The migration is complete, so the cached pages are obsolete.
+                // The VM is now on this host, so the pages that were cached to speed up its
+                // migration are no longer needed.
                 self.forget_cache_entry(vm);
                 let _ = self.vms.mark_arrived(vm);
                 CallResponse::Done
@@ -299,8 +304,8 @@ impl MigrationDestination {
         }
     }
 
-    /// Saves the console history, which is the last message of a migration, and drops the
-    /// migration's state.
+    /// Saves the guest's earlier serial console output, received from the migration source. This is
+    /// the source's last request, so the record of the incoming migration is removed too.
     fn save_console_history(&self, from: SourceAttempt, before: &[u8]) -> CallResponse {
         if !self.expects(from) {
             return unavailable(UNEXPECTED);
@@ -314,7 +319,9 @@ impl MigrationDestination {
         self.with_migration(from, |_| ()).is_some()
     }
 
-    /// Tunnels one hypervisor socket until it closes. The stream may reference pages in `cached`.
+    /// Forwards migration data between the source host and one local libvirt or QEMU socket, until
+    /// the connection closes. If a page is already in the cache entry `cached`, the source may send
+    /// a reference instead of the page.
     async fn forward(
         &self,
         call: IncomingCall,
@@ -365,13 +372,15 @@ impl MigrationDestination {
     async fn find_cache_entry(&self, from: SourceAttempt) -> Option<Vec<u8>> {
         let (vm, started) = (from.vm, Instant::now());
         timeout(PREPARE_TIMEOUT, self.await_prepared(from)).await.ok()?;
-        // If the VM has only just migrated away, its cache entry may still be being written. If the
-        // wait times out, the source sends all pages.
+        // If the VM left this host only moments ago and is already migrating back, its cache file
+        // may be unfinished. Wait for the file. If the wait times out, the migration proceeds
+        // without it.
         let _ = timeout_at(started + CACHE_WRITE_TIMEOUT, self.migration_cache.finished(vm)).await;
         let migration_cache = self.migration_cache.clone();
         let found = blocking::run(move || migration_cache.find(vm)).await.ok()?;
-        // On a repeated request, keep the cache entry that was opened first, because the source may
-        // reference pages that have since been added to it.
+        // If the migration source repeats this request, keep using the cache entry that is already
+        // open. Pages may have been added to that entry, and the source may refer to them. A newly
+        // opened entry would lack those pages.
         let first = self.with_migration(from, |it| it.cache_entry.get_or_insert(found).clone())?;
         blocking::run(move || first.signature()).await.ok()
     }
@@ -435,8 +444,8 @@ impl MigrationDestination {
     }
 }
 
-/// Streams the number of bytes delivered to QEMU to the migration source, for flow control, until
-/// the migration ends.
+/// Sends flow-control updates to the migration source until the migration ends. Each update is the
+/// total number of bytes that this host has written to one QEMU socket.
 async fn report_consumed(
     call: IncomingCall,
     consumed: Option<watch::Sender<u64>>,
@@ -459,8 +468,9 @@ async fn report_consumed(
     Ok(())
 }
 
-/// Flushes incoming disk data during the transfer; QEMU would otherwise flush at the end, with the
-/// link idle. Flushed data is dropped from the page cache.
+/// Periodically flushes the VM's disk files during an incoming migration, and drops the flushed
+/// data from the kernel's page cache. Otherwise QEMU would flush all data at the end, which would
+/// prolong the migration.
 async fn write_behind(vms: VmFiles, vm: VmId, mut consumed: watch::Receiver<u64>) {
     const UNSYNCED_BYTES: u64 = 16 << 20;
     let mut synced = 0;

@@ -68,7 +68,8 @@ impl ConvergenceEstimator {
         }
     }
 
-    /// Fills in the progress fields that QEMU does not report yet.
+    /// Returns QEMU's migration progress `seen`, completed with the agent's own estimates of memory
+    /// size, bandwidth and dirty rate. QEMU does not report these values early in a migration.
     pub(super) async fn complete(
         &mut self,
         workers: &HypervisorWorkers,
@@ -100,8 +101,9 @@ impl ConvergenceEstimator {
         }
     }
 
-    /// Returns an explanation, at most once, if the migration cannot converge without throttling
-    /// the guest.
+    /// Checks whether the guest dirties memory too fast for the migration to converge without
+    /// throttling. The first time that this is detected, returns a message that explains it.
+    /// Otherwise returns `None`.
     pub(super) fn check_convergence(&mut self, progress: &MigrationProgress) -> Option<String> {
         let link = link(&self.session);
         // Skip the convergence check if the link is not saturated, because the link is then not the
@@ -158,8 +160,9 @@ fn sent(seen: &MigrationProgress) -> ByteCount {
     seen.disk_total.saturating_sub(seen.disk_left) + seen.memory_sent
 }
 
-/// Returns the migration's disk throughput, counting uncompressed data. This also serves as an
-/// estimate of memory throughput, because memory and disk data compress about equally well.
+/// Returns the average rate at which the migration has sent disk data, measured before compression.
+/// The rate also predicts how fast guest memory will be sent, because memory and disk data compress
+/// about equally well.
 fn disk_throughput(seen: &MigrationProgress) -> Bitrate {
     match seen.disk_total.saturating_sub(seen.disk_left) {
         ByteCount::ZERO => Bitrate::ZERO,

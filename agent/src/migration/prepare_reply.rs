@@ -20,8 +20,9 @@ const HEADER_BYTES: usize = 28;
 const PREPARED: [u32; 4] = [0x2000_8086, 303, 1, 0];
 
 impl PrepareDetector {
-    /// Scans the next bytes and returns whether they complete the header of a successful Prepare
-    /// reply.
+    /// Parses the next `bytes` of the RPC stream from the migration destination's libvirtd. Returns
+    /// `true` if it finds the header of a successful reply to libvirt's Prepare call. A header may
+    /// be split across calls to this method.
     pub(super) fn push(&mut self, mut bytes: &[u8]) -> bool {
         let mut is_prepared = false;
         while !bytes.is_empty() {

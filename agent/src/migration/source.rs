@@ -1,8 +1,9 @@
 //! The source side of a live migration.
 //!
-//! The VM's reconciler runs two tasks. [`MigrationSource::migrate`] transfers the guest, leaving it
-//! off here and paused on the destination. After that outcome is journaled,
-//! [`MigrationSource::confirm`] hands ownership to the destination.
+//! The agent migrates a VM in two steps. First, [`MigrationSource::migrate`] transfers the guest.
+//! The guest is then shut off on this host and paused on the destination. The agent saves that
+//! outcome in its on-disk journal. Second, [`MigrationSource::confirm`] tells the destination that
+//! it now owns the VM.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
@@ -94,10 +95,12 @@ const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
 const NVRAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for polling progress and adjusting the downtime limit.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Polling interval while the guest is paused for its disk mirrors to start.
+/// Interval for checking whether a migration's disk mirror jobs have started. It is short because
+/// the guest is paused during the wait.
 const MIRROR_POLL: Duration = Duration::from_millis(2);
-/// Consecutive polls (one minute) without a migration job, after which the migrate call counts as
-/// hung. libvirt's client can hang if its daemon is killed.
+/// A migration counts as hung if libvirt reports no migration job for this many progress polls in a
+/// row (one minute). The limit is needed because libvirt's migrate call may never return if the
+/// libvirt daemon is killed.
 const IDLE_POLLS_MAX: u32 = 120;
 /// Time that the tunnel stays open after the switchover so that the libvirt daemons can disconnect,
 /// which takes two round trips.
@@ -117,8 +120,8 @@ impl MigrationSource {
         Self { workers, endpoint, links, vms, images, migration_cache, multifd, active }
     }
 
-    /// Migrates `desired` to its destination. The VM stays here if `cancellation` fires before the
-    /// switchover.
+    /// Migrates the VM `desired` to its destination host. If `cancellation` fires before the
+    /// switchover, the VM stays on this host.
     pub(crate) async fn migrate(
         &self,
         desired: &DesiredVm,
@@ -143,7 +146,8 @@ impl MigrationSource {
         match ended {
             Ok(MigrationEnd::Completed) => TaskOutcome::Done,
             Ok(MigrationEnd::Aborted { reason }) => TaskOutcome::Rejected(reason),
-            // The outcome is unknown, so retry: the next attempt first checks the domain's state.
+            // The guest may or may not have migrated, so return a retryable error. The retry first
+            // checks the state of the libvirt domain.
             Err(HypervisorError::Refused(reason)) => TaskOutcome::Unavailable(reason),
             Err(error) => error.into_outcome(),
         }
@@ -200,7 +204,8 @@ impl MigrationSource {
         }
     }
 
-    /// Waits until the destination is prepared, then opens a tunnel to it.
+    /// Waits until the migration destination is ready to receive the VM. Then opens the tunnel that
+    /// carries the libvirt and QEMU connections to that host.
     async fn open_tunnel(
         &self,
         desired: &DesiredVm,
@@ -255,14 +260,16 @@ impl MigrationSource {
         }
     }
 
-    /// Wakes the migration of `vm`, if any, after a libvirt event.
+    /// Notifies the task that is migrating `vm` of a libvirt event for that VM. Has no effect if
+    /// `vm` is not migrating away.
     pub(crate) fn handle_domain_event(&self, vm: VmId) {
         if let Some(active) = self.active.lock().get(&vm) {
             active.changed.notify_one();
         }
     }
 
-    /// Runs the libvirt migration through `tunnel` until the guest has left.
+    /// Runs the libvirt migration through `tunnel` until the guest has moved to the destination
+    /// host.
     async fn drive(
         &self,
         vm: VmId,
@@ -292,8 +299,8 @@ impl MigrationSource {
         Ok(())
     }
 
-    /// Supervises a running migration until the guest has moved to the destination. Returns how
-    /// long the guest has been paused at that point.
+    /// Supervises a running migration until the guest has moved to the destination. Returns the
+    /// guest's downtime so far.
     async fn watch(
         &self,
         vm: VmId,
@@ -307,8 +314,9 @@ impl MigrationSource {
             self.begin_mirrors(vm, tunnel).await?;
             Ok(self.await_left(vm, tunnel).await)
         };
-        // Wait for completion concurrently with polling progress. A progress poll can block for
-        // about 200 ms while libvirt reaps the QEMU process, and must not delay the handover.
+        // Detect the end of the migration independently of the progress polls. A poll can block for
+        // about 200 ms while libvirt cleans up the QEMU process. Waiting for that poll would add to
+        // the guest's downtime.
         tokio::select! {
             downtime = left => downtime,
             error = self.monitor_progress(vm, estimator, cancellation, &rejection) => Err(error),
@@ -380,10 +388,11 @@ impl MigrationSource {
         halted.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Polls migration progress, and allows more downtime as the number of pre-copy iterations
-    /// grows. Asks libvirt to abort if `cancellation` fires or `rejection` holds an error message.
-    /// Runs until the future is dropped, but returns an error if libvirt stops reporting a
-    /// migration job.
+    /// Polls a migration's progress until this future is dropped.
+    ///
+    /// Raises the downtime limit as the number of pre-copy iterations grows. Asks libvirt to abort
+    /// the migration if `cancellation` fires or an error message is stored in `rejection`. Returns
+    /// an error if libvirt stops reporting a migration job.
     async fn monitor_progress(
         &self,
         vm: VmId,
@@ -425,12 +434,13 @@ impl MigrationSource {
         HypervisorError::Busy("the migration job disappeared without reporting a result".to_owned())
     }
 
-    /// Switches lagging disk mirrors to write-blocking mode. Fails if they cannot converge and QEMU
-    /// lacks that mode.
+    /// Slows the guest's disk writes if the migration's disk mirrors cannot keep up with them. Uses
+    /// QEMU's write-blocking mode, in which each guest write waits until it has been mirrored.
+    /// Fails if the mirrors are not catching up and this mode cannot be enabled.
     async fn throttle_disk_writes(&self, vm: VmId, lag: Option<MirrorLag>) -> Result<(), String> {
         let Some(lag) = lag else { return Ok(()) };
-        // Request write-blocking mode again each time, because another disk's mirror may have
-        // started since the last request.
+        // QEMU's write-blocking mode is set per disk mirror job. Request it on every call, because
+        // the job for another disk may have started since the previous call.
         match (self.workers.call_migration(move |it| it.write_through(vm)).await, lag) {
             (Ok(()), MirrorLag::Started) => {
                 tracing::info!(%vm, "disk mirror lags behind the guest; switched to write-blocking mode");

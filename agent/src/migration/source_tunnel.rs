@@ -32,7 +32,8 @@ use crate::blocking;
 use crate::hypervisor::migrations::MigrationRoute;
 use crate::migration::tunnel::{self, StreamContext};
 
-/// The tunnel of one outgoing migration, closed on drop.
+/// Carries the libvirt and QEMU connections of one migration to the destination host. Dropping it
+/// closes the connections.
 pub(super) struct MigrationTunnel {
     pub(super) session: Session,
     pub(super) route: MigrationRoute,
@@ -42,22 +43,23 @@ pub(super) struct MigrationTunnel {
     _tunnels: JoinSet<()>,
 }
 
-/// Stages of a migration tunnel, in order. The stage determines which libvirt and QEMU connections
-/// are forwarded.
+/// A migration tunnel starts forwarding its connections in stages: first libvirt's control
+/// connection, then disk data, then guest memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TunnelStage {
     /// Only the libvirt control connection is forwarded.
     Negotiating,
-    /// The destination's libvirt has replied to the migration's Prepare call, but the tunnel has
-    /// not forwarded the reply yet. This keeps the source's libvirt from starting the disk mirrors,
-    /// so the agent can pause the guest first.
+    /// The tunnel has received the destination's reply to libvirt's Prepare call and is withholding
+    /// it. The source's libvirt starts mirroring disks as soon as it gets this reply. The delay
+    /// lets the agent pause the guest first.
     Prepared,
-    /// Disk streams are forwarded. Memory is held back, so the switchover cannot happen yet.
+    /// The migration tunnel forwards disk data but not yet guest memory. The migration therefore
+    /// cannot complete in this stage.
     Disks,
     Memory,
 }
 
-/// Forwards local hypervisor connections to the destination.
+/// Forwards connections from this host's libvirt and QEMU to the migration destination.
 #[derive(Clone)]
 struct SocketForwarder {
     session: Session,
@@ -74,8 +76,8 @@ struct SocketForwarder {
     known: watch::Receiver<Option<Arc<ChunkIndex>>>,
 }
 
-/// An unread response from the migration destination that lists the hashes of its cached pages for
-/// the VM.
+/// A response in which the migration destination lists the VM's pages that it has cached, so that
+/// the source can skip them. The response body holds the page hashes and has not been read yet.
 pub(super) struct CacheOffer {
     signature_len: usize,
     signature: Body,
@@ -85,14 +87,15 @@ pub(super) struct CacheOffer {
 /// hash list at 10 Mbit/s. The wait is worthwhile: the guest keeps running, and on such a slow link
 /// the cache saves hours.
 const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Size in bytes of the hashes for 256 MiB of cached pages. A larger hash list from the destination
-/// is read before the migration starts. Any other list is read in the background while libvirt sets
-/// up the migration.
+/// The migration destination sends a list of hashes of the pages that it has cached. A list up to
+/// this size is read in the background while libvirt sets up the migration. A larger list is read
+/// before the migration starts. This size corresponds to 256 MiB of pages.
 const SMALL_SIGNATURE_BYTES: usize = 512 << 10;
 
 impl MigrationTunnel {
-    /// Listens for the hypervisor's connections in `socket_dir`. Memory streams are also recorded
-    /// in `pending_entry`.
+    /// Opens a migration tunnel, which listens for libvirt and QEMU connections in `socket_dir`.
+    /// The guest memory that it sends is also cached in `pending_entry`, to speed up a later
+    /// migration back to this host.
     pub(super) async fn open(
         session: Session,
         (vm, attempt): (VmId, u32),
@@ -106,9 +109,9 @@ impl MigrationTunnel {
         if let Some(offer) = offer {
             let is_short = offer.signature_len <= SMALL_SIGNATURE_BYTES;
             let read = async move { drop(known_tx.send_replace(offer.read(vm).await)) };
-            // Read a large list of page hashes before the migration starts. Reading it later would
-            // delay QEMU's disk connection, and the guest stalls while QEMU waits for that
-            // connection.
+            // The destination sends the hashes of its cached pages. If that list is large, read it
+            // before starting the migration. Otherwise QEMU's disk connection would have to wait
+            // for the list, and the guest stalls until that connection is open.
             if is_short {
                 tunnels.spawn(read);
             } else {
@@ -135,8 +138,8 @@ impl MigrationTunnel {
         Ok(Self { session, route, forwarder, _socket_dir: socket_dir, _tunnels: tunnels })
     }
 
-    /// Waits until the tunnel reaches [`TunnelStage::Prepared`]. The tunnel stays in that stage
-    /// until [`Self::enter`] is called.
+    /// Waits until the migration destination has replied to libvirt's Prepare call. The tunnel
+    /// withholds that reply from the local libvirt until [`Self::enter`] is called.
     pub(super) async fn await_prepared(&self) {
         reached(&self.forwarder.stage, TunnelStage::Prepared).await;
     }
@@ -162,7 +165,8 @@ impl MigrationTunnel {
             && !self.forwarder.is_control_lost.load(Ordering::Relaxed)
     }
 
-    /// Commits the cache entry after a completed migration.
+    /// Commits the guest pages that this host cached while sending the VM. Call this once the
+    /// migration has completed.
     pub(super) fn handle_left(&self) {
         if let Some(pending_entry) = &self.forwarder.pending_entry {
             pending_entry.commit();
@@ -206,7 +210,8 @@ impl SocketForwarder {
         }
     }
 
-    /// Forwards one hypervisor connection until it closes.
+    /// Forwards one libvirt or QEMU connection to the migration destination until the connection
+    /// closes.
     async fn carry(&self, socket: MigrationSocket, local: UnixStream) -> io::Result<()> {
         let Self { session, vm, attempt, .. } = self;
         let (vm, attempt) = (*vm, *attempt);
@@ -274,8 +279,9 @@ impl SocketForwarder {
         .await
     }
 
-    /// Forwards replies from the destination's libvirt. Delays the reply to the migration's Prepare
-    /// call until the disk mirrors may start.
+    /// Forwards replies from the migration destination's libvirt to the local libvirt. The reply to
+    /// the Prepare call makes libvirt start mirroring disks, so it is withheld until the tunnel
+    /// enters [`TunnelStage::Disks`].
     async fn carry_replies(
         &self,
         mut remote: ChannelReader,
@@ -292,7 +298,9 @@ impl SocketForwarder {
         local.shutdown().await
     }
 
-    /// Receives the hashes of pages that the destination adds to its cache entry, if it has one.
+    /// Receives the hashes of the pages that the destination caches during this migration. If such
+    /// a page occurs again, the source can send a short reference instead. Applies only if the
+    /// destination offered cached pages for this VM.
     async fn receive_extension(mut self) {
         let known = self.known.wait_for(Option::is_some).await.map(|known| known.clone());
         let Ok(Some(known)) = known else { return };
@@ -327,16 +335,16 @@ impl SocketForwarder {
                 }
             }
         }
-        // The destination has stopped reporting consumed bytes, so disable flow control to keep the
-        // memory stream from stalling.
+        // The migration destination no longer reports how many bytes its QEMU has read. Disable
+        // flow control, or the sender would wait forever for the next report.
         consumed_tx.send_replace(u64::MAX);
     }
 }
 
 impl CacheOffer {
-    /// Requests the hashes of the VM's pages in the destination's migration cache; the destination
-    /// responds once it is prepared. Returns `None` if no hashes are available, in which case all
-    /// pages must be sent.
+    /// Asks the migration destination for the hashes of the VM's pages that it has cached. The
+    /// response arrives once the destination is ready to receive the VM. Returns `None` if no
+    /// hashes are available; the source must then send every page.
     pub(super) async fn request(session: &Session, vm: VmId, attempt: u32) -> Option<Self> {
         let result = session
             .call(TrafficClass::Migration, &CallRequest::MigrationCache { vm, attempt })

@@ -112,8 +112,11 @@ pub(super) fn encode(
     Ok(sender.stats().wire_bytes)
 }
 
-/// Decodes the stream from `next` into `output` and verifies `len` and `digest`. The output is
-/// valid only on success. Fails once `is_wanted` returns false.
+/// Rebuilds a replicated disk file from its previous version (`base`) and a delta, and writes it to
+/// `output`. Each call to `next` supplies more of the delta.
+///
+/// Fails if the result does not match `len` and `digest`, or if `is_wanted` returns false. After a
+/// failure, `output` must not be used.
 pub(super) fn decode(
     base: Option<&Path>,
     (len, digest): (ByteCount, Digest),
@@ -195,7 +198,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let before = noise(1, 6 << 20);
-        // Mimic a qcow2 copy with one new cluster, which shifts the later ones.
+        // Insert 64 KiB into the file, which shifts all later data. A new copy of a qcow2 disk
+        // changes in this way after the guest has allocated one more cluster.
         let after = [&before[..1 << 20], &noise(2, 64 << 10), &before[1 << 20..]].concat();
         std::fs::write(path("before"), &before).unwrap();
         std::fs::write(path("after"), &after).unwrap();

@@ -1,11 +1,14 @@
 //! Replication of VM disks to another host, for failover.
 //!
-//! The [`Replicator`] on the VM's host takes a point-in-time copy. For each file it fetches the
-//! signature of the previous replica and sends a delta. The [`ReplicaStore`] on the replica host
-//! writes the new files next to the old ones and commits them by replacing a manifest.
+//! The control plane chooses the host that stores a VM's disk replica. On the VM's own host, the
+//! [`Replicator`] takes a point-in-time copy of the disks. It fetches the block hashes of the
+//! previous replica and sends only the differences.
 //!
-//! The desired sets name the two hosts. On failover, the replica's files are renamed into the VM's
-//! directory exactly once.
+//! On the receiving host, the [`ReplicaStore`] writes the new files next to the old ones. It
+//! commits them by replacing the manifest, a file that lists the replica's current files.
+//!
+//! On failover, those files are moved into the VM's directory and become its disks. This happens
+//! exactly once.
 
 mod delta;
 mod sender;
@@ -18,8 +21,8 @@ use novacron_protocol::storage::replica::{
 pub(crate) use sender::{ReplicationErrors, ReplicationJob, ReplicationJobs, Replicator};
 pub(crate) use store::{ReplicaStore, ReplicaTimes};
 
-/// Returns the status of each replica in the desired set. Replicas on unmounted storage are
-/// omitted, because they may be intact.
+/// Returns the status of each disk replica that this host must send or store. A replica on
+/// unmounted storage may still be intact, so it is left out instead of being reported as missing.
 pub(crate) fn observed(
     desired: &[DesiredReplica],
     stored: &ReplicaTimes,

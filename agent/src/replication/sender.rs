@@ -53,8 +53,8 @@ pub(crate) struct Replicator {
     clock: Clock,
     jobs_rx: watch::Receiver<ReplicationJobs>,
     last_errors: watch::Sender<ReplicationErrors>,
-    /// The last replica of each VM sent by this process, used to skip VMs whose disks are
-    /// unchanged.
+    /// For each VM, the disk replica that this agent process sent last. If the VM's disks have not
+    /// changed since then, they are not sent again.
     copied: BTreeMap<VmId, LastReplica>,
 }
 
@@ -78,13 +78,15 @@ enum ReplicationError {
 /// At startup, the agent aborts disk copy jobs left by its previous process. This is the retry
 /// delay if the hypervisor is unreachable.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Time allowed for the replica host to receive its desired set and scan its files.
+/// Time for which a rejected request to start disk replication is retried. The receiving host
+/// rejects it until that host has learned of the replica from the control plane and scanned its own
+/// files.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time allowed for the replica host to hash its copy of a disk; enough for 1 TiB on slow storage.
 const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
-/// Timeout for sending one file to the replica host. It can be this long because the session
-/// detects a stalled link much earlier.
+/// Timeout for sending one disk file to the host that stores the replica. A week is acceptable,
+/// because the transport detects a dead connection much sooner by itself.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// Size in bytes of the pipe from the delta encoder's thread to the task that sends its output.
 const PIPE_BYTES: usize = 1 << 20;
@@ -182,7 +184,8 @@ impl Replicator {
         });
     }
 
-    /// Ensures that the replica host has a recent replica, and returns its age.
+    /// Replicates a VM's disks, unless the receiving host already has a recent copy. Returns the
+    /// age of the copy that the receiving host then has.
     async fn copy(&mut self, job: &ReplicationJob) -> Result<Duration, ReplicationError> {
         let cancellation = CancellationToken::new();
         let _cancel_on_drop = cancellation.clone().drop_guard();
@@ -206,7 +209,8 @@ impl Replicator {
         let vm = job.vm.id;
         let interval = job.interval().unwrap_or_default();
         let age = request_age(&session, vm).await?;
-        // A previous agent process, or the VM's previous host, sent a replica that is still recent.
+        // Skip this process's first transfer if the receiving host already has a recent disk
+        // replica. That replica was sent before the agent restarted, or by the VM's previous host.
         if let Some(age) = age.filter(|age| *age < interval)
             && !self.copied.contains_key(&vm)
         {
@@ -265,7 +269,7 @@ impl ReplicationJob {
     }
 }
 
-/// Removes a VM's local point-in-time copy on drop.
+/// Guard that, when dropped, deletes the temporary disk copies that were made to replicate a VM.
 struct CopyCleanup {
     copier: DiskCopier,
     vm: VmId,
@@ -278,7 +282,8 @@ impl Drop for CopyCleanup {
     }
 }
 
-/// Returns the age of the replica host's current replica.
+/// Asks the remote host how old its disk replica of `vm` is. Returns `None` if it has no usable
+/// replica.
 async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, ReplicationError> {
     let began = clock::since_boot();
     loop {
@@ -319,8 +324,8 @@ async fn send(
     let request = CallRequest::ReplicaFile { vm, file: file.clone(), len, digest };
     let response =
         session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
-    // Waiting for the delta encoder cannot hang: if the RPC failed, the encoder stops with a broken
-    // pipe.
+    // This wait ends even if the RPC failed. A failed RPC closes the pipe to which the delta
+    // encoder writes, so the encoder stops with an error.
     let coded = coded.await;
     expect_done(response.map_err(failed)?.0)?;
     coded.map_err(io)

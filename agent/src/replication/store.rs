@@ -2,15 +2,17 @@
 //!
 //! Each `<dir>/replicas/<vm>/` contains:
 //!
-//! - `whole`: the manifest, with the replica's files and timestamp
-//! - `<number>.disk.qcow2`: a file of the replica; each version has a new number
-//! - `new.disk.qcow2`: received, verified and fsynced, but not committed
-//! - `draft.disk.qcow2`: being received
+//! - `whole`: the manifest, which lists the replica's files and its timestamp
+//! - `<number>.disk.qcow2`: a committed disk; each version has a new number
+//! - `new.disk.qcow2`: a disk that is received, verified and fsynced, but not committed
+//! - `draft.disk.qcow2`: a disk that is being received
 //! - `part.disk.qcow2`: data of an aborted transfer, which the next transfer reuses
 //!
-//! The manifest is replaced atomically, so a crash leaves the old replica or the new one. Promotion
-//! renames the files into the VM's directory and removes the manifest last, so it resumes after a
-//! crash but never repeats.
+//! The manifest is replaced atomically, so a crash leaves the old replica or the new one.
+//!
+//! On failover the replica is promoted: its files are moved into the VM's directory. The manifest
+//! is removed last. After a crash, a remaining manifest lets an unfinished promotion continue. A
+//! finished promotion leaves no manifest, so it cannot run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -44,7 +46,7 @@ use crate::storage::layout::{VmFiles, file_name};
 use crate::watched;
 use crate::{blocking, files};
 
-/// All replicas stored on this host.
+/// Stores replicas of the disks of other hosts' VMs, so that those VMs can fail over to this host.
 #[derive(Debug, Clone)]
 pub(crate) struct ReplicaStore {
     files: VmFiles,
@@ -57,18 +59,20 @@ pub(crate) struct ReplicaStore {
 /// storage are omitted.
 pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<Timestamp>>;
 
-/// In-memory state of the replica store. Never hold its lock during I/O, because the event loop
-/// takes the same lock.
+/// In-memory state of the disk replicas stored on this host. Never hold its mutex during I/O: the
+/// agent's event loop also takes the mutex and must not block.
 #[derive(Debug, Default)]
 struct StoreState {
-    /// The host that may send replicas of each VM.
+    /// The VMs whose disk replicas this host must store. Each maps to the host that is allowed to
+    /// send the disks, if any.
     wanted: BTreeMap<VmId, Option<HostId>>,
-    /// VMs that failed over to this host and whose replicas must still be turned into their disks.
+    /// VMs that are failing over to this host. Their disk replicas must be kept, because the VMs
+    /// will start from them.
     promoting: BTreeSet<VmId>,
     /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
-    /// VMs whose replica manifests have been read. Replicas of other VMs may be on unmounted
-    /// storage.
+    /// VMs for which this host has checked its storage for a disk replica. Any other VM may still
+    /// have a replica, for example on a file system that is not mounted.
     loaded: BTreeSet<VmId>,
     manifests: BTreeMap<VmId, ReplicaManifest>,
     /// VMs whose replicas lack files, for example because a failover was interrupted while moving
@@ -82,7 +86,8 @@ struct ReplicaManifest {
     at: Timestamp,
     /// When the replica was committed, by this host's clock.
     received_at: Timestamp,
-    /// The replica's files with their version numbers.
+    /// The files of this disk replica. Each is paired with its version number, which is the prefix
+    /// of its file name.
     files: Vec<(ReplicaFile, u64)>,
 }
 
@@ -102,13 +107,14 @@ const PART: &str = "part";
 const PIECES_MAX: usize = 16;
 /// Error message for a sender that is not authorized to replicate the VM to this host.
 const UNEXPECTED: &str = "no replica of this VM is expected from this host";
-/// Interval for checking that the desired set still allows an incoming replica transfer.
+/// While receiving a disk replica, this host checks at this interval that the control plane still
+/// authorizes the sender.
 const EXPECTED_POLL: Duration = Duration::from_secs(1);
 /// Interval between attempts to load replicas whose storage was not mounted.
 const MOUNT_POLL: Duration = Duration::from_secs(5);
 
 impl ReplicaStore {
-    /// Opens the store and loads the existing manifests.
+    /// Opens the store and loads the metadata of the disk replicas already on this host.
     pub(crate) fn open(files: VmFiles, clock: Clock) -> Self {
         let store = Self { files, clock, state: Arc::default(), timestamps: Arc::default() };
         for vm in store.files.replicated() {
@@ -117,7 +123,8 @@ impl ReplicaStore {
         store
     }
 
-    /// Periodically loads replicas whose storage was not mounted earlier.
+    /// Periodically retries loading the disk replicas that could not be read because their file
+    /// system was not mounted.
     pub(crate) async fn monitor_mounts(self) {
         loop {
             sleep(MOUNT_POLL).await;
@@ -128,15 +135,18 @@ impl ReplicaStore {
         }
     }
 
-    /// Subscribes to the replicas' timestamps.
+    /// Returns a watch channel that holds, for each VM, the time at which its stored disk replica
+    /// was taken.
     pub(crate) fn watch(&self) -> watch::Receiver<ReplicaTimes> {
         self.timestamps.subscribe()
     }
 
-    /// Keeps the replicas that `set` names and removes all others.
+    /// Applies the desired state `set` from the control plane. Deletes the disk replicas that this
+    /// host no longer needs to store.
     pub(crate) fn handle_desired(&self, set: &DesiredSet) {
         if set.generation == Generation(0) {
-            // This host has no desired set yet, or has lost its journal; keep all replicas.
+            // Generation 0 means that this host's desired state is unknown: it was never received,
+            // or the saved copy was lost. Any disk replica may still be needed, so delete none.
             return;
         }
         let wanted = set.replicas.iter().filter_map(|replica| match replica.side {
@@ -174,8 +184,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Loads the manifest of the VM's replica if needed. The caller must have exclusive access to
-    /// the replica's files.
+    /// Loads the manifest (file list and timestamp) of the VM's disk replica, unless it is already
+    /// loaded. The caller must have exclusive access to the replica's files.
     fn load(&self, vm: VmId) -> StorageResult<()> {
         if self.state.lock().loaded.contains(&vm) {
             return Ok(());
@@ -202,7 +212,8 @@ impl ReplicaStore {
         watched::publish(&self.timestamps, state.timestamps());
     }
 
-    /// Removes unneeded replicas. Locked ones are skipped and cleaned up when their transfer ends.
+    /// Deletes the disk replicas that this host no longer needs. A replica that is locked by a
+    /// running transfer is deleted later, when that transfer ends.
     fn clear(&self) {
         for vm in self.files.replicated() {
             let Some(lock) = self.try_lock(vm, |state| !state.needs(vm)) else { continue };
@@ -213,7 +224,8 @@ impl ReplicaStore {
     }
 
     fn remove(&self, ReplicaLock { vm, .. }: &ReplicaLock) -> io::Result<()> {
-        // Remove the manifest first, so that leftover files never count as a replica.
+        // A disk replica is valid only while its manifest file exists. Remove that file first, so
+        // that a partly deleted replica is never used.
         for dir in self.files.replica_dirs(*vm) {
             files::remove(&dir.join(MANIFEST))?;
         }
@@ -311,22 +323,26 @@ impl ReplicaStore {
         self.try_lock(vm, |_| true).ok_or_else(busy)
     }
 
-    /// Whether `host` may send replicas of `vm`. A running transfer checks this periodically and
-    /// aborts if the permission is withdrawn. Otherwise the transfer would keep the replica locked
-    /// and block a failover.
+    /// Whether `host` is allowed to replicate the disks of `vm` to this host.
+    ///
+    /// A running transfer checks this periodically and aborts once it is false. The transfer holds
+    /// a lock on the replica's files, so letting it continue would block a failover of the VM.
     fn expects(&self, host: HostId, vm: VmId) -> bool {
         self.state.lock().wanted.get(&vm) == Some(&Some(host))
     }
 
-    /// Completes once `host` may no longer send replicas of `vm`. Checks on a timer instead of per
-    /// received chunk, because chunks of a mostly unchanged disk can arrive minutes apart.
+    /// Waits until `host` loses its permission to replicate the disks of `vm` to this host.
+    ///
+    /// Polls on a timer. Checking only when data arrives would be too slow, because a mostly
+    /// unchanged disk can produce no data for minutes.
     async fn unexpected(&self, host: HostId, vm: VmId) {
         while self.expects(host, vm) {
             sleep(EXPECTED_POLL).await;
         }
     }
 
-    /// Locks the replica of `vm` if it is unlocked and `condition` holds.
+    /// Tries to lock the files of the VM's disk replica. Returns `None` if they are already locked
+    /// or `condition` returns false.
     fn try_lock(
         &self,
         vm: VmId,
@@ -337,8 +353,9 @@ impl ReplicaStore {
         is_free.then(|| ReplicaLock { store: self.clone(), vm })
     }
 
-    /// Starts receiving a replica. Keeps the files of an aborted transfer so that their data can be
-    /// reused, and returns the current replica's age.
+    /// Prepares to receive a new version of the VM's disk replica. Files from an earlier, aborted
+    /// transfer are kept so that their data need not be sent again. The response holds the age of
+    /// the version stored so far.
     fn begin(&self, vm: VmId) -> StorageResult<CallResponse> {
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
@@ -347,7 +364,8 @@ impl ReplicaStore {
                 }
             }
         }
-        // Report a replica with a missing file as absent, so that it is replaced immediately.
+        // If one of the disk replica's files is missing, report that there is no replica. The VM's
+        // host then sends a new one immediately.
         let manifest = self
             .manifest(vm)?
             .filter(|manifest| is_complete(&self.files, vm, manifest) == Ok(true));
@@ -410,7 +428,8 @@ impl ReplicaStore {
         files::rename_durably(&temp_path, &new).map_err(disk)
     }
 
-    /// Commits `files` as the VM's replica.
+    /// Makes the received `files` the current version of the VM's disk replica. `at` is the time at
+    /// which the VM's disks had this content.
     fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> StorageResult<()> {
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
         if files.is_empty() || files.len() > REPLICA_FILES_MAX || unique.len() < files.len() {
@@ -450,7 +469,8 @@ impl ReplicaStore {
         files::replace(&dir.join(MANIFEST), &bytes, files::Fsync::Yes)
     }
 
-    /// Deletes files that the manifest does not list. A failure only wastes disk space.
+    /// Deletes the files of the VM's disk replica that `manifest` does not list, such as older
+    /// versions. Errors are ignored, because a leftover file only wastes space.
     fn remove_others(&self, vm: VmId, manifest: &ReplicaManifest) {
         let names: Vec<String> =
             manifest.files.iter().map(|(file, number)| numbered(*number, file)).collect();
@@ -502,12 +522,14 @@ impl StoreState {
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()
     }
 
-    /// Returns the VMs whose replicas are assigned to this host but not yet loaded from disk.
+    /// Returns the VMs for which this host must store a disk replica, but has not yet checked its
+    /// storage for an existing one.
     fn unloaded(&self) -> Vec<VmId> {
         self.wanted.keys().filter(|vm| !self.loaded.contains(vm)).copied().collect()
     }
 
-    /// Removes a VM from `loaded` if this host neither stores nor is assigned a replica of it.
+    /// Removes obsolete VMs from `loaded`. A VM stays only if this host has a replica of its disks
+    /// or has been told to store one.
     fn forget_gone(&mut self) {
         let Self { loaded, manifests: manifest, wanted, .. } = self;
         loaded.retain(|vm| manifest.contains_key(vm) || wanted.contains_key(vm));

@@ -106,7 +106,8 @@ fn call_hypervisor(
 /// Returns the reason why `vm` cannot be reset or resumed directly right now.
 fn direct_call_blocker(core: &HostReconciler, vm: &LocalVm) -> Option<String> {
     let (name, target) = (&vm.name, vm.target);
-    // Refuse during a migration, because the guest may be running on the other host.
+    // Refuse to reset or resume a migrating VM, because its guest may be running on the other host
+    // of the migration.
     if !core.vms().any(|(it, _)| it.id == vm.id && it.migration_role.is_resident()) {
         return Some(format!("{name} is migrating between hosts; retry afterwards"));
     }

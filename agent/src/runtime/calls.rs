@@ -51,7 +51,8 @@ impl HypervisorCalls {
         self.query(|hypervisor| hypervisor.domains(), LoopInput::Observed);
     }
 
-    /// Lists networks, runs `measure_disks`, and sends [`LoopInput::InventoryRefresh`].
+    /// Lists the hypervisor's networks and measures disk capacity with `measure_disks`. Sends both
+    /// results to the event loop as [`LoopInput::InventoryRefresh`].
     pub(super) fn refresh_inventory(
         &self,
         measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static,
@@ -269,8 +270,8 @@ mod tests {
         }
     }
 
-    /// Returns a call dispatcher for a hung hypervisor, the queue that receives its results, and a
-    /// channel sender that unblocks the calls when dropped.
+    /// Creates a [`HypervisorCalls`] whose hypervisor blocks in every call. Also returns the queue
+    /// of call results and a guard. Dropping the guard unblocks the hypervisor.
     fn hung_calls() -> (HypervisorCalls, mpsc::Receiver<LoopInput>, Sender<()>) {
         let (release_tx, release_rx) = channel();
         let hypervisor: Arc<dyn Hypervisor> = Arc::new(HungHypervisor(Mutex::new(release_rx)));

@@ -57,8 +57,9 @@ pub(super) enum LiveState {
     Lagging,
 }
 
-/// Records the domain's current definition as the reference for later drift checks. If recording
-/// fails, the agent's own changes are later reported as external changes.
+/// Saves a digest of the domain's current XML. Later checks compare the XML with this digest to
+/// detect changes made outside NovaCron. A failure is only logged, but those checks then mistake
+/// the agent's own changes for outside changes.
 pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: LiveState) {
     let recorded = hypervisor.definition(vm).and_then(|defined| {
         let definition = match guest {

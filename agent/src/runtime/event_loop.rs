@@ -132,8 +132,9 @@ impl Agent {
             LoopInput::Persisted(result) => {
                 result?;
                 self.core.handle_persisted(now);
-                // The fencer process kills certain VMs if the host's lease expires. Update its list
-                // of those VMs before acting on the new desired state.
+                // Some VMs may run only while this host holds a lease from the control plane. A
+                // separate process, the fencer, kills them if the lease expires. Update the
+                // fencer's list of these VMs now, before the agent can start a new one.
                 self.lease.sync_protected(&self.core).map_err(lease_file_error)?;
             }
             LoopInput::Observed(Ok(domains)) => {
@@ -204,8 +205,8 @@ impl Agent {
             MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);
                 if taken && !self.core.is_settled(vm) {
-                    // The migrated guest has yet to be resumed or stopped on this host. Respond to
-                    // the source host once that is done.
+                    // This host now owns the migrated VM, but must still resume or stop the guest.
+                    // Delay the response to the migration source until that task finishes.
                     self.handovers.insert(vm, response_tx);
                 } else {
                     let _ = response_tx.send(taken);
@@ -304,8 +305,9 @@ impl Agent {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
                 self.failures.remove(&member);
                 uplink.serve(member, session, self.executor.outbound.clone());
-                // This host derives its own address from its route to the control plane. That route
-                // exists now, so fill in the address if it is still unknown.
+                // The agent reports the local IP address through which it reaches the control
+                // plane. An earlier lookup may have found no route. A connection has just
+                // succeeded, so repeat the lookup if the address is still unknown.
                 if let Some(inventory) = &mut self.inventory {
                     inventory.address = inventory.address.or_else(|| {
                         own_address(self.members.list())
@@ -344,8 +346,9 @@ impl Agent {
         }
     }
 
-    /// Updates the member list when a different member responds at a known address, as happens
-    /// after a restore from backup.
+    /// Replaces `member` with `found` in the list of control-plane members. Called when the agent
+    /// dialed the address of `member` but reached `found`. This happens after the control plane is
+    /// restored from a backup.
     fn replace_member(&mut self, member: MemberId, found: MemberId, uplink: &Uplink) {
         tracing::info!(%member, %found, "a different member now has this address");
         let mut members = self.members.list().to_vec();
@@ -478,9 +481,11 @@ impl Agent {
     fn run_upkeep(&mut self) {
         self.describe();
         self.executor.collect(self.core.files_in_use());
-        // Clean up after finished migrations to this host. A VM's migration cache entry is left
-        // over if it was written only after the VM had returned here. The file that marks an
-        // incoming migration is left over if the control plane declared the migration complete.
+        // A finished migration to this host can leave two kinds of stale files. Remove both:
+        // - Guest pages that were cached when the VM migrated away, if the VM returned before they
+        //   were fully written.
+        // - The marker file of an unfinished incoming migration, if the control plane completed the
+        //   migration in place of the source host.
         let home =
             self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
         let (home, migration_cache, files) =

@@ -60,8 +60,9 @@ impl Executor {
         }
     }
 
-    /// Starts `action`. If the action writes new desired state to the journal, that state's
-    /// signature is taken from `signatures`.
+    /// Starts `action`. An action may save desired state from the control plane in the agent's
+    /// on-disk journal. The control plane's signature for that state is then taken from
+    /// `signatures` and saved too.
     pub(super) fn perform(&mut self, action: HostAction, signatures: &mut SignatureVerifier) {
         match action {
             HostAction::WriteJournal(change) => {
@@ -182,16 +183,17 @@ impl Executor {
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
                         vms.make_new_disks(&desired)?;
-                        // Record that the guest's devices are about to change. Otherwise, if the
-                        // agent exits during the update, it would later report its own changes as
-                        // made outside NovaCron.
+                        // Before changing the guest's devices, record on disk that a change is in
+                        // progress. If the agent crashes midway, this record keeps it from
+                        // mistaking its own change for one made outside NovaCron.
                         drift_check::record(&vms, hypervisor, vm, LiveState::Lagging);
                     }
                     let adjusted = hypervisor.adjust(&spec);
                     if complete && adjusted.is_ok() {
-                        // Store the spec's revision number in the domain, so that snapshots include
-                        // it. A failure is harmless: after a revert to such a snapshot, the guest
-                        // only appears to run an older spec.
+                        // Store the revision number of the VM's spec in the libvirt domain, so that
+                        // snapshots include it. Errors can be ignored: snapshots then hold an older
+                        // number, and a guest reverted to one is merely reported as running an
+                        // older spec.
                         let _ = hypervisor.record_revision(&spec);
                     }
                     if !has_files {
@@ -258,8 +260,11 @@ impl Executor {
     }
 }
 
-/// Downloads a VM's images and creates its disks. Only the download can be cancelled. Disk creation
-/// would continue in the background and race with the VM's next task.
+/// Downloads a VM's images and creates its disks.
+///
+/// `cancellation` stops only the download. Disk creation runs on a thread that cannot be
+/// interrupted, so this function always waits for it. Returning early would let that thread race
+/// with the next operation on the VM.
 async fn prepare(
     vms: &VmFiles,
     images: &ImageStore,
@@ -314,7 +319,8 @@ mod tests {
                 prepared.as_mut().now_or_never().is_none(),
                 "the backing files are being recorded"
             );
-            // Occupy the only blocking thread, so that the disk work stays queued.
+            // The test's Tokio runtime has one thread for blocking work. Keep that thread busy, so
+            // that `prepare` cannot create the VM's files yet.
             let (busy_tx, busy_rx) = tokio::sync::oneshot::channel();
             let (release_tx, release_rx) = channel::<()>();
             let busy = blocking::run(move || {

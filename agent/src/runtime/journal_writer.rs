@@ -15,7 +15,8 @@ use super::input::LoopInput;
 use crate::journal::ballast::Ballast;
 use crate::journal::{JournalError, JournalStore};
 
-/// Handle to the writer thread. Dropping it waits for the last write and closes the journal.
+/// Handle to the thread that writes the journal, the agent's on-disk state. Dropping the handle
+/// waits for the last write and closes the journal.
 #[derive(Debug)]
 pub(super) struct JournalWriter {
     /// Channel that sends updates to the journal writer thread; `None` only during drop.
@@ -23,8 +24,9 @@ pub(super) struct JournalWriter {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Interval between attempts to write the journal on a full disk. The agent first frees the disk
-/// space that it reserved for this case, and waits only if that is not enough.
+/// Delay before retrying a journal write that failed because the disk is full. The agent reserves
+/// some disk space for this case and frees it first. The delay applies only if the write still
+/// fails.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
 
 impl JournalWriter {

@@ -1,5 +1,8 @@
-//! Tracks the host's lease, which is renewed when the control plane acknowledges a heartbeat. The
-//! lease file is updated before the reconciler learns of a renewal.
+//! Tracks the host's lease: a time-limited permission to run VMs that could fail over to another
+//! host.
+//!
+//! Each heartbeat that the control plane acknowledges renews the lease. A renewal is written to the
+//! lease file before the agent acts on it.
 
 use std::io;
 use std::time::Duration;
@@ -11,8 +14,9 @@ use crate::config::Config;
 use crate::fencing::daemon::FencerHandle;
 use crate::fencing::lease_file::{LeaseFile, ProtectedVm};
 
-/// Keeps the lease file up to date. A separate process, the fencer, reads this file and kills the
-/// listed VMs if the host's lease expires.
+/// Maintains the lease file. The file records when the control plane last renewed this host's
+/// lease, and which VMs may run only under that lease. A separate process, the fencer, reads the
+/// file and kills those VMs if the lease expires.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     file: LeaseFile,
@@ -27,7 +31,8 @@ pub(super) struct LeaseHolder {
 }
 
 impl LeaseHolder {
-    /// Loads the lease file. `has_guests` is true if the hypervisor runs real guest processes.
+    /// Loads the host's lease from its file. Pass `has_guests = false` if the hypervisor only
+    /// simulates guests. No process is then started to kill them when the lease expires.
     pub(super) fn open(config: &Config, has_guests: bool) -> io::Result<Self> {
         let file = LeaseFile::open(&config.data_dir)?;
         let record = file.read()?;

@@ -160,8 +160,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     if let Some(renewed_at) = lease.renewed_at() {
         core.handle_lease(clock::since_boot(), renewed_at);
     }
-    // Bring the lease file in line with the journal. The previous agent process may have exited
-    // after writing only the journal.
+    // The lease file lists the VMs to kill if this host's lease expires. Rebuild that list from the
+    // agent's saved state. The previous agent process may have exited between saving its state and
+    // updating the list.
     lease.sync_protected(&core).map_err(lease_file_error)?;
     tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
     let storage_pools = Arc::clone(files.dirs());
@@ -233,9 +234,11 @@ struct Agent {
     rates: VmRates,
     reporter: Reporter,
     samples: SampleSender,
-    /// Bandwidth cap enforcement, if caps are configured.
+    /// Limits the bandwidth used between this host and the control plane. `None` if no limit is
+    /// configured.
     link: Option<CappedLink>,
-    /// The inventory to report; `None` until host information is available.
+    /// Description of this host's resources, reported to the control plane. `None` until the
+    /// hypervisor has supplied the host's details.
     inventory: Option<HostInventory>,
     /// Whether the hypervisor has been asked for host information. Reset if the request fails, so
     /// that it is repeated.
@@ -251,8 +254,8 @@ struct Agent {
     drift_checks: DriftCheckQueue,
     migration_cache: MigrationCache,
     members: MembersFile,
-    /// Response channels of incoming migrations whose source host is waiting for this host to
-    /// resume the guest.
+    /// VMs that have migrated to this host but are not resumed yet. Each has a channel for sending
+    /// the result to the waiting migration source.
     handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
     queries_rx: mpsc::Receiver<LoopQuery>,
     migrations_rx: mpsc::Receiver<MigrationRequest>,

@@ -19,8 +19,8 @@ pub(super) struct ReplicationTracker {
     jobs_tx: watch::Sender<ReplicationJobs>,
     replicas_rx: watch::Receiver<ReplicaTimes>,
     errors_rx: watch::Receiver<ReplicationErrors>,
-    /// Value of the change counter [`HostReconciler::report_version`] when the replication jobs
-    /// were last computed.
+    /// Value of [`HostReconciler::report_version`] when the list of VMs to replicate was last
+    /// built. A different value means that VM states may have changed, so the list must be rebuilt.
     version: Option<u64>,
     generation: Option<Generation>,
     observed: Vec<ObservedReplica>,
@@ -83,8 +83,8 @@ impl ReplicationTracker {
     }
 }
 
-/// Returns the job that sends a VM's disks to the host that stores `replica`. Returns `None` unless
-/// the VM is on this host and its disks are ready.
+/// Builds the disk replication job for `replica`. Returns `None` unless this host is the sender,
+/// has the VM and has finished creating its disks.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
     let ReplicationSide::Sender { to, address } = replica.side else { return None };
     let (vm, state) = core.vm(replica.vm)?;

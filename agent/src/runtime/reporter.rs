@@ -40,7 +40,8 @@ struct ReportedState {
     version: Option<u64>,
     /// Earliest time at which the rate limit allows the next VM status report to the leader.
     next_report_at: Instant,
-    /// Whether a changed VM status report is being delayed until `next_report_at`.
+    /// Whether a VM status report is waiting to be sent. The rate limit delays it until
+    /// `next_report_at`.
     is_due: bool,
 }
 

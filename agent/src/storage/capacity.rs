@@ -19,8 +19,9 @@ use parking_lot::Mutex;
 use crate::disk::{allocated_bytes, free_in, qemu_img};
 use crate::storage::layout::VmFiles;
 
-/// Disk capacity changes up to this size are not reported, because each report costs a Raft log
-/// entry. The disk space reserved for the host OS absorbs the inaccuracy.
+/// The agent does not report disk capacity changes up to this size, because each report costs a
+/// Raft log entry. The reported capacity can thus be slightly too high. The space reserved for the
+/// host OS serves as a safety margin.
 const CHANGE_MIN: ByteCount = ByteCount::gib(1);
 /// Lowers the threshold for reporting capacity changes on small disks. The threshold is the smaller
 /// of [`CHANGE_MIN`] and `capacity / CHANGE_DIVISOR`.
@@ -51,14 +52,16 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl DiskGauge {
-    /// Creates a gauge that measures the capacity of the VM storage `files`. Space used by the
-    /// `migration_cache` directory counts as free, because the cache is evicted when VMs need the
-    /// space.
+    /// Creates a gauge that measures the disk capacity of this host's VM storage.
+    ///
+    /// `migration_cache` is the directory that caches pages of VMs that migrated away. Its space
+    /// counts as free, because the cache is evicted when VMs need the space.
     pub fn new(files: VmFiles, migration_cache: PathBuf) -> Self {
         Self { files, migration_cache, latest: Arc::default(), is_measuring: Arc::default() }
     }
 
-    /// Returns the current capacity, or the last successful measurement.
+    /// Measures the disk capacity. Returns the previous result if the measurement fails, times out
+    /// or is already running.
     pub fn read(&self) -> DiskCapacity {
         if !self.is_measuring.swap(true, Ordering::Relaxed) {
             let time_limit =
@@ -107,7 +110,8 @@ fn measure(files: &VmFiles, migration_cache: &Path) -> io::Result<DiskCapacity> 
     Ok(DiskCapacity { disk, pools: rooms })
 }
 
-/// Maps each device ID in `devices` to a file system number. The device `own` gets 0. Other devices
+/// Numbers the file systems of the storage pools, given their device IDs. Pools on the same file
+/// system get the same number. `own`, the device of the default VM directory, gets 0. The others
 /// get 1, 2, ... in order of first appearance.
 fn numbered(own: u64, devices: impl Iterator<Item = u64>) -> Vec<u32> {
     let mut known = vec![own];
@@ -139,8 +143,9 @@ fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
         let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
         for file in files.into_iter().chain(deeper) {
             if file.extension().is_some_and(|ending| ending == "qcow2") {
-                // Count at most the disk's virtual size. Internal snapshots can make the file
-                // larger, but the scheduler cannot give that extra space to VMs.
+                // This sum is added to the capacity that the scheduler may allocate to VMs.
+                // Internal qcow2 snapshots can make a file larger than the disk's virtual size.
+                // That excess cannot be allocated, so leave it out.
                 let seen = qemu_img::size_of(&file).unwrap_or_default();
                 sum += allocated_bytes(&file).min(seen.0);
             }

@@ -65,8 +65,8 @@ impl DiskCopier {
         Self { hypervisor: Arc::clone(hypervisor), vms, images, claims: DiskClaims::default() }
     }
 
-    /// Locks the VM's disks against replication while the VM starts. Fails with `Busy` if the disks
-    /// are being cloned.
+    /// Keeps disk replication from copying the VM's disks while the VM starts. Fails with `Busy` if
+    /// the disks are being cloned.
     pub(crate) fn hold_to_start(&self, vm: VmId) -> HypervisorResult<DiskClaim> {
         match self.claims.is_cloned(vm) {
             true => Err(HypervisorError::Busy(CLONE_IN_PROGRESS.to_owned())),
@@ -80,8 +80,9 @@ impl DiskCopier {
         self.claims.hold(vm)
     }
 
-    /// Copies the disks of `vm` for replication. Returns `None` if another operation needs the VM.
-    /// The files remain until [`Self::remove_replication_copy`].
+    /// Makes a temporary local copy of the disks of `vm`, to be replicated to another host.
+    /// [`Self::remove_replication_copy`] deletes the copy. Returns `None` if another operation on
+    /// the VM, such as a start or migration, prevents or interrupts the copying.
     pub(crate) fn take_replication_copy(
         &self,
         vm: &DesiredVm,
@@ -179,8 +180,8 @@ impl DiskCopier {
         if let Some(source) = self.vms.copied_from(vm)
             && !self.claims.is_cloned(source)
         {
-            // Ignore a failure to abort the disk mirror job: a leftover job only delays a migration
-            // of the source VM.
+            // An empty disk list aborts the mirror jobs of the VM being cloned. Ignore errors,
+            // because a leftover job can only delay a later migration of that VM.
             let _ = self.hypervisor.copy_disks(source, &[], &|| false);
         }
     }
@@ -227,18 +228,20 @@ impl DiskCopier {
         whole.map(|()| TaskOutcome::Done)
     }
 
-    /// Aborts the disk mirror jobs of VM `source` and deletes its partial clone `vm`.
+    /// Cleans up after a failed attempt to clone `source` as `vm`. Aborts the disk mirror jobs of
+    /// `source`, then deletes the files of `vm`.
     ///
-    /// A failed cleanup may leave `source` paused, so it must be retried. The file that marks the
-    /// clone as unfinished triggers the retry, and is therefore removed last.
+    /// The order matters. If the abort fails, `source` may stay paused, so the cleanup must be
+    /// retried. The agent retries only while `vm` still has the file that marks it as an unfinished
+    /// clone.
     fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
         self.vms.remove(vm)
     }
 
-    /// Copies the disks of VM `source` as listed in `copies`. Returns the time at which the source
-    /// disks had the copied content.
+    /// Makes the point-in-time disk `copies` of the VM `source`. Returns the point in time that
+    /// they capture.
     fn fill(
         &self,
         copies: &[DiskCopy],

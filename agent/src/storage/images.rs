@@ -41,10 +41,11 @@ pub trait BlobSource: Send + Sync {
         max: usize,
     ) -> impl Future<Output = StorageResult<Bytes>> + Send;
 
-    /// Fetches a chunk, using the similar local data in `base` for delta compression.
+    /// Downloads one chunk of a VM image. `base` is similar data that this host already has, so an
+    /// implementation may download only the differences.
     ///
     /// # Errors
-    /// If no member can provide the chunk.
+    /// If no control-plane member can provide the chunk.
     fn fetch_delta(
         &self,
         chunk: ImageChunk,
@@ -58,7 +59,7 @@ pub trait BlobSource: Send + Sync {
 /// A fetched image chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchedChunk {
-    /// Compressed bytes, not yet verified.
+    /// The image chunk as compressed with zstd. Its digest has not been checked yet.
     Stored(Bytes),
     /// Decompressed content, verified against the digest.
     Content(Vec<u8>),
@@ -212,7 +213,8 @@ struct PartialDownload {
     file: File,
     chunks_done: usize,
     hasher: blake3::Hasher,
-    /// Keeps the file locked until pending writes finish, even if the download was cancelled.
+    /// Lock that keeps a second download from writing to this file. A background write can outlast
+    /// a cancelled download, so the lock is stored with the open file.
     _download_guard: OwnedMutexGuard<()>,
 }
 
@@ -262,7 +264,8 @@ impl PartialDownload {
         self.hasher.update(&content);
         let zeros = content.iter().all(|byte| *byte == 0);
         let written = if zeros {
-            // Leave a hole, which reads as zeros and uses no disk space.
+            // Seek past an all-zero chunk instead of writing it. The file becomes sparse: the gap
+            // reads as zeros and uses no disk space.
             self.file.seek(SeekFrom::Current(i64::from(chunk.len))).map(drop)
         } else {
             self.file.write_all(&content)

@@ -1,8 +1,10 @@
 //! The on-disk layout of VM files.
 //!
 //! `<vms_dir>/<id>/` holds a VM's disks, cloud-init seed, console log and metadata. Disks in a
-//! storage pool are in `<pool>/<id>/`. An adopted disk stays in place and is symlinked; the
-//! domain's original XML is saved in `<vms_dir>/adopted/`.
+//! storage pool are in `<pool>/<id>/`.
+//!
+//! NovaCron can adopt (take over) an existing libvirt domain. That domain's disks are not moved;
+//! the VM's directory holds symlinks to them. Its original XML is saved in `<vms_dir>/adopted/`.
 
 mod metadata;
 mod replicas;
@@ -252,10 +254,10 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Creates the empty destination disk of `copy`.
+    /// Creates the empty disk `copy.to`, with the same virtual size as the disk `copy.from`.
     ///
     /// # Errors
-    /// If the source cannot be read or the disk cannot be created.
+    /// If the source disk cannot be read or the new disk cannot be created.
     pub fn make_empty(&self, copy: &DiskCopy) -> StorageResult<()> {
         let size = qemu_img::size_of(&copy.from)?;
         if let Some(dir) = copy.to.parent() {
@@ -284,8 +286,9 @@ impl VmFiles {
         })
     }
 
-    /// Returns the partial disks left by an aborted migration of `vm` to this host, largest first.
-    /// Omits disks that are kept when the VM is deleted.
+    /// Returns the partly copied disks that an aborted incoming migration of `vm` left on this
+    /// host, largest first. Disks that are configured to survive the VM's deletion are never
+    /// included.
     pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
         if !self.is_arriving(vm.id) || vm.retention == DiskRetention::All {
             return Vec::new();
@@ -338,16 +341,17 @@ impl VmFiles {
                 format!("disk {} is missing: {}", data.name, resolve_symlink(path).display());
             return Err(StorageError::Unavailable(text));
         }
-        // Do not attach a local volume if the VM is migrating to this host. The migration copies
-        // the data into an empty disk.
+        // The VM's spec may name an existing volume to use as this disk. Ignore that volume if the
+        // VM is migrating to this host. The migration brings the disk's data and needs an empty
+        // disk to write to.
         let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
         if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
             self.volumes.attach(volume, pool, &path)?;
         }
         let sized = qemu_img::ensure_empty(&path, data.size);
         match fs::read_link(&path) {
-            // The symlink points to a disk outside NovaCron's storage, where the agent may lack
-            // write permission.
+            // This disk is a symlink to a file outside NovaCron's storage. The agent may lack
+            // permission to resize that file, so the error tells the user how to do it.
             Ok(file) => sized.map_err(|error| {
                 let (file, size) = (file.display(), data.size.0);
                 let text = format!("{error}; resize it manually: qemu-img resize {file} {size}");
@@ -357,8 +361,8 @@ impl VmFiles {
         }
     }
 
-    /// Saves an adopted domain's original XML so that the adoption can be undone. The file outlives
-    /// the VM.
+    /// Saves the original XML of a libvirt domain that NovaCron takes over, so that the takeover
+    /// can be undone. The file is kept even after the VM is deleted.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -386,8 +390,8 @@ impl VmFiles {
                 let text = format!("a VM with the same id already has a disk {name}");
                 return Err(StorageError::Refused(text));
             };
-            // Keep symlinks that already point to the right disk. An earlier attempt to take over
-            // this domain may have succeeded, so the VM may be using them.
+            // Remove only the disk symlinks that do not match `disks`. This call may be a retry of
+            // one that succeeded, so the VM may already be using the matching symlinks.
             if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
                 fs::remove_file(path).map_err(disk)?;
             }
@@ -402,11 +406,12 @@ impl VmFiles {
         linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(disk)
     }
 
-    /// Returns (local path, path on the migration destination) for each symlinked disk of `vm`.
-    /// Disks are symlinked when NovaCron takes over an existing libvirt domain.
+    /// Determines where a migration must put the disks of `vm` that are outside NovaCron's storage.
+    /// A VM has such disks, as symlinks, if NovaCron took it over from an existing libvirt domain.
+    /// Returns pairs of (path on this host, path on the destination host).
     ///
     /// # Errors
-    /// If a pool is unavailable.
+    /// If a storage pool is unavailable.
     pub fn linked_disk_paths(
         &self,
         vm: &DesiredVm,
@@ -446,8 +451,8 @@ impl VmFiles {
         }
     }
 
-    /// Removes unused storage pools from the VM's `pools` file, so that their outages no longer
-    /// block the VM.
+    /// Removes the storage pools that the VM no longer uses from its saved list of pools.
+    /// Operations on a VM fail while any listed pool is unavailable.
     fn leave_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let wanted = pools_in(vm);
         let mut left = Vec::new();
@@ -478,7 +483,8 @@ impl VmFiles {
     /// If a pool is unavailable, or a disk cannot be flattened or moved.
     pub fn release_retained(&self, vm: &DesiredVm) -> StorageResult<()> {
         if self.copied_from(vm.id).is_some() {
-            // The disks of an unfinished clone are incomplete, so do not retain them as volumes.
+            // This VM is a clone whose disks were never fully copied, so none of them is worth
+            // keeping.
             return Ok(());
         }
         for (pool, name, path) in self.data_disks(vm.id)? {

@@ -180,8 +180,9 @@ impl StoragePools {
             false => MountState::Unmarked,
         };
         if dir == self.default_dir {
-            // Check the default storage directory directly, which saves spawning a thread for most
-            // VMs. A timeout would not help, because the agent cannot work if this directory hangs.
+            // Storage pools are checked on a separate thread with a timeout, in case their file
+            // system hangs. Skip that cost for the default storage directory: if it hangs, the
+            // agent cannot work anyway.
             return mount_state(dir);
         }
         let seen = self.probe(dir, mount_state);
@@ -218,9 +219,9 @@ impl StoragePools {
         }
         response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
             let mut hung = self.hung.lock();
-            // The probe thread removes the path from `hung` when it finishes. It may have finished
-            // just after the timeout, so check for its result again under the lock. Otherwise the
-            // path could stay in `hung` forever.
+            // The file system check timed out, but its thread may have finished since. Look for its
+            // result once more while holding the lock. Only that thread removes the path from
+            // `hung`, so a path inserted after it finished would stay there forever.
             response_rx.try_recv().ok().or_else(|| {
                 if hung.insert(path.to_owned()) {
                     let path = path.display();

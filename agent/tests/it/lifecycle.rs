@@ -187,8 +187,8 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
             _ => None,
         })
         .await;
-    // With 100 VMs, the agent sends at most one status report per 10 ms. Allow three more for the
-    // time before it had all 100.
+    // The agent's rate limit depends on its number of VMs: with 100, it sends at most one status
+    // report per 10 ms. Allow three extra reports for the start of the test, when it had fewer VMs.
     let most = began.elapsed().as_millis() / 10 + 3;
     assert!(reports.get() <= most, "{} reports, not {most}", reports.get());
     running.stop();

@@ -83,7 +83,8 @@ impl Member {
         let _ = exchange.respond(&JoinResponse::Host(welcome)).await;
     }
 
-    /// Accepts the next agent session and announces this member as the leader of `term`.
+    /// Accepts the next connection from an agent. Tells the agent that this fake control-plane
+    /// member is the Raft leader in `term`.
     pub(crate) async fn accept(&self, term: u64) -> Agent {
         let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
         let Some(IncomingPeer::Session(session)) = incoming else { panic!("{incoming:?}") };
@@ -143,8 +144,8 @@ impl Agent {
         timeout(WAIT_LIMIT, received).await.expect("timed out waiting for a message from the agent")
     }
 
-    /// Waits for a host report in which the desired-state version is `generation` and the first VM
-    /// satisfies `wanted`.
+    /// Waits for a status report from the agent that meets two conditions. It refers to version
+    /// `generation` of the host's desired state, and `wanted` returns true for its first VM.
     pub(crate) async fn report(
         &self,
         generation: u64,

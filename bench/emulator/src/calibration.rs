@@ -64,10 +64,11 @@ impl CalibrationCase {
         parts.iter().fold(SEED, |seed, part| seed.rotate_left(21) ^ part.to_bits())
     }
 
-    /// Creates the link and measures it with probe streams of duration `length`.
+    /// Creates an emulated link and measures its RTT, rate and packet loss. The rate and loss
+    /// measurements each send UDP traffic for the duration `length`.
     ///
     /// # Errors
-    /// If the link cannot be created or a probe socket fails.
+    /// If the link cannot be created or a socket operation fails.
     pub fn measure(self, length: Duration) -> Result<CalibrationResult> {
         let link = self.link()?;
         let (rtt, loopback_rtt) = self.measure_rtt(&link)?;
@@ -133,11 +134,12 @@ impl CalibrationResult {
         if error == 0.0 { 0.0 } else { error / self.loss_percent_deviation }
     }
 
-    /// Whether the measured rate, RTT and loss match the configuration. `share` is the allowed
-    /// relative error.
+    /// Whether the emulated link's measured rate, RTT and loss match its configuration. `share` is
+    /// the allowed relative error.
     ///
-    /// Loss is random, so it is also accepted within 4 standard deviations of the configured value.
-    /// With a limit of 3, one of the 36 calibration cases with loss would too often fail by chance.
+    /// Packet loss is random, so it also passes if it is within 4 standard deviations of the
+    /// configured value. A calibration checks 36 lossy links, so 3 standard deviations would be
+    /// exceeded by chance too often.
     pub fn is_within(&self, share: f64) -> bool {
         let loss_error = self.loss_percent - self.configured.loss_percent;
         self.rate_error().abs() <= share

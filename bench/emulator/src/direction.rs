@@ -55,7 +55,8 @@ pub struct TrafficStats {
     pub cpu: Duration,
 }
 
-/// State of one direction, shared between the forwarding thread and the emulator handle.
+/// State of one direction of the emulated link. The thread that forwards packets shares it with the
+/// `Emulator`, which changes settings and reads counters.
 #[derive(Debug)]
 pub(crate) struct DirectionState {
     pub(crate) link: Link<(Arc<Frame>, u16)>,
@@ -96,8 +97,9 @@ impl DirectionState {
         }
     }
 
-    /// Moves packets scheduled for delivery by `now + ahead` into `runs`. Consecutive packets of
-    /// one GSO batch are merged so that they need only one write.
+    /// Takes the packets that the emulated link must deliver by `now + ahead` and appends them to
+    /// `runs`. Consecutive packets of one GSO batch share one entry, so that a single write to the
+    /// TUN device delivers them.
     pub(crate) fn drain_due(&mut self, now: Duration, ahead: Duration, runs: &mut Vec<PacketRun>) {
         while runs.len() < RUNS_MAX
             && let Some((due, (frame, packet))) = self.link.poll_due(now, ahead)
@@ -129,6 +131,6 @@ impl DirectionState {
     }
 }
 
-/// Maximum consecutive writes to the outgoing TUN device, which take about 1 ms in total. The
-/// forwarding thread then reads the incoming device again.
+/// The link emulator makes at most this many writes to a TUN device before it checks for incoming
+/// packets again. That many writes take about 1 ms.
 const RUNS_MAX: usize = 256;

@@ -19,7 +19,8 @@ use crate::registry::NamespaceNames;
 pub struct Setup {
     pub a_to_b: LinkConfig,
     pub b_to_a: LinkConfig,
-    /// Random seed. Each direction derives an independent stream from it.
+    /// Seed for the link's random behavior, such as packet loss and jitter. The two link directions
+    /// get independent random numbers.
     pub seed: u64,
     /// MTU of both TUN devices. A value above the link's MTU creates an MTU black hole.
     pub device_mtu_bytes: usize,

@@ -16,8 +16,8 @@ use crate::checksum;
 pub(crate) struct Frame {
     /// Frame contents, starting at the IPv4 header.
     bytes: Box<[u8]>,
-    /// For a GSO batch, the length of the IPv4 and transport headers. For a single packet, its
-    /// whole length.
+    /// If this frame is a GSO batch, the length of the IPv4 and TCP or UDP headers that its packets
+    /// share. Otherwise, the length of the whole frame.
     header_bytes: usize,
     /// Payload length of every segment but the last, or 0 if the frame is not segmented.
     segment_bytes: usize,

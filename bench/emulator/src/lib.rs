@@ -5,16 +5,20 @@
 //!  10.78.0.1  link0 ──> NAT  ──> model (novacron-link) ──> link0  10.78.0.2
 //!                   <── model (its own configuration) <── NAT  <──
 //! ```
-//! Any IPv4 program runs unmodified at the ends: kernel TCP and our QUIC see the same link. The
-//! middlebox blocks UDP and performs NAT. The model applies rate, delay and loss to each packet on
-//! the wire, including the packets of a GSO batch.
+//! Any IPv4 program can run unmodified in the namespaces, so kernel TCP and QUIC see the same link.
+//! Packets first pass an optional UDP firewall and NAT. The link model then applies rate, delay and
+//! loss to each packet, including each packet of a GSO batch.
 //!
-//! Run `novacron-link calibrate` and `novacron-link ceiling` to measure accuracy on a machine.
-//! On two cores shared with both ends the rate was accurate to 2 % at 500 Mbit/s of UDP with
-//! a system call for each datagram (close to the sender's limit), 6 Gbit/s of UDP with
-//! segmentation offload, 1 Gbit/s of kernel TCP; idle round trips of 2 ms were within 40 us. Other
-//! load barely affects the link, whose threads have real-time priority, but it does affect
-//! the programs at its ends. [`TrafficStats`] counts late deliveries.
+//! Run `novacron-link calibrate` and `novacron-link ceiling` to measure accuracy on a machine. In
+//! one test, the emulator, sender and receiver shared two cores. An RTT of 2 ms on an idle link was
+//! accurate to 40 us. The rate was accurate to 2 % at:
+//!
+//! - 500 Mbit/s of UDP with one system call per datagram (close to the sender's limit)
+//! - 6 Gbit/s of UDP with segmentation offload
+//! - 1 Gbit/s of kernel TCP
+//!
+//! The emulator's threads have real-time priority, so other load on the machine barely affects
+//! them. Such load does affect the programs under test. [`TrafficStats`] counts late deliveries.
 //!
 //! ```no_run
 //! # fn main() -> anyhow::Result<()> {

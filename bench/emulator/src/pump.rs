@@ -131,7 +131,8 @@ struct Forwarder {
     runs: Vec<PacketRun>,
     /// Moving average of the timer wakeup latency.
     wake_delay: Duration,
-    /// Estimated arrival time of the packet that woke the thread.
+    /// If an incoming packet woke the forwarding thread, the estimated time at which that packet
+    /// reached the TUN device.
     arrival_time: Option<Duration>,
 }
 
@@ -172,7 +173,8 @@ impl Forwarder {
         };
         let (writes, mut refused) = (self.runs.len() as u64, 0);
         for run in self.runs.drain(..) {
-            // The write fails if the TUN device is down. Count those packets as refused.
+            // The write fails if the receiving TUN device is down. The packets are then dropped and
+            // added to the `refused` counter.
             if run.write(|parts| self.to.send(parts)).is_err() {
                 refused += u64::from(run.packets());
             }
@@ -207,9 +209,9 @@ impl Forwarder {
             let _ = rustix::io::read(&self.shared.wakeup, &mut [0; 8]);
         }
         let woken = self.shared.now();
-        // Waking up takes time, so the packet arrived before `woken`. Estimate its arrival time by
-        // subtracting the average wakeup latency. The estimate must not precede the start of the
-        // sleep.
+        // If a packet woke this thread, it arrived slightly before `woken`, because waking a thread
+        // takes time. Subtract the average wakeup latency to estimate the arrival time. Clamp the
+        // result to `now`, the time at which the thread went to sleep.
         self.arrival_time = (ready > 0).then(|| woken.saturating_sub(self.wake_delay).max(now));
         if let Some(pause) = pause
             && ready == 0
@@ -221,7 +223,8 @@ impl Forwarder {
     }
 }
 
-/// Maximum reads from the TUN device before the forwarding thread delivers pending packets.
+/// The link emulator alternates between reading incoming frames and delivering packets. It reads at
+/// most this many frames in a row, so that deliveries stay on time.
 const READ_BATCH_FRAMES: usize = 64;
 /// Maximum time by which a packet may be delivered ahead of schedule.
 const AHEAD: Duration = Duration::from_micros(50);

@@ -47,8 +47,9 @@ impl NamespaceNames {
     }
 }
 
-/// Installs a signal handler that removes all links of this process and exits. Programs with their
-/// own handler call [`take_down`] instead.
+/// Installs a handler for SIGINT, SIGTERM and SIGHUP. The handler removes this process's emulated
+/// network links and exits the process. A program with its own signal handler should call
+/// [`take_down`] from there instead.
 ///
 /// # Errors
 /// If the handler cannot be registered.

@@ -30,8 +30,9 @@ impl CoDel {
         self.has_just_started = false;
     }
 
-    /// Decides whether to send or drop a packet, given its sojourn time `waited` (`None` for an
-    /// empty queue) and the `bytes` queued behind it.
+    /// Decides whether CoDel sends or drops the packet at the head of the queue. `waited` is the
+    /// time that the packet spent in the queue, or `None` if the queue is empty. `bytes` is the
+    /// total size of the packets behind it.
     pub(crate) fn decide(
         &mut self,
         now: Duration,

@@ -13,8 +13,9 @@ pub struct LinkConfig {
     pub rate: Rate,
     /// One-way propagation delay.
     pub delay: Duration,
-    /// Maximum random extra delay. To model a shared medium, a new delay is drawn from a uniform
-    /// distribution every 10 ms. Jitter does not reorder packets.
+    /// Maximum random delay added to each packet. A new value is drawn uniformly every 10 ms and
+    /// applies to all packets in that period, as on a radio or cable network. Jitter does not
+    /// reorder packets.
     pub jitter: Duration,
     pub loss: Loss,
     pub reorder: Reorder,

@@ -143,8 +143,9 @@ impl<T: Clone> Link<T> {
 
     /// Applies loss, delay, reordering and duplication to a packet fully transmitted at `at`.
     fn propagate(&mut self, at: Duration, bytes: usize, packet: T) {
-        // Consume random numbers even for packets lost in a blackout, so that a blackout does not
-        // change which later packets are lost, reordered or duplicated.
+        // Draw the random numbers before checking for a blackout (a simulated link outage). Every
+        // packet then advances the random generators, so adding a blackout does not change which
+        // later packets are lost, reordered or duplicated.
         let is_lost = self.random.loss.next(&self.config.loss);
         let is_held = self.random.reorder.chance(self.config.reorder.probability);
         let is_duplicated = self.random.duplicate.chance(self.config.duplicate);
@@ -193,7 +194,8 @@ impl<T> Link<T> {
         &self.config
     }
 
-    /// Returns the packet counters as of the latest time passed to this link.
+    /// Returns the link's packet counters. They reflect the simulated time `now` that the caller
+    /// most recently passed to another method.
     pub fn counters(&self) -> Counters {
         let being_sent = u64::from(self.sending.is_some());
         Counters {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::codel::{CoDel, DequeueAction};
 
-/// Queue discipline. The packet being transmitted does not count towards `bytes_max`.
+/// Drop policy and size of the emulated link's packet queue. `bytes_max` limits only the waiting
+/// packets, not the one being transmitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
     /// Drops arriving packets when the queue is full.

@@ -53,8 +53,9 @@ impl Rate {
         Some(work)
     }
 
-    /// Returns the time at which a transmission that begins at `start` ends, or `None` if the rate
-    /// stays zero. `work` is its size in units of 10^-9 bit.
+    /// Computes when the link finishes transmitting a packet, if it begins at `start`. `work` is
+    /// the number of bits to transmit, multiplied by 10^9. Returns `None` if the transmission never
+    /// finishes because the link rate stays zero.
     pub(crate) fn finish(&self, start: Duration, work: u128) -> Option<Duration> {
         let (mut at, mut left) = (start.as_nanos(), work);
         // Give up once the rate has been zero for a full repetition of the bandwidth trace;
@@ -94,7 +95,8 @@ impl Rate {
     }
 }
 
-/// Converts `bytes` to units of 10^-9 bit, so that dividing by a rate in bit/s gives nanoseconds.
+/// Returns the number of bits in `bytes`, multiplied by 10^9. Dividing the result by a link rate in
+/// bit/s gives the transmission time in nanoseconds.
 pub(crate) fn work_of(bytes: usize) -> u128 {
     bytes as u128 * 8 * NANOS
 }

@@ -34,7 +34,7 @@ enum End {
     Send(SendArguments),
 }
 
-/// A transport with its congestion control.
+/// A transport to benchmark, combined with a congestion control algorithm, such as TCP with BBR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum System {
     /// Use kernel TCP with CUBIC and TLS 1.3 (rustls), with one connection per stream

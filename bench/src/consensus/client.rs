@@ -61,8 +61,8 @@ impl ClientProtocol {
         }
     }
 
-    /// Returns the etcd client mode to compare against: gRPC with shared connections if this
-    /// protocol shares them, otherwise gRPC with one connection per client.
+    /// Returns the kind of etcd client that makes a fair comparison with this NovaCron protocol.
+    /// The etcd clients share gRPC connections only if the NovaCron clients share connections too.
     pub(super) fn peer(self) -> Self {
         if self.clients_per_connection() > 1 { Self::GrpcShared } else { Self::Grpc }
     }
@@ -168,7 +168,8 @@ pub(super) struct ClientStats {
 }
 
 impl Client {
-    /// Sends requests sequentially until the deadline.
+    /// Sends benchmark requests, one at a time, until the time `until`. Returns the client together
+    /// with its latencies and failure count.
     pub(super) async fn work(mut self, until: Instant) -> (Self, ClientStats) {
         let mut done = ClientStats::default();
         let mut round = 0_u64;

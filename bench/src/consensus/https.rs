@@ -24,7 +24,8 @@ use crate::harness::http::Http;
 type Connection = TlsStream<BufReader<TcpStream>>;
 const READ_BYTES: usize = 64 << 10;
 
-/// Admin credentials and the host that benchmark requests target.
+/// Credentials for the admin API, and the id of the VM host whose API object the benchmark reads
+/// and updates.
 pub(crate) struct AdminContext {
     pub(super) token: String,
     tls: rustls::ClientConfig,
@@ -39,7 +40,9 @@ struct ContextFile {
 }
 
 impl AdminContext {
-    /// Loads the credentials from the first member's data directory and looks up the target host.
+    /// Loads the admin credentials from `data`, the data directory of the first control-plane
+    /// member. Then looks up the id of the VM host whose API object the benchmark reads and
+    /// updates.
     pub(crate) fn read(data: &Path, api: SocketAddr) -> Result<Self> {
         let text =
             fs::read_to_string(data.join("admin.toml")).context("read the admin's context")?;
@@ -74,7 +77,7 @@ pub(crate) struct Https {
     stream: Connection,
     head: String,
     path: String,
-    /// Prebuilt `GET` request for the target host.
+    /// Prebuilt text of `GET /api/v1/hosts/{id}`, the request that the read benchmark sends.
     show: Arc<str>,
     buffer: Vec<u8>,
 }

@@ -1,5 +1,5 @@
-//! Client that proposes commands over QUIC with mutual TLS, as a follower forwards them to the
-//! leader.
+//! Benchmark client that sends writes to the Raft leader over QUIC with mutual TLS. It uses the
+//! internal protocol by which followers forward writes to the leader.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -42,7 +42,8 @@ impl Dialer {
         Ok(Self { identity: IdentityStore::new(identity), host, sessions: Mutex::default() })
     }
 
-    /// Creates client `number`, opening a new session every `CLIENTS_PER_SESSION` clients.
+    /// Creates the benchmark client with index `number`. Each group of `CLIENTS_PER_SESSION`
+    /// clients shares one QUIC connection.
     pub(crate) async fn client(&self, address: SocketAddr, number: usize) -> Result<Quic> {
         let mut sessions = self.sessions.lock().await;
         let at = number / CLIENTS_PER_SESSION;

@@ -22,7 +22,8 @@ use crate::harness::report::Goal;
 use crate::harness::samples::{Samples, ms};
 use crate::harness::usage::written_bytes;
 
-/// Benchmark cases. Writes come first to create the data for reads.
+/// The combinations of request kind and protocol to measure. The write benchmarks run first,
+/// because the read benchmarks fetch the data that they wrote.
 const CASES: [(RequestKind, ClientProtocol); 5] = [
     (RequestKind::Write, ClientProtocol::Quic),
     (RequestKind::Write, ClientProtocol::Http2),
@@ -214,8 +215,9 @@ impl LoadResult {
         ms(self.latencies.percentile(percentile))
     }
 
-    /// Adds this result to the report. etcd is measured once alongside each NovaCron protocol.
-    /// `ours` names that protocol, so that the etcd results can be told apart.
+    /// Adds this throughput result to the report. The benchmark measures etcd again for each
+    /// NovaCron protocol. An etcd result is therefore labeled with `ours`, the NovaCron protocol
+    /// with which it is compared.
     fn report(&self, bench: &mut ClusterBench, ours: ClientProtocol) {
         progress(&format!(
             "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of CPU",
@@ -239,8 +241,8 @@ impl LoadResult {
         section.add("written_per_request", self.written_per_request, "bytes");
     }
 
-    /// Reports NovaCron's throughput and latency as ratios to the `etcd` result, along with the
-    /// target ratios.
+    /// Divides NovaCron's throughput and latency by those of `etcd`. Adds each ratio to the report,
+    /// together with its performance target if it has one.
     fn report_ratios(&self, bench: &mut ClusterBench, etcd: &Self) {
         let mut case = self.case();
         case["name"] = json!(format!("{} over etcd", self.kind.name()));

@@ -48,5 +48,6 @@ pub(super) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Extra transfer time that keeps the end of the transfer outside the measurement window.
+/// The bulk transfer continues for this long after the measurement ends, so that stopping the
+/// transfer cannot affect the result.
 pub(super) const SLACK: Duration = Duration::from_millis(300);

@@ -60,7 +60,8 @@ fn once(
     let end = beside_from + SETTLE + window;
     let plan = SenderPlan {
         bulk: Some(Bulk { streams: 4, span: Span::new(bulk_from, end + SLACK) }),
-        // Send commands in two periods: first on the idle link, later alongside the bulk transfer.
+        // Commands are the small messages whose latency is measured. Send them first while the link
+        // is idle, and again during the bulk transfer.
         commands: vec![Span::new(Duration::ZERO, IDLE), Span::new(beside_from, end)],
         ..SenderPlan::default()
     };
@@ -118,10 +119,11 @@ const CELLS: [(f64, u64, f64, f64); 6] = [
 ];
 const IDLE: Duration = Duration::from_secs(3);
 const ALONE: Duration = Duration::from_secs(3);
-/// Duration of the command latency measurement during bulk traffic. It yields 1,000 samples, so ten
-/// lie above the p99. The shorter `--quick` duration leaves three above the p99.
+/// Time for which the latency of small messages is measured during a bulk transfer. It yields 1,000
+/// samples, enough for a p99 estimate: ten samples lie above that percentile. With `--quick`, only
+/// three do.
 const BESIDE: Duration = Duration::from_secs(20);
 const QUICK_BESIDE: Duration = Duration::from_secs(6);
-/// Time excluded at the start of each command latency measurement, because the first commands must
-/// open streams or TCP connections.
+/// Warm-up time before the latency of small messages is measured. The first messages are slower,
+/// because they must open streams or TCP connections.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -64,8 +64,8 @@ impl WorkloadRun {
         Ok(this)
     }
 
-    /// Starts a process that sends `plan`. Returns the timestamp of its `Connected` event, in
-    /// microseconds.
+    /// Starts a benchmark client process that generates the traffic described by `plan`. Returns
+    /// the time at which it connected to the server, in microseconds.
     pub(super) fn send(&mut self, bench: &TransportBench, plan: &SenderPlan) -> Result<u64> {
         let argv = self.system.send(&bench.programs, self.address, &self.dir, plan);
         let log = self.dir.join(format!("send-{}.log", plan.flow));
@@ -195,7 +195,8 @@ impl EventLog {
         self.events.iter().filter_map(of_flow).collect()
     }
 
-    /// Returns the latencies of the commands sent between `from_us` and `to_us`.
+    /// Returns the latencies of the small request messages (commands) that benchmark clients sent
+    /// between the times `from_us` and `to_us`.
     pub(super) fn commands(&self, from_us: u64, to_us: u64) -> CommandLatencies {
         let mut commands = CommandLatencies::default();
         let (mut one_way, mut round_trip) = (Vec::new(), Vec::new());
@@ -238,8 +239,8 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(40);
 /// Extra time for a sending process to finish after its scheduled traffic ends, including the wait
 /// for outstanding responses.
 const END_LIMIT: Duration = Duration::from_secs(20);
-/// Latency recorded for an unanswered command message. It equals the time for which the sender
-/// waits for a response.
+/// The benchmark client's response timeout. A request that gets no response is recorded with this
+/// latency.
 const UNANSWERED: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -126,7 +126,9 @@ fn late_joiner(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<
     ])
 }
 
-/// Returns the time until the new flow reaches 80 % of its fair share, averaged over 300 ms.
+/// Returns how long a second flow, started at `joined_us`, takes to reach 80 % of its fair share.
+/// The fair share is half of the two flows' combined throughput. Throughput is averaged over 300
+/// ms.
 fn time_to_share(reported: &EventLog, joined_us: u64) -> Option<Duration> {
     let (first, late) = (reported.arrivals(0), reported.arrivals(1));
     let since = late.iter().filter(|(at, _)| *at >= joined_us).map(|(at, _)| *at);
@@ -148,7 +150,8 @@ fn jain(shares: &[f64]) -> f64 {
     if squares > 0.0 { sum * sum / (shares.len() as f64 * squares) } else { 0.0 }
 }
 
-/// With `--quick`, fairness is measured only for these transports, which can saturate the link.
+/// The transports whose bandwidth fairness is measured with `--quick`. They were chosen because
+/// they can saturate the emulated link.
 const QUICK: [System; 3] = [System::Novacron, System::TcpBbr, System::QuinnBbr];
 const STAGGER: Duration = Duration::from_millis(500);
 const LATE_FOR: Duration = Duration::from_secs(10);

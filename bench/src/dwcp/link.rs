@@ -38,7 +38,8 @@ impl NetworkPath {
         Duration::from_millis(self.rtt_ms)
     }
 
-    /// Describes this path as the `case` object of a result record.
+    /// Returns the experiment's `name` and this network path's parameters as JSON. The benchmark
+    /// results file stores this object in its `case` field.
     pub(super) fn case(self, name: &str) -> Value {
         json!({
             "name": name,
@@ -67,9 +68,11 @@ impl NetworkPath {
         mbps / payload_mbps(self.rate_mbps)
     }
 
-    /// Returns the highest goodput that this path can sustain. Measurements are capped at this
-    /// value. They could otherwise include data that arrived before the measurement period but
-    /// became readable only after a retransmission.
+    /// Returns the highest goodput that this network path can sustain. Measured goodput is capped
+    /// at this value.
+    ///
+    /// A measurement can be too high after packet loss. Data received before the measurement may be
+    /// waiting for a retransmitted packet, and is counted only when that packet arrives.
     pub(super) fn goodput_max_mbps(self) -> f64 {
         payload_mbps(self.rate_mbps) * (1.0 - self.loss_percent / 100.0)
     }

@@ -80,5 +80,6 @@ fn once(
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(3);
-/// Extra transfer time that keeps the end of the transfer outside the measurement window.
+/// The bulk transfer continues for this long after the measurement ends, so that stopping the
+/// transfer cannot affect the result.
 const SLACK: Duration = Duration::from_millis(300);

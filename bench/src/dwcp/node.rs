@@ -26,8 +26,8 @@ pub(crate) struct NodePair {
     pub(super) server: Node,
 }
 
-/// Loopback interface with MTU 1500 in a private network namespace, which a sleeping child process
-/// keeps alive.
+/// A private network namespace whose loopback interface has MTU 1500. A child process sleeps in the
+/// namespace, because the kernel removes a namespace that is not in use.
 #[derive(Debug)]
 pub(crate) struct Loopback {
     node: Node,

@@ -22,7 +22,7 @@ use novacron_workload::{
     Carrier, Event, Feed, Meter, SendArguments, ServeArguments, command, sender,
 };
 
-/// Role of a NovaCron workload process.
+/// Whether this process acts as the server or the client when benchmarking NovaCron's transport.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PeerRole {
     /// Run the benchmark server, which receives bulk data and responds to commands
@@ -143,8 +143,8 @@ impl Carrier for HostSender {
     async fn bulk(&self, feed: Feed) -> Result<()> {
         // The server ignores the request's contents.
         let request = CallRequest::Blob { digest: Digest([0; 32]) };
-        // Send the data without waiting for the server to accept the request. Live migration does
-        // the same.
+        // Start sending the bulk data before the server has accepted the request. Live migration
+        // also skips this wait, and the benchmark should behave like it.
         let (mut writer, response) = self.session.begin_channel(self.class, &request).await?;
         let write = async move {
             for chunk in feed {

@@ -1,4 +1,5 @@
-//! Records of the benchmark results file, and labels that describe their link parameters.
+//! Parses the lines of the benchmark results file, and formats their link parameters (such as rate
+//! and RTT) as labels.
 
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -12,7 +12,8 @@ use crate::harness::samples::median;
 /// One measured value: (metric name, value, unit).
 pub(super) type Measurement = (&'static str, f64, &'static str);
 
-/// A benchmark case and the systems to compare in it.
+/// One benchmark scenario, such as goodput on a given link, and the transports to compare in that
+/// scenario.
 #[derive(Debug)]
 pub(super) struct ComparisonCase<'a> {
     pub(super) case: Value,
@@ -24,7 +25,7 @@ pub(super) struct ComparisonCase<'a> {
     pub(super) failed: &'a [Measurement],
 }
 
-/// Repetitions and concurrency of benchmark runs.
+/// Settings for how often each benchmark measurement is repeated and how many run in parallel.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Schedule {
     pub(super) runs: usize,
@@ -48,9 +49,9 @@ pub(super) struct Attempt {
 /// Percentage of CPU steal time above which a benchmark run is repeated.
 const STEAL_PERCENT_MAX: f64 = 1.0;
 
-/// Links slower than this count as having this rate when the benchmark decides how many to run in
-/// parallel. CPU usage stops falling below this rate, because each packet then wakes the emulator
-/// separately.
+/// The benchmark estimates an emulated link's CPU cost from its rate, to decide how many links to
+/// run in parallel. This is the lowest rate used in that estimate. Slower links are no cheaper,
+/// because the emulator handles their packets one by one instead of in batches.
 const RATE_MBPS_MIN: f64 = 40.0;
 
 impl Schedule {
@@ -112,7 +113,7 @@ impl Schedule {
     }
 }
 
-/// Values from all runs, by system and metric.
+/// The measured values from all repetitions of a benchmark, grouped by transport and metric.
 #[derive(Debug)]
 pub(crate) struct Medians {
     samples: BTreeMap<(System, &'static str), Metric>,
@@ -124,7 +125,8 @@ struct Metric {
     unit: &'static str,
 }
 
-/// Median of one system's metric over all runs.
+/// The median of one metric, such as goodput, for one transport over all repetitions of a
+/// benchmark.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Median {
     pub(crate) system: System,

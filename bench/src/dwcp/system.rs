@@ -11,7 +11,8 @@ use novacron_workload::arguments::Bulk;
 
 use super::programs::Programs;
 
-/// The bulk data and commands that one benchmark client sends.
+/// The traffic that one benchmark client generates: bulk data to measure goodput, and small
+/// messages (commands) to measure latency.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SenderPlan {
     /// ID by which the benchmark server tells this client's traffic from that of other clients.
@@ -28,7 +29,7 @@ impl SenderPlan {
     }
 }
 
-/// A transport with its congestion control.
+/// A transport to benchmark, combined with a congestion control algorithm, such as TCP with BBR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum System {
     /// Use NovaCron's transport (DWCP)

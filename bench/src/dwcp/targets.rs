@@ -1,5 +1,5 @@
-//! Checks results against the transport's performance targets, using the worst case for each
-//! target.
+//! Checks benchmark results against the performance targets of NovaCron's transport. A target can
+//! apply to several emulated links, and is judged by the link with the worst result.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use super::record::{ResultRecord, label};
 use super::system::System;
 use crate::harness::report::number;
 
-/// A performance target and its worst measured case.
+/// A performance target, together with the worst benchmark result to which it applies.
 #[derive(Debug, Clone, PartialEq)]
 struct TargetCheck {
     description: &'static str,
@@ -26,8 +26,8 @@ enum Bound {
 }
 
 impl Bound {
-    /// Returns the amount by which `measured` beats this performance target; negative if the target
-    /// is missed.
+    /// Returns the distance between `measured` and this performance target. It is positive if
+    /// `measured` is better than the target, and negative if it is worse.
     fn slack(self, measured: f64) -> f64 {
         match self {
             Self::AtLeast(bound) => measured - bound,
@@ -140,8 +140,9 @@ impl Cells<'_> {
         self.records.iter().filter(move |record| record.system == system && record.is(case, metric))
     }
 
-    /// Returns NovaCron's worst result for `metric`, relative to the performance target. `bound`
-    /// gives the target for each benchmark case; cases without a target are skipped.
+    /// Compares each of NovaCron's results for `metric` with its performance target, and returns
+    /// the worst comparison. `bound` maps a result's link parameters to the target, or to `None` to
+    /// skip that result.
     fn worst(
         &self,
         description: &'static str,
@@ -163,8 +164,9 @@ impl Cells<'_> {
         worst_of(checks)
     }
 
-    /// Divides NovaCron's `metric` by that of the best transport in `peers` for each benchmark
-    /// case, and returns the worst ratio.
+    /// Compares NovaCron with the other transports in `peers`. For each emulated link, divides
+    /// NovaCron's value of `metric` by the best value among those transports. Returns the ratio
+    /// that does worst against its performance target.
     fn worst_ratio(
         &self,
         description: &'static str,
@@ -215,8 +217,8 @@ impl Cells<'_> {
     }
 }
 
-/// Returns the check with the worst result relative to its performance target. Targets differ
-/// between benchmark cases, so each result's distance from its target is divided by that target.
+/// Returns the benchmark result that misses its performance target by the most, or else meets it
+/// most narrowly. Margins are compared as fractions of the target, because the targets differ.
 fn worst_of(checks: impl Iterator<Item = TargetCheck>) -> Option<TargetCheck> {
     let left = |check: &TargetCheck| match check.bound {
         Bound::AtLeast(bound) | Bound::AtMost(bound) => check.bound.slack(check.measured) / bound,

@@ -93,7 +93,8 @@ fn measure(bench: &mut ClusterBench, via: Via) -> Result<()> {
 /// Latencies of the completed create operations.
 struct CreateLatencies {
     from_due: Samples,
-    /// Latencies of the earliest third of the requests.
+    /// Latencies of the first third of the VM create requests. Comparing them with the last third
+    /// shows whether creation slows down as VMs accumulate.
     first_third: Samples,
     last_third: Samples,
     from_accepted: Samples,

@@ -1,10 +1,11 @@
-//! Measures the time from leader loss (SIGKILL, SIGSTOP or network partition) to the next
-//! acknowledged write, and the pause caused by a leadership transfer.
+//! Measures how long writes are unavailable when the Raft leader fails or transfers its leadership.
 //!
-//! After the fault, an independent write starts every [`PROBE_EVERY`], alternating between the
-//! surviving members. The first acknowledgement ends the measurement, so client backoff and
-//! requests lost with the leader do not affect the result. The failed member recovers and catches
-//! up before the next fault.
+//! The benchmark makes the leader fail by SIGKILL, SIGSTOP or a network partition. It then starts a
+//! new write every [`PROBE_EVERY`], alternating between the surviving members. The measurement ends
+//! when any write is acknowledged. Writes do not wait for each other, so a lost request or client
+//! backoff does not affect the result.
+//!
+//! The failed member recovers and catches up before the next measurement.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -95,7 +96,8 @@ pub(super) fn run(bench: &mut ClusterBench) -> Result<()> {
     Ok(())
 }
 
-/// Measures all leader faults, WAN failover and leadership transfer, for the `consensus` benchmark.
+/// Measures Raft failover for the `consensus` benchmark. Covers a killed, a frozen and a
+/// partitioned leader, a planned leadership transfer, and a killed leader with WAN latency.
 pub(crate) fn run_all_faults(bench: &mut ClusterBench, rounds: usize, out: &Path) -> Result<()> {
     progress("failover: starting 3 members behind a switch");
     let switch = Some(Switch::default());
@@ -111,7 +113,8 @@ pub(crate) fn run_all_faults(bench: &mut ClusterBench, rounds: usize, out: &Path
     if let Some(switch) = &cluster.switch {
         switch.set_delay(WAN_RTT / 2);
     }
-    // Wait for the members to measure the new RTT and raise their election timeout.
+    // Raft members derive their election timeout from the measured RTT. Give them time to adapt to
+    // the added delay.
     thread::sleep(RTT_ADAPTATION_TIME);
     cluster.wait_caught_up()?;
     let far = Trial { rtt: WAN_RTT, goal_ms: GOAL_FAR_MS, ..near(LeaderFault::Killed) };
@@ -326,8 +329,8 @@ const SETTLE: Duration = Duration::from_secs(2);
 const WAN_RTT: Duration = Duration::from_millis(100);
 const RTT_ADAPTATION_TIME: Duration = Duration::from_secs(5);
 const AROUND_TRANSFER: Duration = Duration::from_millis(500);
-/// Target for the p99 time during which writes are unavailable after a leader failure on a LAN, in
-/// ms. The next two constants are the targets for a failure on a WAN and for a leadership transfer.
+/// Performance target: after the Raft leader fails on a LAN, writes resume within this many
+/// milliseconds (p99).
 const GOAL_MS: f64 = 500.0;
 const GOAL_FAR_MS: f64 = 5_000.0;
 const GOAL_TRANSFER_MS: f64 = 100.0;

@@ -125,8 +125,8 @@ pub(super) fn members(bench: &mut ClusterBench) -> Result<()> {
     Ok(())
 }
 
-/// Creates one VM per number in `vms`, spreading the requests over all members, and waits until all
-/// VMs are running.
+/// Creates a VM named `vm-N` for each `N` in `vms`, and waits until all of them are running. The
+/// requests are spread over all control-plane members.
 fn create(cluster: &Cluster, vms: Range<u32>) -> Result<()> {
     let load = OpenLoop { per_second: CREATES_PER_SECOND, count: vms.len() };
     let creates = load.run(|number| {

@@ -47,8 +47,8 @@ fn unpacked(target: &Path, package: &str, program: &str) -> Result<PathBuf> {
     let apt = |arguments: &[&str]| {
         process::output(Command::new("apt-get").arg("-q").args(arguments).current_dir(&dir))
     };
-    // The package lists may be missing or stale. If updating them fails too, report the original
-    // error.
+    // The download may fail because apt's package lists are missing or stale. In that case, update
+    // the lists and retry. If the retry fails too, report the first error.
     if let Err(error) = apt(&["download", package]) {
         apt(&["update"]).and_then(|_| apt(&["download", package])).map_err(|_| error)?;
     }

@@ -1,8 +1,8 @@
-//! UDP relay on loopback that injects delay and partitions between members.
+//! UDP relay on loopback that injects delay and network partitions between control-plane members.
 //!
-//! Each member advertises a relay port instead of its own. A member sends from its listening
-//! socket, so the source address identifies it. Only member and agent traffic is relayed; API
-//! clients connect directly.
+//! Each member advertises a port of the relay as its address, so other members and agents reach it
+//! through the relay. A member sends and listens on the same socket. The relay can therefore tell
+//! from a packet's source address which member sent it. API clients bypass the relay.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -33,7 +33,8 @@ struct Relay {
 struct RelayFaults {
     /// One-way delay added to each packet.
     delay: Duration,
-    /// Listen address of the partitioned member.
+    /// Address of a control-plane member whose packets the relay drops, to simulate a network
+    /// partition.
     isolated: Option<SocketAddr>,
 }
 
@@ -46,11 +47,12 @@ struct DelayedPacket {
 
 /// Maximum UDP datagram size.
 const DATAGRAM_MAX: usize = 64 << 10;
-/// Socket read timeout, after which a relay thread checks for shutdown.
+/// How often an idle thread of the UDP relay checks whether it should exit.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Switch {
-    /// Opens a relay port that forwards to the address `member`. Returns the relay port's address.
+    /// Opens a UDP port that forwards packets to the control-plane member listening at `member`.
+    /// Returns the address of the new port.
     pub(crate) fn connect(&self, member: SocketAddr) -> Result<SocketAddr> {
         let address = free_address()?;
         let port = open(address)?;
@@ -83,7 +85,8 @@ impl Relay {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Relays packets from `port` to `member`, and responses back to their senders.
+    /// Forwards each packet that arrives on `port` to the address `member`. Forwards each reply
+    /// back to the original sender.
     fn serve(
         self: Arc<Self>,
         port: &Arc<UdpSocket>,

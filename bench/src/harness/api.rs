@@ -33,7 +33,7 @@ pub(crate) struct Api {
     members: Vec<String>,
 }
 
-/// Credentials from the CLI context file that `init` writes.
+/// API credentials, read from the CLI configuration file that `novacron-controlplane init` writes.
 #[derive(Deserialize)]
 struct ContextFile {
     token: String,
@@ -100,8 +100,8 @@ impl Api {
         Ok(self.http.post::<VmAccepted>(&url, &request)?.operation.meta.id)
     }
 
-    /// Performs a minimal write by cordoning or uncordoning `host`, and waits for the
-    /// acknowledgement.
+    /// Sends a small Raft write through control-plane member `at`, and waits for the response. The
+    /// write cordons `host` if `number` is even, and uncordons it otherwise.
     pub(crate) fn write(&self, at: usize, host: &str, number: u64) -> Result<()> {
         let url = format!("{}/hosts/{host}", self.members[at]);
         let response: Result<HostView> = match number.is_multiple_of(2) {

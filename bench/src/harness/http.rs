@@ -17,7 +17,7 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Creates a client without TLS or authentication, for baseline systems.
+    /// Creates an HTTP client without TLS or authentication, for third-party programs such as etcd.
     pub(crate) fn plain() -> Self {
         Self { agent: settings().build().new_agent(), authorization: None }
     }

@@ -63,8 +63,10 @@ impl OpenLoop {
     }
 }
 
-/// Number of load generator threads, and thus the maximum requests in flight. At 50 requests per
-/// second this covers a 0.6 s stall; any wait for a free thread counts as latency.
+/// Number of load generator threads. Each thread has at most one request in flight.
+///
+/// At 50 requests per second, all threads are busy once the server has stalled for 0.6 s. Further
+/// requests wait for a free thread, and that wait counts towards their latency.
 const WORKERS: usize = 32;
 
 #[cfg(test)]
@@ -82,8 +84,8 @@ mod tests {
         let latency = |exchange: &TimedRequest<()>| exchange.answered - exchange.due;
         let slowest = exchanges.iter().map(latency).max().unwrap();
         assert_eq!(exchanges.len(), 4 * WORKERS);
-        // Each worker sends four requests, so its last one waits behind three slow responses. That
-        // wait must count as latency.
+        // Each worker thread sends four requests in sequence. The fourth request cannot start until
+        // three slow responses have arrived. Its measured latency must include that wait.
         assert!(slowest >= 3 * stall, "{slowest:?}");
     }
 

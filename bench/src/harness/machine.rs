@@ -42,10 +42,10 @@ pub(crate) fn sync_latency(dir: &Path) -> Result<Samples> {
     samples.context("measure fdatasync")
 }
 
-/// Returns a new loopback address that is free for both UDP and TCP.
+/// Returns a new loopback address whose port is free for both UDP and TCP.
 ///
-/// Ports lie below the ephemeral range, so no outgoing connection takes the port of a killed
-/// member.
+/// The port is below the kernel's ephemeral range, so the kernel never assigns it to an outgoing
+/// connection. A killed server can therefore bind the same port when it restarts.
 pub(crate) fn free_address() -> Result<SocketAddr> {
     static NEXT: AtomicU16 = AtomicU16::new(PORT_FIRST);
     loop {

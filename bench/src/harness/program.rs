@@ -16,15 +16,18 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts `argv` with its output in `log`. The calling thread must outlive the process, because
-    /// the parent-death signal kills it when that thread exits.
+    /// Starts the command `argv` as a child process and writes its output to the file `log`.
+    ///
+    /// The kernel kills the child when the calling thread exits (`PR_SET_PDEATHSIG`). Call this
+    /// function from a thread that outlives the child.
     pub(crate) fn start(
         name: &str,
         argv: &[String],
         variables: &[(String, String)],
         log: &Path,
     ) -> Result<Self> {
-        // `setpriv` execs the program, so the PID stays the same.
+        // The `setpriv` wrapper replaces itself with the program, so the child's PID is the
+        // program's PID.
         let mut all = ["setpriv", "--pdeathsig", "KILL", "--"].map(str::to_owned).to_vec();
         all.extend_from_slice(argv);
         let mut daemon = Daemon::new(name, all, log);

@@ -48,8 +48,9 @@ pub(crate) struct Section<'a> {
 }
 
 impl Report {
-    /// Starts a report section for the results of `system`. `case` is a JSON object of benchmark
-    /// parameters whose `name` labels the table rows.
+    /// Starts a report section for the results of `system`, such as NovaCron or etcd. `case` is a
+    /// JSON object with the benchmark parameters. Its `name` field labels the rows of the results
+    /// table.
     pub(crate) fn section(&mut self, system: &str, case: Value) -> Section<'_> {
         let case = match case {
             Value::Object(case) => case,

@@ -1,7 +1,9 @@
-//! Scratch directory and child process registry of a benchmark run.
+//! Tracks the temporary files and child processes of a benchmark run.
 //!
-//! Both are cleaned up on drop, signal or panic. After SIGKILL the kernel kills the children and
-//! the next run removes the files. A lock prevents concurrent runs, which would disturb each other.
+//! The files are removed and the children are killed when the run ends, panics or receives a
+//! signal. If the benchmark itself gets SIGKILL, the kernel kills the children, and the next run
+//! removes the files. A lock file prevents concurrent runs, which would distort each other's
+//! results.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,8 +28,8 @@ pub(crate) struct Workspace {
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// Blocks callers of `halt_if_interrupted` after a signal. The signal handler locks this mutex
-/// before cleaning up and never unlocks it.
+/// Locked forever by the signal handler when the benchmark is interrupted. `halt_if_interrupted`
+/// takes the same lock, so its callers block from then on.
 static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {
@@ -68,8 +70,10 @@ impl Drop for Workspace {
     }
 }
 
-/// Blocks forever after an interrupt, so that failures caused by cleanup are not recorded and no
-/// new work starts.
+/// Blocks forever if the benchmark was interrupted by a signal, and returns immediately otherwise.
+///
+/// The signal handler kills all child processes. Blocking keeps the caller from recording the
+/// resulting errors or starting new work.
 pub(crate) fn halt_if_interrupted() {
     drop(INTERRUPTED.lock());
 }

@@ -24,7 +24,8 @@ pub(crate) struct Corpus {
     pub(crate) content: Bytes,
 }
 
-/// Total size of the host files copied into guest memory and the disk image.
+/// Total size of the sample files that fill the test guest's memory and the test disk image. The
+/// files are copied from this machine.
 const FILES_BYTES: u64 = 120 << 20;
 /// Number of telemetry batches in the test data, equal to three hours of one agent's output.
 const SAMPLED: usize = 1_080;
@@ -52,14 +53,14 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let corpora = vec![
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
-        // This benchmark input models accumulated telemetry that is sent all at once. Regular
-        // telemetry updates use a different encoder, which the `samples` module measures.
+        // This input models a backlog of telemetry that is compressed and sent in one transfer. The
+        // `samples` module benchmarks the encoding of periodic telemetry updates.
         Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
-        // The next three inputs transfer so quickly that adaptive compression has no time to adapt.
-        // "idle telemetry" is sampled from this machine's processes. Most are kernel threads, so
-        // most values are zero.
+        // The next three inputs test short transfers, which end before adaptive compression can
+        // find the best codec. "idle telemetry" is mostly zeros, because most of the sampled
+        // processes are idle kernel threads.
         Corpus { name: "idle telemetry", content: of_full_host(&of_processes)? },
         Corpus { name: "short telemetry", content: encode(&of_processes)? },
         Corpus { name: "short xml", content: xml()? },
@@ -105,7 +106,8 @@ fn copy_files(tree: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Dumps the memory of a test guest that has `tree` in its page cache.
+/// Boots a test guest with the files of the directory `tree` loaded into RAM, and returns a dump of
+/// the guest's memory.
 fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     let initrd = dir.join("initrd");
     fs::copy(&guest.initrd, &initrd)?;
@@ -130,7 +132,7 @@ fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<SampleBatch>> {
     samples::of_processes(|| pids.to_vec(), SAMPLED, SAMPLED_EVERY)
 }
 
-/// Builds a qcow2 image with an ext4 file system that contains `tree`.
+/// Builds a qcow2 image whose ext4 file system holds a copy of the directory `tree`.
 fn disk_image(dir: &Path, tree: &Path) -> Result<Bytes> {
     let file = |name: &str| -> PathBuf { dir.join(name) };
     let (raw, qcow2) = (file("disk.raw"), file("disk.qcow2"));

@@ -1,5 +1,7 @@
-//! Non-adaptive compression to compare against: one fixed codec, used either in NovaCron's block
-//! format (HDE) or as a single zstd stream.
+//! Compression with a single fixed codec, as a baseline for NovaCron's adaptive compression.
+//!
+//! The data is compressed either block by block, as NovaCron does, or as one continuous zstd
+//! stream.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;

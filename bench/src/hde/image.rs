@@ -1,4 +1,5 @@
-//! Measures delta transfer of a modified image, and the overhead on incompressible data.
+//! Two compression benchmarks. One sends only the changed parts of a disk image (delta transfer).
+//! The other measures the overhead of trying to compress random data.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

@@ -1,8 +1,11 @@
-//! Simulates a compress, send and decompress pipeline in virtual time.
+//! Simulates a transfer in three stages: compression, transmission and decompression.
 //!
-//! Each block is really compressed and decompressed, timed by the thread's CPU clock. The link is
-//! modelled as a rate and a queue, and the stages overlap as if each had its own CPU. Slow links
-//! therefore take no wall-clock time, and machine load matters only through CPU caches.
+//! Compression and decompression really run, and their CPU time is measured for each block. The
+//! network link is simulated as a queue that drains at a fixed rate. The total time is computed as
+//! if the three stages ran in parallel.
+//!
+//! Simulating a slow link therefore needs no waiting, and other load on the machine has little
+//! effect on the result.
 
 use std::time::Duration;
 
@@ -90,7 +93,8 @@ fn drain(receiver: &mut StreamDecoder) -> Result<usize> {
     while let Some(piece) = receiver.poll()? {
         len += match &piece {
             DecodedPiece::Bytes(bytes) => bytes.len(),
-            // These pieces carry no data, only an instruction to produce `len` bytes.
+            // `Fill` stands for one byte repeated `len` times. `Copy` stands for `len` bytes that
+            // the receiver already has. Both count as `len` bytes of decompressed output.
             DecodedPiece::Fill { len, .. } | DecodedPiece::Copy { len, .. } => *len,
         };
     }
@@ -106,7 +110,7 @@ struct Pipeline {
     /// Compressed bytes queued for transmission at time `now`.
     queue: f64,
     decompressed_at: f64,
-    /// Time at which the link finishes sending its queue.
+    /// Simulated time at which the network link will have sent all queued bytes.
     link_free: f64,
     wire_bytes: u64,
     cpu_seconds: f64,
@@ -145,7 +149,8 @@ impl Pipeline {
         self.advance((1500.0 / self.bytes_per_s).max(2e-5));
     }
 
-    /// Advances time by `seconds` and drains the queue at the link rate.
+    /// Advances the simulated clock by `seconds`. The send queue shrinks by the bytes that the link
+    /// transmits in that time.
     fn advance(&mut self, seconds: f64) {
         self.queue = (self.queue - self.bytes_per_s * seconds).max(0.0);
         self.now += seconds;

@@ -24,7 +24,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 const MEMORY_MIB: usize = 384;
 
 impl Qemu {
-    /// Boots `guest` with `words` appended to its kernel command line. Creates `dir` for its files.
+    /// Boots `guest` in QEMU. `words` holds extra kernel command-line arguments. Creates the
+    /// directory `dir` for the guest's disk, serial log and monitor socket.
     pub(super) fn boot(guest: &Guest, words: &str, dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir)?;
         let [serial, disk, monitor] = ["serial", "disk", "monitor"].map(|name| dir.join(name));

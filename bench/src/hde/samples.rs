@@ -1,6 +1,7 @@
-//! Generates realistic telemetry batches and compares their encodings.
+//! Generates realistic VM telemetry and compares ways to encode it.
 //!
-//! Host processes stand in for VMs: counters come from `/proc` and rates from the agent's code.
+//! Each process on this machine is treated as a VM. Its CPU and I/O counters are read from `/proc`,
+//! and converted to rates by the same code that the NovaCron agent uses.
 
 use std::fs;
 use std::thread;
@@ -34,7 +35,8 @@ pub(crate) fn of_this_machine(count: usize, every: Duration) -> Result<Vec<Sampl
     of_processes(all_processes, count, every)
 }
 
-/// Samples this machine and the processes returned by `pids`, `count` times.
+/// Collects `count` batches of telemetry. Each batch has the resource usage of this machine and of
+/// each process that `pids` returns.
 pub(super) fn of_processes(
     pids: impl Fn() -> Vec<u32>,
     count: usize,
@@ -66,8 +68,9 @@ pub(super) fn of_processes(
     Ok(batches)
 }
 
-/// Expands recorded telemetry `batches` to the maximum number of VMs per host. Each synthetic VM
-/// replays a recorded VM's samples with its own time offset.
+/// Generates telemetry for a host with the maximum number of VMs, from `batches` recorded with
+/// fewer VMs. Each generated VM repeats the samples of one recorded VM, starting at a different
+/// point in the recording.
 pub(super) fn of_full_host(batches: &[SampleBatch]) -> Vec<SampleBatch> {
     let Some(models) = batches.last().map(|last| &last.vms) else { return Vec::new() };
     let mut vms: Vec<_> =
@@ -190,8 +193,8 @@ fn process(pid: u32) -> Option<VmCounters> {
     })
 }
 
-/// Sums the CPU time of all threads. Uses `schedstat` to match libvirt's precision, because `stat`
-/// has 10 ms ticks.
+/// Returns the CPU time of all threads of a process, in nanoseconds as libvirt reports it. Reads
+/// `schedstat`, because `/proc/<pid>/stat` has a resolution of only 10 ms.
 fn cpu_ns(pid: u32) -> u64 {
     let of_thread = |thread: fs::DirEntry| {
         let schedstat = fs::read_to_string(thread.path().join("schedstat")).ok()?;

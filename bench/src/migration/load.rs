@@ -35,8 +35,8 @@ impl GuestWorkload {
         }
     }
 
-    /// Returns how many bytes of its disk the guest changes in `rounds` iterations of its write
-    /// loop. Each iteration changes 1 MiB. The result is capped at the disk size.
+    /// Returns how many bytes of the test guest's disk have changed after `rounds` iterations of
+    /// its workload. Each iteration writes 1 MiB. The result never exceeds the disk size.
     pub(super) fn written_bytes(self, rounds: u64) -> u64 {
         rounds.min(self.disk_mib()) << 20
     }

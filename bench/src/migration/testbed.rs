@@ -74,10 +74,11 @@ pub(super) struct Testbed {
     hosts: Vec<Host>,
     member: Member,
     fleet: Fleet,
-    /// Domain XML of the guest that libvirt migrates natively, with file paths for the second host.
+    /// Domain XML of the comparison guest, which libvirt migrates without NovaCron. File paths in
+    /// the XML refer to the second host.
     domain: String,
-    /// Iteration count of the write loop in the NovaCron guest, read after the most recent
-    /// migration.
+    /// Number of workload iterations that the NovaCron VM had completed just after its latest
+    /// migration. Each iteration writes 1 MiB to disk.
     worked: u64,
     /// Index of the host that currently runs the plain libvirt guest.
     plain_at: usize,
@@ -100,17 +101,20 @@ const LOSS_PERCENT: f64 = 1.0;
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
-/// Transport used to migrate the plain libvirt guest back to the first host between measurements.
+/// Transport for the untimed `virsh migrate` that returns the guest to the first host before the
+/// next measurement.
 const QUICKEST: LibvirtTransport = LibvirtTransport::Bbr;
 const REST: Duration = Duration::from_secs(1);
-/// Delay before a timed migration, so that NovaCron and libvirt start under equal conditions. The
-/// benchmark machine may itself be a VM that returns freed memory to its hypervisor after 2 s.
-/// Returned memory is twenty times slower to reuse. Without the delay, some migrations would
-/// benefit from recently freed memory.
+/// Delay before each timed migration, so that NovaCron and libvirt start under equal conditions.
+///
+/// The benchmark may itself run in a VM that returns freed memory to its hypervisor after 2 s.
+/// Allocating that memory again is then twenty times slower. Without this delay, a migration that
+/// starts within those 2 s would have an unfair advantage.
 const FREE_PAGE_DELAY: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(300);
-/// Seconds between SIGINT and SIGKILL for a timed-out `virsh migrate`. A clean abort first sends
-/// the buffered migration data, which can take minutes with CUBIC.
+/// Seconds that a timed-out `virsh migrate` gets to abort after SIGINT, before it is killed. A
+/// limit is needed because the abort first sends all buffered data, which can take minutes with
+/// CUBIC on a lossy link.
 const GRACE_S: &str = "5";
 
 impl LinkProfile {
@@ -167,7 +171,8 @@ impl LinkProfile {
         [first, network::host_address(2)]
     }
 
-    /// Creates the link and returns the namespaces of the member and both hosts.
+    /// Creates the network link between the two hosts. Also returns the network namespaces of the
+    /// control-plane member, the first host and the second host.
     fn create_network(self) -> Result<(HostLink, [NetNamespace; 3])> {
         if self == Self::Clean {
             let network = Network::create(LAB, 1)?;
@@ -295,7 +300,8 @@ impl Testbed {
         Ok(self.hosts[host].data().join("migration-cache").join(vm))
     }
 
-    /// Migrates the plain libvirt guest to the second host with `virsh`, aborting after `limit`.
+    /// Measures libvirt's native migration (`virsh migrate`) from the first host to the second.
+    /// Aborts the migration if it takes longer than `limit`.
     pub(super) fn send_by_libvirt(
         &mut self,
         peer: LibvirtTransport,
@@ -311,7 +317,8 @@ impl Testbed {
         Ok(sent)
     }
 
-    /// Migrates the plain libvirt guest from its current host to the other one.
+    /// Runs `virsh migrate` to move the comparison guest, which NovaCron does not manage, to the
+    /// other host.
     fn move_plain(&mut self, peer: LibvirtTransport, limit: Duration) -> Result<MigrationResult> {
         let congestion = peer.congestion();
         for host in &self.hosts {
@@ -360,8 +367,8 @@ impl Testbed {
         Ok(MigrationResult { took, downtime: None, bytes, new_bytes: None, is_complete })
     }
 
-    /// Creates the plain libvirt guest's blank disk and domain XML on `host`, and returns the XML
-    /// path.
+    /// Creates a blank disk and a domain XML file on `host`, for the guest that libvirt migrates
+    /// without NovaCron. Returns the path of the XML file.
     fn make_plain(&self, host: &Host) -> Result<PathBuf> {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
@@ -375,13 +382,14 @@ impl Testbed {
         Ok(domain)
     }
 
-    /// Starts the NovaCron VM and the plain libvirt guest on the first host, waits until they have
-    /// filled memory and disk with test data, and pauses them.
+    /// Starts two guests on the first host: one through NovaCron, and one directly through libvirt.
+    /// Waits until both have filled their memory and disk with test data, then pauses them.
     fn start_guests(&self) -> Result<()> {
         self.fleet.cli.run(&["host", "cordon", "h2"])?;
         create(&self.fleet, self.load, &[])?;
         self.fleet.cli.run(&["host", "uncordon", "h2"])?;
-        // Creating the NovaCron VM has already fetched the image to this host.
+        // The guest that `virsh` starts needs the same boot image as the NovaCron VM. The host
+        // downloaded that image when the NovaCron VM was created above.
         let first = &self.hosts[0];
         virsh(&first.space, &["create", &text(&self.make_plain(first)?)])?;
         let console = self.plain_dir(first).join("console.log");
@@ -399,9 +407,11 @@ impl Testbed {
         teardown::down(LAB)
     }
 
-    /// Flushes pending disk I/O, then returns the network bytes that both hosts have sent so far.
-    /// Without the flush, discarding the blocks of recently deleted files could add 0.1 s to the
-    /// next migration.
+    /// Flushes pending disk I/O, then returns the number of bytes that both hosts have sent over
+    /// the network.
+    ///
+    /// Without the flush, the file system might still be freeing deleted files during the next
+    /// migration, which can slow it by 0.1 s.
     fn settle(&self) -> Result<u64> {
         rustix::fs::sync();
         thread::sleep(REST);
@@ -428,7 +438,8 @@ impl Testbed {
         self.dir.join(host.name()).join(plain::NAME)
     }
 
-    /// Returns the plain libvirt guest's domain XML with file paths for `host`.
+    /// Returns the domain XML of the guest that libvirt migrates without NovaCron. File paths in
+    /// the XML refer to `host`.
     fn domain(&self, host: &Host) -> String {
         let dir_of = |host: &Host| text(&self.dir.join(host.name()));
         self.domain.replace(&dir_of(&self.hosts[1]), &dir_of(host))
@@ -439,8 +450,11 @@ impl Testbed {
     }
 }
 
-/// Imports the guest image and prefetches it to the second host. Returns domain XML for the plain
-/// libvirt guest, derived from a NovaCron VM so that both guests are identical.
+/// Imports the guest's boot image, and makes the second host download it by creating a temporary VM
+/// there.
+///
+/// Returns domain XML derived from that VM. The benchmark uses the XML to run an identical guest
+/// without NovaCron.
 fn import(
     fleet: &Fleet,
     second: &Host,
@@ -474,9 +488,10 @@ fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
     Ok(host.vm_dir(&fleet.vm(VM)?.meta.id.to_string()))
 }
 
-/// Reads the guest disk in `dir` into the page cache, then waits for [`FREE_PAGE_DELAY`]. The
-/// kernel may evict a disk from the cache while its guest is paused. Reading it again gives the
-/// NovaCron and libvirt guests equal conditions.
+/// Reads the guest's disk file in `dir` into the page cache, then waits for [`FREE_PAGE_DELAY`].
+///
+/// The kernel may have evicted the file while the guest was paused. For a fair comparison, every
+/// timed migration must start with a cached disk.
 fn warm_page_cache(dir: &Path) -> Result<()> {
     let disk = dir.join(BOOT_DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));

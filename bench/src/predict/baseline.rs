@@ -55,9 +55,11 @@ impl Family {
         best.map_or(Baseline::Last, |(_, baseline)| baseline)
     }
 
-    /// Lists the parameter values to try when tuning a predictor. For Holt-Winters, the list
-    /// includes setting both the trend gain and the seasonal gain to zero. That setting equals
-    /// EWMA, so Holt-Winters never fits the training data worse than EWMA.
+    /// Lists the parameter combinations to try when tuning a bandwidth predictor.
+    ///
+    /// Holt-Winters smoothing with its trend and seasonal terms disabled is an exponential moving
+    /// average (EWMA). The list includes that case, so Holt-Winters fits the training data at least
+    /// as well as EWMA.
     fn grid(self) -> Vec<Baseline> {
         let gains = || (1..=20).map(|step| f64::from(step) / 20.0);
         match self {

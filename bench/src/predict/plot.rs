@@ -1,4 +1,5 @@
-//! Charts of the prediction benchmark: forecasts over time, and each predictor's error.
+//! Draws the charts of the bandwidth prediction benchmark. One shows predicted and measured
+//! bandwidth over time. The other compares the errors of the predictors.
 
 use anyhow::Result;
 use novacron_protocol::Bitrate;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use novacron_protocol::Bitrate;
 use novacron_transport_core::pba::{LimitedBy, Pba, Prediction};
 
-/// Forecast errors of one predictor on the recordings of a bandwidth trace.
+/// The differences between one predictor's bandwidth forecasts and the recorded bandwidth.
 #[derive(Debug)]
 pub(super) struct Score {
     /// Absolute forecast errors in Mbit/s, with one list per bandwidth recording.
@@ -21,8 +21,10 @@ struct Band {
 }
 
 impl Score {
-    /// Scores the predictor `forecast` on the bandwidth recordings `runs`. Element `i` of its
-    /// output must predict sample `i + ahead`.
+    /// Computes a predictor's errors on `runs`, a list of bandwidth recordings.
+    ///
+    /// `forecast` takes one recording and returns a list of predictions. Prediction `i` is compared
+    /// with sample `i + ahead` of the recording.
     pub(super) fn of(
         runs: &[Vec<f64>],
         ahead: usize,

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use novacron_link::trace;
 
-/// Hint on where to download real traces.
+/// Tells the user where to download bandwidth measurements of real networks.
 pub(super) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP downlink measurements (3-Thrpt-Comp/UDP/Downlink) \
  of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23) from the repository \
  Starlink-Project/Satellite-vs-Cellular and run `make bench-predict TRACES=DIR`";

@@ -18,7 +18,8 @@ pub struct ServeArguments {
     pub tuning: Tuning,
 }
 
-/// Options of the benchmark client, which sends bulk data and commands.
+/// Options of the transport benchmark's client. The client sends bulk data to measure throughput,
+/// and small command messages to measure latency.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SendArguments {
     /// Connect to the benchmark server at this address
@@ -51,7 +52,8 @@ pub struct Tuning {
     pub window_bytes: Option<u32>,
 }
 
-/// Number of bulk streams and their active period.
+/// How many parallel streams of bulk data the benchmark client sends, and when it starts and stops
+/// sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bulk {
     pub streams: u8,
@@ -112,7 +114,7 @@ impl std::fmt::Display for Bulk {
     }
 }
 
-/// Latest time accepted in a `FROM-TO` argument: one day, in seconds.
+/// Largest number of seconds allowed in a command-line time range such as `2-12`. Equals one day.
 const SECONDS_MAX: f64 = 86_400.0;
 
 #[cfg(test)]

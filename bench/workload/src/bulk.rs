@@ -15,14 +15,15 @@ pub struct Feed {
 
 /// First header byte of a bulk data stream. The second byte is the client's flow ID.
 pub const BULK: u8 = 0xb1;
-/// First byte of a stream of commands.
+/// First byte of a stream that carries the benchmark's latency probes instead of bulk data.
 pub const COMMANDS: u8 = 0xc0;
 pub const HEADER_BYTES: usize = 2;
 /// Bytes per write: large enough to amortize call overhead, small enough for the CPU cache.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 impl Feed {
-    /// Creates a source of random bulk data that is tagged with the ID `flow` and ends at `until`.
+    /// Creates an iterator that yields random data until the time `until`. The data follows a
+    /// header containing `flow`, which identifies this client to the benchmark server.
     pub fn new(flow: u8, until: Instant) -> Self {
         // Use random data so that transports cannot compress it.
         let mut chunk = vec![0; CHUNK_BYTES];

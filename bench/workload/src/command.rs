@@ -14,12 +14,13 @@ pub const COMMAND_BYTES: usize = 200;
 /// Interval between benchmark command messages, giving 50 per second.
 pub const COMMAND_EVERY: Duration = Duration::from_millis(20);
 
-/// Builds a command with the given send time.
+/// Builds a latency probe: a small message that carries its send time, `sent_us`.
 pub fn command(sent_us: u64) -> Bytes {
     stamped(sent_us, 0)
 }
 
-/// Builds the response to `command`, stamped with the current time.
+/// Builds the server's response to the latency probe `command`. The response carries the probe's
+/// send time and the current time.
 ///
 /// # Errors
 /// If `command` is too short.
@@ -28,8 +29,9 @@ pub fn response(command: &[u8]) -> Result<Bytes> {
     Ok(stamped(sent_us, now_us()))
 }
 
-/// Computes a command's one-way and round-trip latency from the timestamps in its just-received
-/// `response`.
+/// Computes one-way and round-trip latency from the server's `response` to a latency probe. Call
+/// this as soon as the response arrives, because the current time counts as the end of the round
+/// trip.
 ///
 /// # Errors
 /// If the response is too short.

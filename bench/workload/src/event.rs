@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A workload event. Times are in microseconds on [`crate::clock`].
+/// A measurement or status change that a benchmark client or server reports. Timestamps are in
+/// microseconds and come from [`crate::clock`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
@@ -17,7 +18,7 @@ pub enum Event {
     Bytes { at_us: u64, flow: u8, bytes: u64 },
     /// The client received the response to a command message and measured its latency.
     Command { sent_us: u64, one_way_us: u64, round_trip_us: u64 },
-    /// A command was not answered in time.
+    /// The benchmark client timed out waiting for the response to a latency probe.
     Unanswered { sent_us: u64 },
     /// The benchmark client has finished sending.
     Done { at_us: u64 },

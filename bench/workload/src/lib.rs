@@ -1,9 +1,11 @@
-//! Benchmark workload shared by all transports under test.
+//! The traffic that the transport benchmark sends over each transport under test.
 //!
-//! A sender writes saturating bulk streams and 200-byte commands at 50 per second. The server
-//! reports received bytes every 100 ms and timestamps its responses. Both use the same [`clock`]
-//! and print [`Event`]s as JSON lines for the harness. A transport implements [`Carrier`] or the
-//! simpler [`streams::Streams`].
+//! To measure throughput, the client sends bulk data as fast as possible. The server reports the
+//! bytes received every 100 ms. To measure latency, the client sends 50 probes per second, called
+//! commands, of 200 bytes each. The server timestamps each probe and sends it back.
+//!
+//! Client and server use the same [`clock`] and print their measurements as JSON lines (see
+//! [`Event`]). To add a transport, implement [`Carrier`] or the simpler [`streams::Streams`].
 
 pub mod arguments;
 pub mod bulk;

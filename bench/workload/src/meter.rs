@@ -21,7 +21,8 @@ struct Flow {
     was_seen: AtomicBool,
 }
 
-/// Counts the bytes of one bulk stream under the flow ID in the stream's header.
+/// Counts the bytes that the benchmark server receives on one stream. The bytes are added to the
+/// total of the client named in the stream's header.
 #[derive(Debug)]
 pub struct Counter {
     meter: Meter,
@@ -64,8 +65,8 @@ impl Meter {
         }
     }
 
-    /// Returns the bytes received per flow since the previous call, and resets the counters. Flows
-    /// that have gone idle report zero.
+    /// Returns the bytes received from each benchmark client since the previous call, and resets
+    /// the counters. A client that has stopped sending is reported with zero bytes.
     fn events(&self, at_us: u64) -> Vec<Event> {
         let seen =
             self.flows.iter().zip(0..).filter(|(flow, _)| flow.was_seen.load(Ordering::Relaxed));
@@ -76,7 +77,8 @@ impl Meter {
 }
 
 impl Counter {
-    /// Adds received stream data to the flow's byte count, excluding the stream header.
+    /// Adds the length of `bytes` to the total received from this stream's client. The stream's
+    /// header is not counted.
     pub fn take(&mut self, bytes: &[u8]) {
         let missing = HEADER_BYTES - self.header.len();
         let (header, payload) = bytes.split_at(missing.min(bytes.len()));

@@ -26,14 +26,14 @@ pub trait Carrier: Clone + Send + Sync + 'static {
     /// If the stream cannot be opened or written.
     fn bulk(&self, feed: Feed) -> impl Future<Output = Result<()>> + Send;
 
-    /// Opens the command and response channel on this connection.
+    /// Opens a bidirectional channel for the benchmark's latency probes and their responses.
     ///
     /// # Errors
     /// If the channel cannot be opened.
     fn messages(&self) -> impl Future<Output = Result<(Self::Outgoing, Self::Incoming)>> + Send;
 }
 
-/// Sending half of the command channel.
+/// Sends the benchmark client's latency probes to the server.
 pub trait Outgoing: Send + 'static {
     /// Sends a message, waiting if the connection applies backpressure.
     ///
@@ -42,7 +42,7 @@ pub trait Outgoing: Send + 'static {
     fn send(&mut self, message: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Receiving half of the command channel.
+/// Receives the benchmark server's responses to latency probes.
 pub trait Incoming: Send + 'static {
     /// Receives the next message. Cancel-safe.
     ///
@@ -69,8 +69,8 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
         let (outgoing, incoming) = carrier.messages().await?;
         let (due_tx, due_rx) = mpsc::unbounded_channel();
         let (made_tx, made_rx) = mpsc::unbounded_channel();
-        // Keep `made_tx` first in the array. The task that reads responses must learn of each
-        // command before the command is sent.
+        // Each new latency probe is announced on both channels, in array order. `made_tx` must come
+        // first, so that `emit_responses` knows of the probe before its response can arrive.
         tasks.spawn(make_commands(began, arguments.commands.clone(), [made_tx, due_tx]));
         tasks.spawn(send_commands(outgoing, due_rx));
         tasks.spawn(emit_responses(incoming, made_rx));
@@ -82,7 +82,8 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
     Ok(())
 }
 
-/// Sends bulk data during `span`. Returns when the span ends, even if data is still in flight.
+/// Sends bulk data during the time range `span`, which is relative to `began`. Returns at the end
+/// of that range, even if data is still in flight.
 async fn send_bulk(carrier: impl Carrier, began: Instant, span: Span, feed: Feed) -> Result<()> {
     sleep_until(began + span.from).await;
     timeout_at(began + span.to, carrier.bulk(feed)).await.unwrap_or(Ok(()))
@@ -101,7 +102,8 @@ async fn make_commands(
             sleep_until(due).await;
             let sent_us = now_us();
             for stamps_tx in &stamps_txs {
-                // Ignore a closed channel: the receiving task has failed and reports its own error.
+                // Sending fails only if the task that reads this channel has failed. That task
+                // reports its own error.
                 let _ = stamps_tx.send(sent_us);
             }
             due += COMMAND_EVERY;
@@ -150,5 +152,5 @@ async fn emit_responses(
     Ok(())
 }
 
-/// Time to wait for responses after the last command.
+/// How long the benchmark client waits for outstanding responses after its last latency probe.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,5 @@
-//! Adapts the workload to transports that offer bidirectional byte streams.
+//! Runs the benchmark's traffic over any transport that offers bidirectional byte streams, such as
+//! QUIC.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -29,7 +30,7 @@ pub trait Writer: Send + 'static {
     fn write(&mut self, bytes: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// The receiving half of a stream.
+/// The receiving half of a bidirectional byte stream.
 pub trait Reader: Send + 'static {
     /// Reads the next chunk, or `None` at the end of the stream. Cancel-safe.
     ///
@@ -38,7 +39,8 @@ pub trait Reader: Send + 'static {
     fn read(&mut self) -> impl Future<Output = Result<Option<Bytes>>> + Send;
 }
 
-/// Adapts [`Streams`] to the [`Carrier`] trait.
+/// Wraps a connection that offers byte streams ([`Streams`]) in the interface that the benchmark
+/// client uses ([`Carrier`]).
 #[derive(Debug, Clone)]
 pub struct OverStreams<S>(pub S);
 

@@ -1,8 +1,9 @@
-//! Follows the server-sent event (SSE) stream across reconnects and member failover.
+//! Streams cluster events from the API as server-sent events (SSE), and reconnects if the
+//! connection breaks.
 //!
-//! One Raft log entry can produce several events, and only the last carries an SSE `id`. The stream
-//! therefore resumes after the last fully received log entry. Events of a partly received entry are
-//! sent again and deduplicated here, so each event is delivered exactly once.
+//! One Raft log entry can produce several events, but a stream can resume only at the start of a
+//! log entry. After a reconnect, the server may therefore repeat some events. This module drops the
+//! duplicates, so the caller sees each event exactly once.
 
 use std::io::{BufRead, BufReader, Read};
 use std::thread;
@@ -36,7 +37,7 @@ impl EventCursor {
         Self { after: index, last: (index, u32::MAX) }
     }
 
-    /// Advances past `event`. Returns false if it is a duplicate.
+    /// Records that `event` was received. Returns false if the event had been received before.
     fn advance(&mut self, event: &EventView) -> bool {
         let key = (event.index, event.ordinal);
         let is_new = key > self.last;

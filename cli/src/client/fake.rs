@@ -21,7 +21,8 @@ pub(crate) struct FakeAuthority {
     pem: String,
 }
 
-/// A member with scripted responses. Runs until the test process exits.
+/// A fake API server that returns the responses chosen by a test. Runs until the test process
+/// exits.
 #[derive(Debug)]
 pub(crate) struct FakeMember {
     pub(crate) endpoint: Endpoint,
@@ -37,7 +38,7 @@ pub(crate) struct RecordedRequest {
     pub(crate) body: Vec<u8>,
 }
 
-/// Scripted reaction to a request.
+/// How the fake API server responds to one request.
 #[derive(Debug, Clone)]
 pub(crate) enum FakeResponse {
     Complete {

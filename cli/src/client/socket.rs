@@ -26,7 +26,7 @@ pub(crate) struct ConsoleSocket {
     socket: WebSocket<StreamOwned<ClientConnection, TcpStream>>,
 }
 
-/// A message received from the member.
+/// A message received on the WebSocket of a VM console.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SocketMessage {
     Bytes(Vec<u8>),

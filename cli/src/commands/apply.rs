@@ -1,7 +1,9 @@
-//! `novacron apply` and `novacron diff`: make resources of any kind match their manifests.
+//! `novacron apply` changes resources to match their manifest files. `novacron diff` previews those
+//! changes.
 //!
-//! Resources are applied one at a time, in the dependency order of their kinds, and pruned
-//! afterwards in reverse order. The first error stops the run; repeating it is safe.
+//! Resources are created or updated one at a time, with dependencies first: for example, images
+//! before VMs. `--prune` then deletes resources that have no manifest, in the reverse order. The
+//! command stops at the first error and is safe to run again.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -132,8 +134,8 @@ impl Applier<'_> {
         if kind.name == "vm" {
             vm::complete_spec(self.client, &mut manifest.spec)?;
         } else if kind.name == "image" && manifest.spec.is_empty() {
-            // A manifest may omit an image's spec. The spec contains only the image's ID, so look
-            // up that ID by name.
+            // The user may omit the spec of an image, because its only field is the image's ID.
+            // Fill in the ID of the existing image with this name.
             let name = manifest.name.as_str();
             let image = resolve::find_in::<AnyResource>(self.client, "image", "images", name)?;
             manifest.spec.insert("manifest".to_owned(), image.view.id().into());

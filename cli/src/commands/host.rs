@@ -46,7 +46,8 @@ pub(crate) enum HostCommand {
     ConfirmDown {
         /// Name or ID of the host
         host: String,
-        /// Also recreate non-HA VMs on other hosts from their images, losing their disks
+        /// Also fail over VMs that do not have high availability enabled; they are recreated from
+        /// their boot images and lose their disk contents
         #[arg(long)]
         all: bool,
     },

@@ -162,8 +162,8 @@ fn existing(
     }
 }
 
-/// How long an image upload retries one member before switching to the next. Short, because
-/// uploading again is usually faster than waiting out an outage.
+/// How long an image upload keeps retrying an unavailable control-plane member. The timeout is
+/// short, because restarting the upload on another member is usually faster than waiting.
 const MEMBER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Uploads the image data to one member and creates the image there. If that member fails, the
@@ -197,7 +197,8 @@ fn send(
     Err(last.expect("a context has at least one endpoint").into())
 }
 
-/// Time allowed for the member to decompress and hash the image, assuming a slow disk (20 MB/s).
+/// Returns how long the server may take to verify an uploaded image of this size. Assumes that the
+/// server reads from a slow disk (20 MB/s).
 fn verification_timeout(size: ByteCount) -> Duration {
     Duration::from_secs(size.0 / 20_000_000)
 }

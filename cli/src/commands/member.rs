@@ -129,8 +129,8 @@ fn has_left(client: &Client, member: &MemberView) -> CliResult<bool> {
     while started.elapsed() < REMOVAL_TIMEOUT {
         match client.get::<MemberView>(&format!("/members/{}", member.meta.id)) {
             Err(error) if error.is(ProblemCode::NotFound) => return Ok(true),
-            // Keep polling after a connection error, because this client may have been connected to
-            // the member being removed.
+            // The CLI may have been connected to the control-plane member that is being removed. A
+            // connection error is therefore expected, so keep polling.
             Ok(_) | Err(ClientError::Unreachable { .. }) => std::thread::sleep(POLL_INTERVAL),
             Err(error) => return Err(error.into()),
         }

@@ -1,7 +1,7 @@
-//! Verbs shared by all resource kinds, including `novacron get` and `novacron delete`.
+//! CLI commands that work on any kind of resource, such as `novacron get` and `novacron delete`.
 //!
-//! Kinds are discovered from the API, so those two commands also work for kinds that have no
-//! subcommand of their own.
+//! The CLI asks the API which resource kinds exist. These commands therefore also work for kinds
+//! that have no dedicated subcommand.
 
 use novacron_protocol::Labels;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};

@@ -23,8 +23,8 @@ struct ProgressLine {
 }
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
-/// Minimum time between progress lines for the same step of a command, such as uploading, when
-/// stderr is not a terminal.
+/// If stderr is not a terminal, progress is printed as plain lines. This is the minimum time
+/// between two lines about the same activity, such as an upload.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Progress {

@@ -121,7 +121,7 @@ impl Cell {
 }
 
 impl Tone {
-    /// Wraps `text` in this tone's ANSI escape codes if colours are enabled.
+    /// Colours `text` with ANSI escape codes, if colours are enabled.
     pub(crate) fn paint(self, text: &str, colour: Colour) -> String {
         let code = match (colour, self) {
             (Colour::Never, _) | (_, Self::Plain) => return text.to_owned(),

@@ -58,7 +58,8 @@ pub enum ArchiveEntry {
     About,
     /// The cluster CA: certificate and key.
     Authority,
-    /// Checksummed snapshot of the cluster state at the backup's `first_index`.
+    /// The Raft snapshot of the cluster state, with a checksum. The `first_index` field of the
+    /// backup's metadata gives the snapshot's log index.
     State,
     /// The Raft log entries that follow the backup's snapshot, with a checksum.
     Log,
@@ -232,8 +233,9 @@ fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, Bac
     if block == [0; BLOCK_BYTES] {
         return Ok(None);
     }
-    // Give `tar::Archive` only this header block, so that it does not borrow `input`. We must read
-    // `input` to EOF ourselves, because decryption detects truncation only there.
+    // Use the `tar` crate to parse only this header, and keep control of `input`. The crate would
+    // stop reading at tar's end marker. A truncated backup is detected only if the encrypted file
+    // is read to its end.
     let malformed = |_| BackupError::Malformed("invalid tar header".to_owned());
     let mut archive = tar::Archive::new(&block[..]);
     let entry = archive.entries()?.raw(true).next().transpose().map_err(malformed)?;

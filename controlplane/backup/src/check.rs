@@ -7,7 +7,8 @@ use novacron_protocol::encoding::record;
 
 use crate::{Archive, ArchiveEntry, BackupError, BackupManifest};
 
-/// Log2 of the largest zstd window that members accept for a blob.
+/// Log2 of the largest zstd window allowed when decompressing image data. The control plane
+/// enforces the same limit.
 const WINDOW_LOG_MAX: u32 = 23;
 
 /// Reads and verifies a whole archive, calling `on_entry` before each entry.
@@ -24,9 +25,9 @@ pub fn check(
         if let ArchiveEntry::Blob(digest) = part {
             check_blob(&mut archive, digest)?;
         } else if matches!(part, ArchiveEntry::State | ArchiveEntry::Log) {
-            // Reject backups in a pre-release format, which is recognized by the first byte of the
-            // `state` or `log` file. Check both files, because `state` is empty until the first
-            // Raft snapshot.
+            // Reject backups written by pre-release versions of NovaCron. The first byte of the
+            // Raft snapshot or the Raft log identifies that old format. Check both, because a young
+            // cluster has no snapshot yet.
             let mut magic = Vec::new();
             archive.by_ref().take(1).read_to_end(&mut magic)?;
             if record::is_pre_release(&magic) {

@@ -19,7 +19,8 @@ pub(crate) struct DecryptingReader<R> {
 }
 
 impl<R: Read> DecryptingReader<R> {
-    /// Reads the age header and unwraps the file key.
+    /// Reads the header of a file encrypted with `age`, and uses `key` to prepare decryption of the
+    /// content.
     pub(crate) fn new(input: R, key: &BackupKey) -> Result<Self, BackupError> {
         let at_eof = Rc::default();
         let identities = key.identities.iter().map(|identity| &**identity as _);
@@ -35,8 +36,8 @@ impl<R: Read> Read for DecryptingReader<R> {
         let at = self.offset;
         let len = self.stream.read(out).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData if !self.at_eof.get() => BackupError::Damaged { at },
-            // The `age` crate reports the same error for a truncated chunk and a modified chunk.
-            // Assume truncation if the input has reached EOF.
+            // The `age` encryption library returns the same error for a truncated file and a
+            // corrupted file. Report truncation if the error occurred at the end of the file.
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
                 BackupError::Truncated { at }
             }

@@ -51,8 +51,8 @@ pub enum KeyError {
 /// Whether a key will encrypt or decrypt a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyPurpose {
-    /// Encrypts a new backup. A passphrase must meet the minimum length, and the prompt asks for it
-    /// twice.
+    /// The key will encrypt a new backup. If the key is a passphrase, it must have the minimum
+    /// length, and an interactive user must type it twice.
     Encrypt,
     Decrypt,
 }
@@ -60,7 +60,8 @@ pub enum KeyPurpose {
 /// Log2 of the scrypt cost for passphrases. This is age's default, which takes 256 MiB and about a
 /// second per guess.
 const WORK_PASSPHRASE: u8 = 18;
-/// Random keys need no stretching, so key files use a low scrypt cost.
+/// Log2 of the scrypt cost for secrets read from a key file. The cost can be low, because a random
+/// secret is too hard to guess anyway.
 const WORK_FILE: u8 = 10;
 /// Log2 of the highest scrypt cost accepted when decrypting (1 GiB of memory). The backup's header
 /// sets the cost, so a hostile file could otherwise exhaust memory.
@@ -69,10 +70,12 @@ const PASSPHRASE_CHARS_MIN: usize = 12;
 const KEY_FILE_BYTES_MIN: usize = 32;
 
 impl BackupKey {
-    /// Reads the key from `file` if given, else from the environment, else from the terminal.
+    /// Reads the backup encryption key from `file`. Without a file, uses the passphrase in
+    /// `NOVACRON_BACKUP_PASSPHRASE`, or else prompts for one.
     ///
     /// # Errors
-    /// If the source is unreadable, or the key is invalid, too short or unfit for `purpose`.
+    /// If the key is unreadable, invalid or too short, or if decryption is requested with only a
+    /// public key.
     pub fn obtain(file: Option<&Path>, purpose: KeyPurpose) -> Result<Self, KeyError> {
         if let Some(path) = file {
             let content = std::fs::read_to_string(path).map_err(|source| match source.kind() {
@@ -120,7 +123,8 @@ impl BackupKey {
             let recipients = file.to_recipients().map_err(invalid)?;
             return Ok(Self { recipients, identities: file.into_identities().map_err(invalid)? });
         }
-        // A public key must never be used as a passphrase, even if it is malformed or unsupported.
+        // Detect any text that resembles a public key, even a malformed or unsupported one.
+        // Otherwise the code below would use that text as a passphrase, although it is not secret.
         let is_public = |word: &str| ["age1", "ssh-"].iter().any(|start| word.starts_with(start));
         if content.split_whitespace().any(is_public) {
             let lines = content.lines().map(str::trim);
@@ -142,8 +146,9 @@ impl BackupKey {
         let mut recipient = age::scrypt::Recipient::new(secret.into());
         recipient.set_work_factor(work);
         let mut identity = age::scrypt::Identity::new(secret.into());
-        // Set a fixed limit on the scrypt cost. age derives its default limit from measured CPU
-        // speed, so a busy machine could reject a valid backup.
+        // Set a fixed limit on the scrypt cost accepted during decryption. By default, the `age`
+        // library derives the limit from the measured CPU speed. A busy machine could then reject a
+        // valid backup.
         identity.set_max_work_factor(WORK_MAX);
         Self { recipients: vec![Box::new(recipient)], identities: vec![Box::new(identity)] }
     }

@@ -6,11 +6,11 @@ use std::path::Path;
 /// Length of the random part of an `AtomicFile`'s temporary name.
 const RANDOM_CHARS: usize = 6;
 
-/// Deletes the temporary files `<target>.<random>.partial` in `directory` for which
-/// `is_target(target)` is true.
+/// Deletes temporary files that interrupted backups left in `directory`. These files are named
+/// `<target>.<random>.partial`. A file is deleted only if `is_target` accepts its `<target>` part.
 ///
-/// Errors are ignored, because a leftover file must not prevent a backup. If another backup is
-/// still writing a deleted file, that backup fails at its final rename.
+/// Errors are ignored, so that a failed cleanup does not prevent a new backup. If a concurrent
+/// backup is still writing one of the files, that backup will fail.
 pub fn remove_partial_files(directory: &Path, is_target: impl Fn(&str) -> bool) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -249,7 +249,8 @@ fn age_and_tar_programs_open_backup_for_each_public_key() {
 fn age_program_opens_backup_with_passphrase() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("backup"), encrypt(&small_archive(), &key("secret"))).unwrap();
-    // `age` reads passphrases only from a terminal, which `script` provides.
+    // The `age` program reads passphrases only from a terminal. Run it under script(1), which
+    // creates a pseudo-terminal.
     shell(dir.path(), "echo secret | script -qec 'age -d -o plain backup' /dev/null");
     let compressed = std::fs::read(dir.path().join("plain")).unwrap();
     assert_eq!(zstd::decode_all(&compressed[..]).unwrap(), small_archive());

@@ -44,8 +44,9 @@ impl State {
             return response;
         }
         self.clock = self.clock.max(envelope.at);
-        // The cluster's first command sets the initial cluster version. After that, the leader does
-        // not propose commands that need a newer version than the cluster's.
+        // The cluster version determines which commands the Raft log may contain. A new cluster
+        // takes its version from its first command. From then on, the leader proposes only commands
+        // that the cluster version allows.
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }

@@ -1,8 +1,11 @@
 //! The commands in the Raft log.
 //!
-//! Syntax and size limits are checked where a request enters. Rules that depend on the state are
-//! checked in `apply`, where all members decide alike. Commands are encoded as CBOR, so the names
-//! of their variants and fields are part of the log format.
+//! Syntax and size limits are checked before a command is proposed. Rules that depend on the
+//! cluster state are checked when the command is applied, so every Raft member reaches the same
+//! result.
+//!
+//! Commands are encoded as CBOR, including variant and field names. Renaming a variant or field
+//! therefore changes the log format.
 
 mod cluster;
 mod envelope;
@@ -58,9 +61,10 @@ impl Command {
         Self::Delete { id: S::resource_id(id), expected }
     }
 
-    /// Returns the oldest cluster version that can apply this command.
+    /// Returns the version that introduced this command. All control-plane members must support
+    /// that version before the command may enter the Raft log.
     ///
-    /// The `match` has no wildcard arm, so a new command does not compile until it is assigned a
+    /// The `match` deliberately has no wildcard arm, so that every new command must be given a
     /// version.
     pub fn version(&self) -> Version {
         match self {
@@ -89,13 +93,13 @@ macro_rules! impl_from {
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
 impl_from!(Image(ImageCommand), Operation(OperationCommand));
 
-/// Commands on images.
+/// Raft commands that register VM boot images and track where their data is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImageCommand {
     /// Registers an uploaded image. The import completes when a majority of the Raft voters store
     /// the image's data.
     Import(NewImage),
-    /// Records that a member has all blobs of an image.
+    /// Records that a control-plane member stores a complete copy of an image's data.
     AddHolder { image: ImageId, member: MemberId },
 }
 
@@ -107,7 +111,7 @@ pub struct NewImage {
     pub boot: ImageBoot,
     /// Total uncompressed size of the image's blobs.
     pub size: ByteCount,
-    /// The member that received the upload.
+    /// The control-plane member to which the image's data was uploaded.
     pub holder: MemberId,
     pub operation: OperationId,
 }

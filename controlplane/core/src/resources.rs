@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{Manifest, Spec, Store};
 
-/// The list of all resource kinds, passed to the macro `$generate`.
+/// Invokes the macro `$generate` with the list of all resource kinds.
 ///
-/// Each line gives the kind's name, its field in snapshots and its spec type. Append new kinds at
-/// the end, because [`ResourceId`] is encoded by position between members.
+/// Each line has the form `Kind(field_name_in_raft_snapshots: SpecType)`. Add new kinds only at the
+/// end: the wire encoding of [`ResourceId`] identifies a kind by its position in this list.
 macro_rules! registry {
     ($generate:ident) => {
         $generate! {
@@ -87,7 +87,7 @@ macro_rules! define_kinds {
         }
 
         impl AnyManifest {
-            /// The oldest cluster version that understands this manifest.
+            /// Returns the minimum protocol version that the cluster needs to store this resource.
             pub(crate) fn version(&self) -> Version {
                 match self { $(Self::$kind(manifest) => manifest.spec.version(),)* }
             }

@@ -65,17 +65,18 @@ pub enum FilterReason {
     /// The host has not reported its VMs since the control plane was restored.
     #[error("it has not resynced since the cluster was restored")]
     ResyncPending,
-    /// The VM may already be running on a host that has not reported its VMs since the control
-    /// plane was restored.
+    /// The control plane was restored from a backup, and some hosts have not reported their VMs
+    /// since. The VM may already be running on one of them.
     #[error("the VM may already run on a host that has not resynced since the restore")]
     MayRunAlready,
-    /// The host still has an old copy of the VM.
+    /// The VM failed over from this host earlier, and the host has not yet removed its outdated
+    /// copy of the VM.
     #[error("its agent has yet to remove the VM's old copy")]
     Leftover,
     /// The VM must start from its replica, which is on another host.
     #[error("the VM must start from its replica on another host")]
     ReplicaElsewhere,
-    /// The VM must start from a replica, but no complete replica exists.
+    /// The VM must restart from a replica of its disks, but no host has a fully synced replica.
     #[error(
         "the VM's replica is lost; remove `replicate` from its spec to start it with \
          fresh disks"
@@ -95,7 +96,7 @@ pub struct ScorePart {
     pub weight: u32,
 }
 
-/// The host property that one component of a placement score rates.
+/// A criterion by which the scheduler ranks hosts for a VM, such as free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ScoreAspect {
@@ -290,8 +291,8 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
     if rejections.is_empty() { "there is no other host".to_owned() } else { rejections.join(" / ") }
 }
 
-/// Evaluates every host for `vm`. A placed VM's own allocation is ignored, as if it were being
-/// placed again.
+/// Evaluates how well each host suits `vm`. If the VM already has a host, the resources that it
+/// uses there count as free.
 pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     let (may_run_already, siblings) = (state.may_run_already(vm), state.siblings(vm));
     let evaluation = |host: &Host| {
@@ -324,17 +325,18 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     PlacementExplanation { placed_on: vm.status.host, hosts }
 }
 
-/// Returns every reason why `vm` cannot start on `host`. Unlike a migration, a start copies no
-/// disks, so the VM's replica or volumes must already be on that host.
+/// Returns every reason why `vm` cannot start on `host`. If the VM needs an existing disk replica
+/// or existing volumes, they must be on `host`, because starting a VM does not copy them between
+/// hosts.
 fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
     let replicas = &vm.status.replicas;
-    // A replica on this host would become the VM's disks, so subtract its reserved space to avoid
-    // counting it twice.
+    // If this host stores a replica of the VM's disks, the VM will run from that replica. Count the
+    // replica's space as free, or the same disks would be counted twice.
     let without = replicas.on(host.meta.id).map(|replica| used.minus(&replica.usage()));
     let mut reasons = common_reasons(vm, host, without.as_ref().unwrap_or(used));
     if without.is_some() {
-        // The VM will reuse the disk space of its replica on this host, so it needs no free space
-        // in named storage pools.
+        // The VM will run from its disk replica, which is already on this host. A lack of free
+        // space in the host's storage pools therefore does not matter.
         reasons.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
     }
     match replicas.complete() {
@@ -382,9 +384,10 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
         reasons.push(FilterReason::VmLimit);
     }
-    // The host's desired-state message also lists old copies of VMs that failed over. Count a fixed
-    // size for each copy and ignore its spec. `DESIRED_BYTES_MAX` is below the frame size limit,
-    // which leaves room for those specs.
+    // The message that tells the host which VMs to run must fit in one protocol frame. It also has
+    // an entry for each VM that failed over from this host and still needs cleanup. Count only the
+    // fixed overhead of those entries. Their VM specs use the margin between `DESIRED_BYTES_MAX`
+    // and the frame size limit.
     let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
     let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
     if wanted.desired_set_bytes > free {

@@ -211,7 +211,8 @@ impl State {
         self.resources.vms.with_key(&VmKey::ReplicaHost(host))
     }
 
-    /// Sums the usage of all VMs and replicas on `host`. Always equals the host's `allocated`.
+    /// Sums the resources reserved for all VMs and disk replicas on `host`. The result always
+    /// equals the running total in the host's `status.allocated` field.
     pub fn usage_of(&self, host: HostId) -> ResourceUsage {
         let vms = self.vms_on(host).map(Vm::usage);
         let replicas = self.replicas_on(host).filter_map(|vm| vm.status.replicas.on(host));
@@ -314,8 +315,10 @@ impl State {
         self.last_restore.as_ref()
     }
 
-    /// Whether `vm` may be running although it has no recorded host. A restored backup lacks
-    /// placements made after the backup, so this is possible until all hosts have reported their
+    /// Whether `vm` may be running although the cluster state assigns it to no host.
+    ///
+    /// This can happen after the control plane is restored from a backup: the VM may have been
+    /// started after the backup was taken. The uncertainty ends when all hosts have reported their
     /// VMs.
     pub fn may_run_already(&self, vm: &Vm) -> bool {
         self.last_restore.is_some_and(|last_restore| vm.meta.created_at < last_restore.at)
@@ -341,7 +344,7 @@ impl State {
         Some(DesiredSet { generation, disarmed, vms, replicas })
     }
 
-    /// Whether a majority of the voters hold every blob of `image`.
+    /// Whether a majority of the Raft voters store a full copy of `image`.
     pub fn is_image_safe(&self, image: &Image) -> bool {
         let voters = self.members().filter(|member| member.status.role == MemberRole::Voter);
         let (mut all, mut holding) = (0, 0);
@@ -364,12 +367,12 @@ impl State {
         counts
     }
 
-    /// Whether `vm` is assigned to `host` and no migration prevents its failover.
+    /// Whether `vm` is assigned to `host` and has no migration that prevents a failover.
     ///
-    /// A migration prevents failover, because the VM may be running on the other host. The
-    /// exception is a migration whose final cleanup is stuck because the other host is
-    /// disconnected. A connected host finishes the cleanup within seconds, so failover waits for
-    /// it.
+    /// A migrating VM must not fail over, because it may be running on the migration's other host.
+    /// In the last phase, `Cleanup`, the other host only deletes its copy of the VM. That takes
+    /// seconds, so failover normally waits for it. If the other host is disconnected, the cleanup
+    /// cannot finish, and failover is allowed.
     pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
         let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
         vm.status.host == Some(host) && vm.status.migration.as_ref().is_none_or(is_over)
@@ -384,7 +387,7 @@ impl State {
         id.and_then(|id| self.host(id)).map_or("?", |host| host.meta.name.as_str()).to_owned()
     }
 
-    /// Adds `usage` to a host's allocation.
+    /// Adds `usage` to the resources reserved on `host`.
     pub(crate) fn reserve(&mut self, host: HostId, usage: &ResourceUsage) {
         let hosts = &mut self.resources.hosts;
         hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.plus(usage));
@@ -396,7 +399,8 @@ impl State {
         hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.minus(usage));
     }
 
-    /// Records a tentative placement in a clone of the state that is used for planning.
+    /// Assigns a VM to a host and reserves its resources there, so that later scheduling decisions
+    /// take the VM into account. Call this only on a scratch copy of the cluster state.
     pub(crate) fn assume_placed(&mut self, id: VmId, host_id: HostId) {
         let Some(vm) = self.vm(id) else { return };
         let usage = vm.usage();
@@ -409,8 +413,9 @@ impl State {
         self.reserve(host_id, &usage);
     }
 
-    /// Reserves disk space on a host for a planned replica of `vm`. Call this only on a scratch
-    /// copy of the state.
+    /// Reserves space on a host for a replica of the disks of `vm`, so that later scheduling
+    /// decisions take the replica into account. Call this only on a scratch copy of the cluster
+    /// state.
     pub(crate) fn assume_replica(&mut self, vm: &Vm, host_id: HostId) {
         let usage = ResourceUsage { disk: vm.usage().disk, ..ResourceUsage::default() };
         let before = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();

@@ -26,9 +26,11 @@ pub use self::object::{DEFAULT_PROJECT, Manifest, Metadata, Object, Spec, defaul
 pub struct Store<S: Spec> {
     /// Resources by id. Each is in an `Arc`, so that clones of the store share unchanged resources.
     objects: OrdMap<S::Id, Arc<Object<S>>>,
-    /// Index by name. Entries include the id because names are not unique: two projects may use the
-    /// same name, and so may a member and its replacement. Stored ids are always `Some`. `None`
-    /// serves as the lower bound of a range search.
+    /// Index of resources by name, as (name, id) pairs. Names alone are not unique: for example,
+    /// two projects may use the same name.
+    ///
+    /// The id is always `Some` in stored entries. It is an `Option` so that a range search can
+    /// start at `(name, None)`, which sorts before every id.
     names: OrdSet<(Arc<str>, Option<S::Id>)>,
     labels: Index<(String, String), S::Id>,
     keys: Index<S::Key, S::Id>,
@@ -155,7 +157,8 @@ impl<S: Spec> Store<S> {
         }
     }
 
-    /// Inserts or replaces an object, and sets its generation.
+    /// Inserts or replaces a resource. `generation` is the Raft log index of this change, and
+    /// becomes the resource's version.
     pub(crate) fn put(&mut self, generation: LogIndex, mut object: Object<S>) {
         object.meta.generation = generation;
         let new = Arc::new(object);
@@ -163,8 +166,9 @@ impl<S: Spec> Store<S> {
         self.reindex(new.meta.id, old.as_deref(), Some(&new));
     }
 
-    /// Changes an object's spec or status in place, and sets its generation. Returns the result of
-    /// `change`, or `None` if the object does not exist.
+    /// Calls `change` to edit a resource's spec or status in place. `generation` is the Raft log
+    /// index of this edit, and becomes the resource's version. Returns the result of `change`, or
+    /// `None` if the resource does not exist.
     pub(crate) fn modify<T>(
         &mut self,
         id: S::Id,
@@ -226,8 +230,8 @@ impl<S: Spec> Serialize for Store<S> {
 impl<'de, S: Spec> Deserialize<'de> for Store<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut store = Self::default();
-        // Decode into boxes, so that each object's temporary memory is freed as soon as it moves
-        // into the store. This lowers peak memory use.
+        // Use `Vec<Box<_>>` to lower peak memory use. Each box is freed as soon as its object moves
+        // into the store. A plain `Vec` would keep its memory for all objects until the loop ends.
         for object in Vec::<Box<Object<S>>>::deserialize(deserializer)? {
             store.put(object.meta.generation, *object);
         }

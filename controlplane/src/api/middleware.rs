@@ -71,7 +71,8 @@ async fn handle_request(
     let response = match admit(&api, rule, &mut parts, body).await {
         Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
         Err(failure) => {
-            // Free the request headers now, because draining the request body may take a long time.
+            // Free the memory of the request headers now. The next step reads and discards the rest
+            // of the request body, which may take a long time.
             drop(parts);
             failure.into_response()
         }
@@ -150,7 +151,8 @@ pub(crate) async fn method_not_allowed() -> ApiError {
         .hint("the Allow header lists the supported methods")
 }
 
-/// Returns the error attached to a response, or derives one from the status of an axum rejection.
+/// Returns the [`ApiError`] stored in a failed response. Responses that axum generates itself have
+/// none, so for those the error is built from the HTTP status.
 fn error_of(response: &Response) -> ApiError {
     if let Some(failure) = response.extensions().get::<ApiError>() {
         return failure.clone();

@@ -1,7 +1,8 @@
-//! The route table: the single source of the router, the OpenAPI document and the list of kinds.
+//! The table of all API routes. The axum router, the OpenAPI document and the list of resource
+//! kinds are all generated from it.
 //!
-//! Routes are added in groups that share a [`KindPolicy`], so no route can skip authorization
-//! unless its group is explicitly public.
+//! Every route belongs to a group, whose [`KindPolicy`] sets the roles that users need. A route can
+//! skip authorization only if its group is explicitly public.
 
 use axum::Router;
 use axum::handler::Handler;
@@ -36,7 +37,7 @@ pub(crate) struct Route {
     pub(crate) handler: GuardedHandler,
     /// The OpenAPI operation object, without the parts that all routes share.
     pub(crate) operation: Value,
-    /// The named schemas that `operation` refers to.
+    /// The JSON schemas that this route's OpenAPI description refers to, each with its name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
     verb: AccessVerb,
 }

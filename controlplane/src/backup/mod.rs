@@ -1,8 +1,9 @@
-//! Creates control-plane backups: the newest snapshot, the Raft log after it, the cluster CA and
-//! the images, in the archive format of `novacron-backup`.
+//! Creates control-plane backups in the archive format of `novacron-backup`. A backup contains the
+//! newest Raft snapshot, the log entries after that snapshot, the cluster's certificate authority
+//! and the VM images.
 //!
-//! The log and state are captured by reference at one instant and the archive is streamed, so a
-//! backup needs little memory and does not block writes.
+//! A backup takes a point-in-time view of the Raft log and cluster state without copying them, and
+//! streams the archive. It therefore needs little memory and does not block writes.
 
 mod schedule;
 
@@ -34,7 +35,8 @@ pub(crate) const LOG_FORMAT: u16 = 1;
 const CHUNKS_MAX: usize = 4;
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Creates backups from this member's log, CA and blob store.
+/// Creates control-plane backups from this member's Raft log, certificate authority and stored VM
+/// images.
 #[derive(Debug, Clone)]
 pub struct BackupSource {
     pub cluster: ClusterHandle,

@@ -34,8 +34,8 @@ impl BlobStore {
         Ok(needed)
     }
 
-    /// Returns each blob's size on disk and restarts its garbage collection grace period, so that
-    /// the blob is not removed while a backup is running.
+    /// Returns each blob's size on disk, and sets its modification time to now. Garbage collection
+    /// skips recently modified blobs, so it will not remove these blobs during a backup.
     pub(crate) async fn touch_all(
         &self,
         digests: BTreeSet<Digest>,

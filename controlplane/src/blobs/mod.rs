@@ -82,7 +82,8 @@ const UPLOADS_MAX: usize = 8;
 /// Log2 of the largest accepted zstd window (8 MiB), enough for levels up to 19. Without this limit
 /// one upload could allocate 2 GiB.
 const WINDOW_LOG_MAX: u32 = 23;
-/// Maximum decompressed blob size, enough for the largest image's manifest. A chunk is 1 MiB.
+/// Maximum size of a blob after decompression. A blob is either a 1 MiB chunk of a VM image or a
+/// manifest that lists an image's chunks. The limit allows for the manifest of the largest image.
 const CONTENT_BYTES_MAX: u64 = BLOB_BYTES_MAX as u64;
 
 impl BlobStore {
@@ -109,8 +110,11 @@ impl BlobStore {
         self.blocking(move |inner| inner.size(&digest)).await
     }
 
-    /// Returns the digests that are not stored, in order and deduplicated. Stored blobs are
-    /// protected from garbage collection, to give the importer time to create its image.
+    /// Returns those `digests` whose blobs are missing from this store, in input order and without
+    /// duplicates.
+    ///
+    /// Also postpones garbage collection of the blobs that are present. A client that is importing
+    /// an image will not upload them again, so they must survive until the import finishes.
     ///
     /// # Errors
     /// [`BlobError::Disk`] on an I/O error.
@@ -236,7 +240,8 @@ impl BlobDir {
         }
         let reason = match read {
             Ok(_) => "its content does not match its digest".to_owned(),
-            // An I/O error may be transient, so keep the blob.
+            // An I/O error may be transient and does not prove that the blob is corrupt, so do not
+            // delete the blob.
             Err(error) if error.raw_os_error().is_some() => return Err(disk_error(error)),
             Err(error) => error.to_string(),
         };

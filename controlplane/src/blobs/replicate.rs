@@ -48,7 +48,7 @@ enum CopyError {
 /// Number of blobs fetched concurrently from other members. Overlapping the requests for 1 MiB
 /// chunks hides their round-trip latency.
 const PARALLEL: usize = 4;
-/// A fetch fails if no data arrives for this long.
+/// Downloading a blob from another member fails if no data arrives for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between a cluster state change and the check for missing images, so that a burst of
 /// changes causes one check.
@@ -134,8 +134,8 @@ impl ImageReplicator {
         let manifest = self.blobs.manifest(image).await?;
         let digests = manifest.chunks().map(|chunk| chunk.digest).collect();
         self.fetch_all(self.blobs.missing(digests).await?, holders).await?;
-        // Skip full image verification, which already ran when the image was imported. Each copied
-        // blob matched its digest, so this copy is identical.
+        // The copied image needs no further verification. The original was verified when it was
+        // imported, and each downloaded blob matched its digest.
         let member = self.cluster.status().member;
         let command = ImageCommand::AddHolder { image, member }.into();
         let envelope = Envelope::from_actor(self.clock.timestamp(), Actor::Member(member), command);
@@ -148,12 +148,14 @@ impl ImageReplicator {
         Ok(())
     }
 
-    /// Repairs this member's images and removes unreferenced blobs. Returns whether all of these
-    /// images are now complete.
+    /// Repairs the VM images stored on this member, then deletes the blobs that none of them uses.
+    /// Returns whether all those images are now intact.
     ///
-    /// The image list comes from a linearizable read, because a stale list could omit new images.
-    /// An image that is still being copied to this member does not protect its blobs. If they are
-    /// removed, replication fetches them again.
+    /// The list of images comes from a linearizable read. A stale list could omit a new image,
+    /// whose blobs would then be deleted.
+    ///
+    /// The blobs of a partly downloaded image count as unused and may be deleted. That is safe,
+    /// because they will be downloaded again.
     async fn scrub(&self) -> bool {
         let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;

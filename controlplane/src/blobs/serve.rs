@@ -1,5 +1,6 @@
-//! Serves blobs to members and agents, either as stored or as a delta against data that the
-//! requesting peer already has.
+//! Serves blobs (the chunks and manifests of VM images) to control-plane members and host agents. A
+//! blob can be sent unchanged from disk, recompressed, or as a delta against data that the receiver
+//! already has.
 
 use bytes::Bytes;
 use novacron_hde::delta::{BaseSignature, encode_once};
@@ -10,13 +11,15 @@ use novacron_transport::{IncomingCall, Session, SessionError};
 
 use super::{BlobDir, BlobError, BlobStore, StoredBlob};
 
-/// Blobs larger than this many bytes are sent as stored, without recompression or delta encoding.
-/// Image chunks are below the limit, but a manifest can exceed it.
+/// Maximum size of a blob that may be recompressed or delta-encoded for sending. Larger blobs are
+/// sent unchanged from disk. Only a manifest, which lists the chunks of a VM image, can be that
+/// large.
 const RECODE_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
 /// Image chunks are not recompressed for links faster than this (200 Mbit/s). On such links,
 /// recompression costs more time than it saves. Delta encoding is still allowed.
 const RECODE_BYTES_PER_S_MAX: f64 = 25e6;
-/// A re-encoded blob is sent only if it is at least 5 % smaller than the stored one.
+/// Recompression or delta encoding must shrink a blob by at least 5 %. Otherwise the blob is sent
+/// unchanged from disk.
 const SIZE_RATIO_MAX: f64 = 0.95;
 
 /// A blob that was recompressed or delta-encoded for one requesting peer.
@@ -93,8 +96,11 @@ impl BlobStore {
 }
 
 impl BlobDir {
-    /// Recompresses a blob or encodes it as a delta against `signature`. Returns `None` if sending
-    /// the blob as stored would be about as fast, or the blob is too large to re-encode.
+    /// Shrinks a blob for sending, by recompression or delta encoding. `signature` describes the
+    /// data that the receiver already has, which serves as the base of the delta.
+    ///
+    /// Returns `None` if the blob is too large to process, or if sending it unchanged would be
+    /// about as fast.
     pub(super) fn encoded(
         &self,
         digest: Digest,

@@ -67,8 +67,8 @@ impl BlobUpload {
     }
 }
 
-/// Receives, verifies and persists one blob. An aborted upload fails the digest check and is
-/// discarded.
+/// Receives one blob, verifies it against `digest` and saves it to disk. An aborted upload needs no
+/// special handling: the partial data fails verification and is discarded.
 fn store(
     inner: &BlobDir,
     digest: Digest,
@@ -140,7 +140,8 @@ struct TeeReader {
     stored: u64,
     /// Number of bytes that had been written when free disk space was last checked.
     checked_at: Option<u64>,
-    /// A file write error, kept separately so that it is not reported as invalid content.
+    /// The error from writing to `file`, if any. The caller checks this field to tell a local disk
+    /// failure from a corrupt upload, because both make `read` calls on the decompressor fail.
     failed: Option<io::Error>,
 }
 

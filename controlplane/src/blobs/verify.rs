@@ -32,7 +32,8 @@ fn check_file(inner: &BlobDir, file: &ManifestFile) -> Result<(), BlobError> {
     check_disk(inner, file)
 }
 
-/// Verifies a disk's virtual size, which the scheduler and agents rely on.
+/// Checks that a disk image has the virtual size that its manifest declares. The scheduler and the
+/// hosts trust the declared size.
 fn check_disk(inner: &BlobDir, whole: &ManifestFile) -> Result<(), BlobError> {
     let file = &whole.file;
     let expected = match file.role {

@@ -12,7 +12,7 @@ use novacron_daemon::Clock;
 
 use crate::cluster::ClusterHandle;
 
-/// Minimum interval between audit events.
+/// Minimum interval between two audit events about denied requests. Each event costs a Raft write.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Time to wait for an audit event to commit. If the event is lost, the denied request still
 /// appears in this member's log output.

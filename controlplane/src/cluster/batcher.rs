@@ -1,13 +1,14 @@
-//! Batches concurrent requests.
+//! Combines concurrent Raft proposals or reads into batches.
 //!
-//! Waking another thread or calling another member is expensive, so requests share that cost.
-//! Before a task collects a batch, it yields to let other tasks queue their requests. Batches thus
-//! grow with load.
+//! Waking the Raft thread or calling another member is expensive, and a batch pays that cost only
+//! once. The task that builds a batch first yields, so that other tasks can queue their requests.
+//! Batches thus grow with load.
 //!
-//! The clients in a batch tend to send their next requests at almost the same time. Without a
-//! delay, the first of these requests would use a whole Raft round trip alone. Each batch therefore
-//! waits briefly until it is nearly as large as the previous one. A single sequential client never
-//! waits.
+//! Clients whose requests shared a batch get their responses together, so they tend to send their
+//! next requests at almost the same time. Sending the first of these immediately would spend a
+//! whole Raft round trip on one request. Each batch is therefore delayed briefly, until it is
+//! nearly as large as the previous one. A lone client that sends one request at a time is never
+//! delayed.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,11 +22,12 @@ use tokio::time::timeout;
 const BATCH_MAX: usize = 512;
 /// Maximum number of queued requests. Further requests are rejected as busy.
 const WAITING_MAX: usize = 2_048;
-/// A new batch waits until it is three quarters as large as the previous one, or has this many
-/// requests. Waiting for more would barely reduce the cost per request.
+/// Upper limit on the number of requests to wait for before sending a batch. Waiting for more would
+/// barely reduce the cost per request. Below this limit, the batcher waits for three quarters of
+/// the previous batch's size.
 const TARGET_SIZE_MAX: usize = 64;
-/// Maximum time to delay a batch while waiting for more requests. Tokio rounds timers up to whole
-/// milliseconds.
+/// Maximum time to wait for more requests before sending a batch. The actual wait can be longer,
+/// because Tokio rounds timers up to whole milliseconds.
 const LINGER: Duration = Duration::from_micros(500);
 
 /// Processes batches of requests for a [`Batcher`].
@@ -54,20 +56,23 @@ pub(crate) struct Batcher<S: BatchService> {
 pub(crate) enum BatchError {
     /// The queue is full; the request was not processed.
     Busy,
-    /// The service returned no response, or the runtime is shutting down.
+    /// The request got no response, because [`BatchService::serve`] returned none for it or the
+    /// Tokio runtime is shutting down.
     NoResponse,
 }
 
 struct PendingRequests<S: BatchService> {
     /// Queued requests, oldest first.
     waiting: Vec<(S::Request, oneshot::Sender<S::Response>)>,
-    /// Number of request batches in progress, including the batch that is still collecting
-    /// requests.
+    /// Number of unfinished request batches: those being processed, plus the one being filled, if
+    /// any.
     batches: usize,
     is_gathering: bool,
-    /// The next batch starts once this many requests are queued, or after `LINGER`.
+    /// Number of queued requests to wait for before sending the next batch. The wait times out
+    /// after `LINGER`.
     target_size: usize,
-    /// Dropping this sender tells the batching task that `target_size` requests are queued.
+    /// Wakes the task that is waiting to send the next batch. The signal is given by dropping this
+    /// sender, once the queue holds `target_size` requests.
     filled_tx: Option<oneshot::Sender<()>>,
 }
 
@@ -98,8 +103,9 @@ impl<S: BatchService> Batcher<S> {
         response.await.map_err(|_| BatchError::NoResponse)
     }
 
-    /// Applies `change` to the request queue, then starts collecting a batch if requests are
-    /// waiting, no other batch is being collected and the concurrency limit allows.
+    /// Calls `change` on the request queue. If the queue then has requests, spawns a task to
+    /// process them as a batch. No task is spawned while another is still filling its batch, or
+    /// while `S::BATCHES_MAX` batches are in progress.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut PendingRequests<S>) -> T) -> T {
         let mut queue = self.queue();
         let changed = change(&mut queue);
@@ -159,8 +165,8 @@ impl<S: BatchService> PendingRequests<S> {
         Ok(())
     }
 
-    /// Returns a receiver that resolves when the queue reaches the target size, or `None` if it
-    /// already has.
+    /// Returns a future that completes once `target_size` requests are queued. Returns `None` if
+    /// that many are already queued.
     fn wait_for_target(&mut self) -> Option<oneshot::Receiver<()>> {
         (self.waiting.len() < self.target_size).then(|| {
             let (filled_tx, filled) = oneshot::channel();

@@ -35,7 +35,7 @@ pub use crate::raft::{RaftStatus, WriteResult};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one ReadIndex attempt.
 const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay before a retry when the leader has not changed.
+/// Delay before retrying a failed Raft proposal or read. A change of leader ends the delay early.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Total timeout of a leadership transfer. It is retried because Raft aborts an attempt after an
 /// election timeout.
@@ -43,9 +43,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between two reads of the cluster state by a background task.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of batches pending at the Raft driver, counted separately for proposals and
-/// reads. It equals the API's connection limit, so every connection can have its own batch in
-/// progress.
+/// Maximum number of request batches that may be waiting for Raft at once. Proposals and reads each
+/// have this limit. It equals the API server's connection limit, so that every connection can have
+/// its own batch in progress.
 const BATCHES_MAX: usize = 1_024;
 /// The `Retry-After` value for unavailable and busy errors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -60,7 +60,8 @@ pub struct ClusterHandle {
     clock: Clock,
     proposals: Arc<Batcher<ProposalService>>,
     reads: Arc<Batcher<ReadService>>,
-    /// Forwards commands over the most recently used session with the leader.
+    /// Sends commands to the Raft leader while this member is a follower. It is replaced when the
+    /// connection to the leader changes.
     forwarder: Arc<Mutex<Option<Forwarder>>>,
 }
 
@@ -69,7 +70,8 @@ pub struct ClusterHandle {
 pub enum Consistency {
     /// Sees every write acknowledged before the read began (ReadIndex).
     Linearizable,
-    /// Reads the leader's applied state without a quorum check. Fails on followers.
+    /// Reads the Raft leader's state without first confirming its leadership with a quorum. Fails
+    /// if this member is not the leader.
     Leader,
     /// Reads this member's applied state, which may lag.
     Stale,
@@ -260,7 +262,8 @@ impl ClusterHandle {
         self.raft.metrics()
     }
 
-    /// Captures the snapshot and log for a backup. Returns `None` if the driver is overloaded.
+    /// Captures the Raft snapshot and log for a backup. Returns `None` if this member's Raft event
+    /// loop is too busy to accept the request.
     pub async fn copy_log(&self) -> Option<Result<LogCopy, CodecError>> {
         self.raft.copy_log().await
     }
@@ -389,8 +392,9 @@ impl ClusterHandle {
     /// # Errors
     /// [`ClusterError::Unavailable`] on timeout or shutdown.
     pub async fn state_after(&self, written: LogIndex) -> Result<Arc<State>, ClusterError> {
-        // The leader may delay sending the commit index to a follower by a few milliseconds. Issue
-        // a ReadIndex request in parallel to learn the commit index sooner.
+        // A follower can apply the entry only after it learns that the entry is committed. The
+        // leader may delay that notification by a few milliseconds. While waiting, send a ReadIndex
+        // request, which fetches the commit index sooner.
         tokio::select! {
             biased;
             state = state_at(&self.raft, written, Instant::now() + REQUEST_TIMEOUT) => state,

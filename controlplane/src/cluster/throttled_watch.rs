@@ -8,7 +8,8 @@ use novacron_controlplane_core::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Reports infrequent state changes immediately and coalesces frequent ones.
+/// Notifies a task of changes to the cluster state, at a limited rate. A change after a quiet
+/// period is reported immediately. Changes in quick succession are combined into one notification.
 #[derive(Debug)]
 pub struct ThrottledWatch {
     states: watch::Receiver<Arc<State>>,
@@ -39,8 +40,8 @@ impl ThrottledWatch {
         self.next_read = self.read_at + self.pause.max(2 * took);
     }
 
-    /// Waits until the cluster state has changed and the rate limit allows another read. Returns
-    /// `false` if the member is stopping. Cancel-safe.
+    /// Waits until the cluster state has changed and the minimum interval since the last read has
+    /// passed. Returns `false` if this member is shutting down. Cancel-safe.
     pub async fn changed(&mut self) -> bool {
         sleep_until(self.next_read).await;
         self.states.changed().await.is_ok()

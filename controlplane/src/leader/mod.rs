@@ -150,7 +150,8 @@ impl LeaderLoop {
             match Envelope::system(self.clock.timestamp(), command).encode() {
                 Ok(bytes) => Some(timeout(PROPOSAL_TIMEOUT, raft.propose(bytes))),
                 // Encoding should not fail, because controllers limit the size of their commands.
-                // Log instead of panicking, so that data from a host can never crash the leader.
+                // However, a command can contain data that a host reported. Log the error instead
+                // of panicking, so that a host can never crash the leader.
                 Err(error) => {
                     tracing::error!(%error, "cannot encode a controller command");
                     None
@@ -240,9 +241,11 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Returns whether this member is still the leader in the term in which this loop started.
-    /// After a term change, another leader may have granted host leases that this loop does not
-    /// know about.
+    /// Returns whether this member has been the Raft leader without interruption since this event
+    /// loop started.
+    ///
+    /// A changed term means that another member may have been the leader in between. That member
+    /// may have granted leases to hosts, and this loop has no record of them.
     fn is_current(&self, status: RaftStatus) -> bool {
         status.ready && status.term == self.term
     }
@@ -267,16 +270,19 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Asks a quorum to confirm that this member is still the leader, if agent heartbeats are
-    /// waiting for a lease renewal.
+    /// Starts a leadership check if any host is waiting for its lease to be renewed. Before
+    /// renewing a lease, this member needs a Raft quorum to confirm that it is still the leader.
     fn confirm(&mut self) {
         if self.fleet.leases().poll_confirmation() {
             self.confirming.spawn(confirmed(self.leader.raft.clone()));
         }
     }
 
-    /// If a quorum has `confirmed` this member's leadership, renews the leases of the hosts whose
-    /// heartbeats arrived before the confirmation was requested.
+    /// Renews host leases after a leadership check. `confirmed` tells whether a Raft quorum still
+    /// accepts this member as its leader; if not, no lease is renewed.
+    ///
+    /// A host requests a renewal by sending a heartbeat. Only heartbeats that arrived before the
+    /// check started are answered.
     fn grant_leases(&mut self, confirmed: bool) {
         if !confirmed || !self.is_current(*self.leader.raft.status().borrow()) {
             self.fleet.leases().handle_unconfirmed();

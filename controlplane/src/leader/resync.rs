@@ -29,17 +29,19 @@ use crate::clock::Clock;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::peers::PeerSessions;
 
-/// Number of hosts resynced concurrently. Each needs a few Raft entries.
+/// Maximum number of hosts whose VM records are merged into the restored cluster state at the same
+/// time. Each merge writes a few Raft log entries.
 const CONCURRENCY: usize = 16;
-/// Interval between checks for reconnected hosts.
+/// How often the leader looks for hosts that have reconnected since the cluster was restored from a
+/// backup.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a host's response. The request is retried afterwards.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum bytes of VM records in one resync command: half the Raft command size limit, which
-/// leaves space for the command's other fields.
+/// Maximum total size in bytes of the VM records in one Raft command. This is half the size limit
+/// of a command, which leaves room for the command's other fields.
 const BATCH_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
 
-/// Error from resyncing one host.
+/// Error from fetching a host's VM records or merging them into the restored cluster state.
 #[derive(Debug, thiserror::Error)]
 enum ResyncError {
     #[error("the host did not respond")]
@@ -60,7 +62,10 @@ enum ResyncError {
     Rejected(String),
 }
 
-/// Resyncs hosts whenever this member leads a restored cluster. Runs until the member stops.
+/// Brings the cluster state up to date after a restore from a backup. Fetches the VM records from
+/// each host that reconnects and merges them into the state.
+///
+/// Runs until this member stops, but is idle unless the member is the Raft leader.
 pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     let mut states = cluster.watch_throttled();
     while states.current().last_restore().is_none() {
@@ -70,8 +75,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     }
     let resyncer = HostResyncer { cluster, clock, slots: Semaphore::new(CONCURRENCY) };
     let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
-    // Keep polling even after all known hosts are resynced: a host that joined after the backup was
-    // taken may reconnect at any time.
+    // This loop never ends, because the backup may not list every host. A host that joined after
+    // the backup was taken can reconnect at any time, and its VM records must be merged too.
     loop {
         let poll_at = Instant::now() + POLL_INTERVAL;
         if resyncer.cluster.status().ready {
@@ -80,8 +85,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
             let due = due.filter(|(host, _)| pending.insert(*host));
             tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
         }
-        // Stop waiting at `poll_at` to look for newly connected hosts. Otherwise one unresponsive
-        // host would delay their resync.
+        // Wait for the running tasks only until `poll_at`. Otherwise one unresponsive host would
+        // keep this loop from noticing newly connected hosts.
         while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
             pending.remove(&host);
         }
@@ -89,8 +94,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     }
 }
 
-/// Returns the host id and session if the peer is a host that needs a resync. This includes hosts
-/// that are missing from the restored state.
+/// Returns the host's id and `session` if the peer is a host whose VM records have not been merged
+/// since the restore. This includes any host that is missing from the restored cluster state.
 fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     let Peer::Host(id) = session.peer() else { return None };
     state.host(id).is_none_or(|host| host.status.needs_resync).then_some((id, session))
@@ -152,7 +157,7 @@ impl HostResyncer {
     }
 }
 
-/// Splits VMs into batches that each fit in one command.
+/// Splits a host's VM records into batches, each small enough for one Raft command.
 fn batches(
     reported: impl Iterator<Item = (DesiredVm, VmState)>,
 ) -> Result<Vec<Vec<(DesiredVm, VmState)>>, CodecError> {

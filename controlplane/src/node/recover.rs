@@ -41,7 +41,8 @@ const INDEX_JUMP: u64 = 1_000_000_000;
 /// Timeout for connecting to another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Error from forcing a single-member cluster.
+/// Error from the `recover` command, which makes this member the only Raft voter after quorum is
+/// permanently lost.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
@@ -102,7 +103,8 @@ pub struct RecoveryPlan {
 }
 
 impl QuorumRecovery {
-    /// Reads the log and checks that no other member is reachable. Makes no changes.
+    /// Prepares a recovery from quorum loss, without changing any data. Reads this member's Raft
+    /// log and checks that no other member is reachable.
     ///
     /// # Errors
     /// If the log is locked or unreadable, or recovery is unnecessary.
@@ -157,16 +159,17 @@ impl QuorumRecovery {
         let command = ClusterCommand::Recover { survivor: self.own, last: *last }.into();
         self.state.apply(index, &Envelope::system(*now, command))?;
         let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
-        // Clear the member addresses that were saved at join time, then replace the log. After a
-        // crash in between, this member can still find its peers, because the old log also has
-        // their addresses.
+        // Clear the file of peer addresses before replacing the Raft log. A crash between the two
+        // steps is harmless: the old log is still in place, and it also contains the peers'
+        // addresses.
         bootstrap::clear_contacts(&config.data_dir)?;
         Ok(self.store.install_snapshot(&snapshot, hard_state)?)
     }
 }
 
-/// Applies all entries, including those not known to be committed: the lost members may have
-/// committed them.
+/// Rebuilds the cluster state from the snapshot and all Raft log entries. Entries beyond this
+/// member's commit index are applied too, because the cluster may have committed them without this
+/// member learning of it.
 fn replay(loaded: &LoadedLog) -> Result<State, RecoverError> {
     let mut state = loaded.snapshot.decode()?;
     for entry in &loaded.entries {

@@ -33,7 +33,8 @@ pub(crate) fn write_marker(dir: &Path, by: MemberId) -> io::Result<()> {
     )
 }
 
-/// Fails if `dir` contains the removal marker.
+/// Fails if the data directory `dir` contains the file that marks this member as removed from the
+/// cluster.
 pub(crate) fn check(dir: &Path) -> Result<(), MemberRemoved> {
     match dir.join(FILE).exists() {
         true => Err(MemberRemoved { dir: dir.to_owned() }),

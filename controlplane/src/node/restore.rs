@@ -29,12 +29,12 @@ use crate::config::Config;
 use crate::node::bootstrap::{self, BootstrapError};
 use crate::raft::replay_entry;
 
-/// A restore issues a new token for the admin user with this name, because the operator may have
-/// lost all earlier tokens. The user is created if necessary.
+/// Name of the admin user that a restore creates, replacing any user of that name. The user gets a
+/// new API token, because the operator may have lost all earlier tokens.
 const ADMIN: &str = "restorer";
 /// Maximum size of the CA file in a backup. A typical one is 1 KiB.
 const AUTHORITY_BYTES_MAX: u64 = 64 << 10;
-/// Buffer size for copying blobs.
+/// Size of the buffer used to copy VM image data out of a backup.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Error from restoring a backup.
@@ -105,12 +105,14 @@ pub fn restore(
     let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
     let params = RestoreParams { at, member: new.member.clone(), admin: new.admin.clone(), images };
     let state = state.restored(&params)?;
-    // Use a term that no old member can have reached.
+    // The new Raft term must be higher than any term of the old cluster. `restored` has set the log
+    // index to a huge number derived from the current time, so use that number as the term too.
     let context = new.save(&dir, &state, Term(state.applied().0))?;
     Ok(RestoreSummary { about, index, member, context, missing_images })
 }
 
-/// Contents of a backup. Its blobs have already been written to the store.
+/// The data read from a backup. The VM image data is not held in memory: it has already been
+/// written to the on-disk store `blobs`.
 struct BackupContent {
     authority: ClusterAuthority,
     state: State,
@@ -162,7 +164,7 @@ fn read_all(part: &mut impl Read, bytes_max: u64) -> Result<Vec<u8>, BackupError
     Ok(content)
 }
 
-/// Applies entries up to `to`.
+/// Applies the Raft log `entries` to `state`, up to and including log index `to`.
 fn replay(state: &mut State, entries: Vec<RaftEntry>, to: LogIndex) -> Result<(), RestoreError> {
     for entry in entries.into_iter().take_while(|entry| entry.index <= to) {
         let failed = |detail| RestoreError::Entry { index: entry.index, detail };
@@ -192,8 +194,10 @@ async fn store_blob(
     }
 }
 
-/// Returns the images whose blobs were all restored. The backup has no blobs for an image that
-/// existed at `--to-index` but was deleted before the backup was taken.
+/// Returns the VM images whose data was completely restored.
+///
+/// Data can be missing when `--to-index` restores an earlier cluster state. That state may list an
+/// image that was deleted before the backup was taken.
 fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTreeSet<ImageId> {
     let is_complete = |image: &ImageId| {
         runtime.block_on(async {

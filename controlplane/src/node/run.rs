@@ -41,7 +41,8 @@ use crate::rpc::sessions::{ClusterInfo, SessionServer};
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
 
-/// Minimum interval between snapshots during a burst of writes. Hand-tuned.
+/// Minimum interval between Raft snapshots, so that a burst of writes does not cause constant
+/// snapshotting. The value is hand-tuned.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 /// Number of log entries that compaction keeps before the snapshot index. A slightly lagging member
 /// can catch up from them without a snapshot transfer.
@@ -96,8 +97,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let identity = IdentityStore::new(identity);
     // Open the log first, so that a locked or unsupported data directory is left untouched.
     let store = SegmentStore::open(&bootstrap::log_path(&dir))?;
-    // Raft shares a runtime with the member sessions, so a packet is processed without waking
-    // another thread.
+    // Run Raft and the QUIC connections to other members on the same thread. An incoming Raft
+    // message can then be handled without waking another thread.
     let raft_runtime = threads::start_runtime("raft", 1).map_err(MemberError::Thread)?;
     let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
     let endpoint = bind(&config, &identity, &raft_runtime)?;

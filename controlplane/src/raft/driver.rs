@@ -76,13 +76,16 @@ const INBOX_MAX: usize = 8_192;
 const BATCH_MAX: usize = 1_024;
 /// Maximum size of the entries in one append message. A larger entry is sent alone.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
-/// Maximum number of unacknowledged append messages per member. This allows 4 MiB in flight, enough
-/// to keep a high-latency link busy. Vote messages share the stream, so the appends can delay a
-/// vote by a third of a second at 100 Mbit/s.
+/// Maximum number of unacknowledged Raft append messages per follower. This allows 4 MiB in flight,
+/// enough to keep a high-latency link busy.
+///
+/// A higher limit could slow elections, because vote messages queue behind the appends on the same
+/// stream. At 100 Mbit/s, sending 4 MiB already takes a third of a second.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 /// Maximum total size of uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Number of ticks between adjustments of the tick interval to the measured round-trip time.
+/// How often, in ticks, the Raft driver recalculates its tick interval from the round-trip time to
+/// the other members.
 const TICKS_PER_RTT_CHECK: u64 = 50;
 /// A leader whose WAL write stalls for this long transfers leadership.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -98,8 +101,11 @@ pub struct DriverOptions {
     /// Minimum election timeout in ticks. Voters with higher IDs use progressively longer timeouts.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// How long after a heartbeat this member refuses to vote, which lets the leader serve reads
-    /// locally. Zero makes every read confirm with a quorum.
+    /// Duration of the leader's read lease. After each Raft heartbeat, this member refuses to vote
+    /// for this long. While a quorum refuses to vote, no new leader can be elected, so the leader
+    /// can serve reads on its own.
+    ///
+    /// Zero disables the lease. The leader must then contact a quorum before serving a read.
     pub read_lease: Duration,
     /// Minimum number of log entries between snapshots. A snapshot is also postponed while the
     /// log's size in bytes is small relative to the previous snapshot.
@@ -109,8 +115,8 @@ pub struct DriverOptions {
     /// Number of log entries that compaction keeps before the snapshot index. A slightly lagging
     /// follower can catch up from them without a snapshot transfer.
     pub keep_entries: u64,
-    /// Random value per process start. Makes `ReadIndex` contexts unique and jitters the election
-    /// timeout.
+    /// A random number chosen at each process start. It keeps the IDs of `ReadIndex` requests
+    /// unique across restarts, and seeds the random election timeout.
     pub nonce: u64,
 }
 
@@ -159,8 +165,9 @@ pub struct Driver<O> {
     proposals: BatchQueue<Proposal>,
     reads: BatchQueue<ReadRequest>,
     lease: ReadLease,
-    /// Reads to be served under the leader's read lease. They wait for the next driver iteration,
-    /// which verifies with a fresh timestamp that the lease was still valid after they arrived.
+    /// Reads that the leader intends to serve under its read lease, without contacting a quorum.
+    /// The lease must still be valid after a read arrives. These reads therefore wait for the next
+    /// driver iteration, which checks the lease against the current time.
     leased: Vec<ReadReply>,
     waiters: PendingRequests,
     commit_broadcast: CommitBroadcast,
@@ -352,8 +359,9 @@ impl<O: Outbound> Driver<O> {
         self.handle_persisted()?;
         self.begin_rounds();
         if self.commit_broadcast.poll_due(now) && self.is_leader() {
-            // Broadcast the commit index in append messages rather than heartbeats, because a
-            // heartbeat caps the commit index at the follower's match index.
+            // Send the new commit index to the followers in append messages. A heartbeat is not
+            // enough: its commit index never exceeds the last entry that the follower has
+            // acknowledged.
             self.node.raft.bcast_append();
         }
         self.handle_ready()?;
@@ -558,7 +566,8 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Starts the shutdown. A leader with an eligible successor first tries to transfer leadership.
+    /// Starts shutting down the Raft driver. If this member is the leader, it first tries to
+    /// transfer leadership to another reachable voter.
     fn begin_stop(&mut self) {
         self.stop_deadline =
             Some(match membership::successor(&self.state, self.options.member, &self.progress()) {

@@ -23,8 +23,8 @@ use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply}
 use super::store::{StoreError, StoredSnapshot};
 use crate::raft::status::{RaftStatus, WriteResult};
 
-/// A proposal with at least this many commands is replicated immediately, without waiting for
-/// earlier proposals to commit. It is large enough to justify its own Raft round trip.
+/// A Raft proposal with at least this many commands is replicated immediately. Smaller proposals
+/// may wait briefly, so that several can share one round trip to the followers.
 const LARGE_BATCH: usize = 24;
 
 /// Why a snapshot from another member was rejected.
@@ -58,12 +58,12 @@ pub(super) enum DriverInput {
     CopyLog(oneshot::Sender<Result<LogCopy, CodecError>>),
     /// Wakes the Raft driver for another iteration, for example after a WAL fsync.
     Wake,
-    /// A proposal with many commands is queued and should be replicated without waiting for earlier
-    /// proposals to commit.
+    /// Tells the Raft driver to replicate the queued proposals now instead of collecting more. Sent
+    /// when a proposal has at least [`LARGE_BATCH`] commands.
     LargeBatch,
 }
 
-/// Encoded commands and the channel for their results.
+/// A request to append encoded commands to the Raft log. Their results are sent on `reply`.
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub(super) commands: Vec<Vec<u8>>,

@@ -27,8 +27,8 @@ pub struct RaftMetrics {
     pub leader_changes: Counter,
     /// Proposals and reads rejected because too many were pending.
     pub rejected: Counter,
-    /// Zero if no snapshot has been taken. Otherwise, one plus the seconds from the Raft driver's
-    /// start to the latest snapshot.
+    /// Time of the latest Raft snapshot, in seconds since the Raft driver started. The stored value
+    /// is increased by 1, so that 0 can mean "no snapshot yet".
     snapshot_at: AtomicU64,
 }
 

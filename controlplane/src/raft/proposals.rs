@@ -44,14 +44,16 @@ pub enum ReadRejection {
     Stopping,
 }
 
-/// Identifies a `ReadIndex` request. It must be unique, even across restarts: raft-rs responds to a
-/// repeated context with the old index, causing a stale read.
+/// The ID of a `ReadIndex` request, which raft-rs calls its context. An ID must never be reused,
+/// even after a restart. raft-rs could answer the new request with the earlier request's log index,
+/// causing a stale read.
 pub(super) type ReadContext = [u8; 16];
 
 /// All proposals and reads that await a result.
 #[derive(Debug)]
 pub(super) struct PendingRequests {
-    /// Random value per process start, which makes read contexts unique across restarts.
+    /// A random number chosen at each process start. It is part of every `ReadIndex` request ID,
+    /// which keeps the IDs unique across restarts.
     nonce: u64,
     next: u64,
     /// Pending proposals in log order.
@@ -75,8 +77,7 @@ pub(super) type ReadReply = oneshot::Sender<Result<LogIndex, ReadRejection>>;
 pub(super) struct ProposalResponses {
     reply: ProposeReply,
     each: Vec<Option<Result<WriteResult, ProposeRejection>>>,
-    /// Positions in the `each` vector that have no result yet, because their commands have not been
-    /// applied.
+    /// The commands that are still waiting to be applied, as indexes into `self.each`.
     open: VecDeque<usize>,
 }
 
@@ -90,8 +91,11 @@ struct PendingProposal {
 }
 
 impl ProposalResponses {
-    /// Starts collecting a proposal's results. `rejections` has one item per command: the reason it
-    /// was rejected, or `None` if it is being appended to the log.
+    /// Starts collecting the results of a Raft proposal's commands.
+    ///
+    /// `rejections` has one item per command. `Some` holds the error of a command that was rejected
+    /// before reaching the Raft log. `None` marks an accepted command, whose result is known only
+    /// once it is applied.
     pub(super) fn new(
         reply: ProposeReply,
         rejections: impl Iterator<Item = Option<ProposeRejection>>,
@@ -124,7 +128,11 @@ impl PendingRequests {
         self.commands
     }
 
-    /// Registers `proposals`, whose accepted commands were appended starting at `first`.
+    /// Starts tracking `proposals`, so that each proposer gets its results when its commands are
+    /// applied.
+    ///
+    /// The caller has appended the commands to the Raft log in `term`, at consecutive indexes
+    /// starting at `first`. Commands that were already rejected have no log entry.
     pub(super) fn expect_entries(
         &mut self,
         since: Instant,
@@ -169,8 +177,9 @@ impl PendingRequests {
         written: WriteResult,
     ) -> Option<Duration> {
         let entry = (term, written.index);
-        // Entries are applied in order. If a pending proposal's entry precedes this one, another
-        // leader must have overwritten it, so fail that proposal.
+        // Fail the proposals that are still waiting for a log entry earlier than `entry`. Raft
+        // applies entries in order, so their entries will never be applied: another leader must
+        // have overwritten them.
         while self.proposals.front().is_some_and(|waiter| waiter.entry < entry) {
             self.finish_oldest();
         }

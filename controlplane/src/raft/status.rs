@@ -1,4 +1,4 @@
-//! The status and write results that the Raft driver reports.
+//! Types in which the Raft driver reports its own status and the result of each applied command.
 
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_protocol::{LogIndex, MemberId, Term};

@@ -71,8 +71,8 @@ pub fn replay_entry(state: &mut State, entry: &RaftEntry) -> Result<(), DecodeCo
         return Ok(());
     }
     let envelope = Envelope::decode(&entry.data)?;
-    // Ignore a rejection. The state machine is deterministic, so the running cluster rejected this
-    // command too.
+    // The state machine may reject the command, which is not a replay error. It is deterministic,
+    // so it also rejected the command when the entry was first applied.
     let _ = state.apply(entry.index, &envelope);
     Ok(())
 }
@@ -190,8 +190,9 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// Returns the store for local snapshots, which are saved on another thread.
     fn snapshots(&self) -> Arc<dyn SnapshotStore>;
 
-    /// Makes an already saved snapshot the current one and allows entries up to and including `cut`
-    /// to be removed. Takes effect with the next [`Self::sync`].
+    /// Compacts the Raft log: makes `snapshot` the current snapshot, and allows entries up to and
+    /// including index `cut` to be removed. The snapshot must already be saved. Takes effect with
+    /// the next [`Self::sync`].
     fn compact(&mut self, snapshot: &SnapshotMeta, cut: LogIndex);
 }
 

@@ -16,8 +16,9 @@ use super::convert;
 
 /// Highest Raft term accepted from a peer. The limit prevents integer overflow.
 ///
-/// It is absolute, because huge term jumps can be legitimate. A restore sets the term to the
-/// microseconds since 1970, about 2^51, while a joining member starts at term 0.
+/// The limit cannot be relative to this member's own term, because a valid term may be far ahead of
+/// it. For example, a joining member starts at term 0, while a cluster restored from a backup has a
+/// term of about 2^51 (the microseconds since 1970).
 const TERM_MAX: Term = Term(1 << 60);
 /// Maximum number of members in a Raft configuration. It is twice the cluster's member limit,
 /// because removed members stay in the configuration for a while.
@@ -163,9 +164,11 @@ fn message_from_wire(message: RaftMessage, kind: MessageType) -> eraftpb::Messag
     out
 }
 
-/// Converts a message kind to its raft-rs type. Returns `None` for raft-rs's internal kinds, which
-/// a peer must not send. Also returns `None` for proposals, to keep network data away from
-/// raft-rs's protobuf parser.
+/// Converts the kind of a received Raft message to its raft-rs type. Returns `None` for kinds that
+/// a peer must not send.
+///
+/// These are raft-rs's internal messages, and proposals. A proposal is refused because raft-rs
+/// could run its protobuf parser on the untrusted contents.
 fn kind_from_wire(kind: RaftMessageKind) -> Option<MessageType> {
     use MessageType as M;
     Some(match kind {

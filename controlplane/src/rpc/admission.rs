@@ -43,8 +43,8 @@ impl Admission {
                 JoinResponse::Rejected(rejection)
             }
         };
-        // A failed send is harmless: the joining node may have disconnected right after reading the
-        // response, and retries if it received none.
+        // A send error is harmless. Either the joining node read the response and disconnected
+        // before acknowledging it, or the node got no response and will retry.
         if let Err(error) = exchange.respond(&response).await {
             tracing::debug!(
                 name = %request.name, %from, %error,
@@ -128,21 +128,23 @@ impl Admission {
         }
     }
 
-    /// Validates the token before proposing, so that an invalid token does not cost a Raft entry.
+    /// Validates a join token before the join is proposed to Raft, so that requests with invalid
+    /// tokens add no entries to the Raft log.
     async fn check(&self, redemption: &Redemption) -> Result<(), JoinRejection> {
         let now = self.clock.timestamp();
         if self.cluster.state().check_redemption(redemption, now).is_ok() {
             return Ok(());
         }
-        // This member may not have applied the token's creation yet, so check again after a
-        // linearizable read.
+        // The join token may be so new that this member's copy of the cluster state lacks it. Get
+        // the latest state with a linearizable read and check again.
         let view = self.cluster.read(Consistency::Linearizable).await;
         let view = view.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
         view.state.check_redemption(redemption, now).map_err(rejection_to_wire)
     }
 }
 
-/// Returns the cluster addresses of all members that are not leaving.
+/// Returns the QUIC address of each control-plane member, except members that are being removed
+/// from the cluster.
 pub fn addresses(state: &State) -> Vec<MemberAddress> {
     state
         .members()

@@ -1,8 +1,9 @@
-//! Bandwidth profiles: the typical bandwidth to each host for each hour of the week. A profile
-//! supplies the prediction when there is no recent measurement.
+//! Stores a bandwidth profile for each host: the typical network bandwidth to that host for each
+//! hour of the week. The transport uses the profile to predict bandwidth when it has no recent
+//! measurement.
 //!
-//! A member samples a session only while its traffic saturates the link. It stores one small file
-//! per host. Profiles are not replicated; a lost profile is learned again.
+//! A member records the bandwidth only while its traffic saturates the link. Each profile is one
+//! small local file. Profiles are not replicated; a lost profile is rebuilt from new measurements.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,13 @@ use crate::cluster::ClusterHandle;
 
 /// Interval between bandwidth samples of a session.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of bandwidth samples between two saves of a host's profile to disk. The profile is also
-/// saved when the session ends.
+/// A host's bandwidth history is saved to disk after every this many samples. It is also saved when
+/// the host disconnects.
 const SAMPLES_PER_SAVE: u32 = 360;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The directory of all hosts' bandwidth profiles.
+/// The directory that stores one bandwidth profile per host. A profile holds the typical bandwidth
+/// to the host for each hour of the week.
 #[derive(Debug, Clone)]
 pub struct BandwidthProfiles {
     dir: PathBuf,
@@ -35,8 +37,9 @@ pub struct BandwidthProfiles {
 /// One host's bandwidth profile and its file.
 #[derive(Debug)]
 pub(crate) struct HostProfile {
-    /// Allocated on the first bandwidth sample. Only a saturated link yields samples, so most hosts
-    /// never need a profile.
+    /// The typical bandwidth to the host for each hour of the week. `None` until the first
+    /// measurement. Bandwidth is measured only while the link is saturated, so this stays `None`
+    /// for most hosts.
     profile: Option<Box<BandwidthProfile>>,
     path: PathBuf,
     clock: Clock,
@@ -59,8 +62,8 @@ impl BandwidthProfiles {
         HostProfile::open(self.dir.join(host.to_string()), self.clock)
     }
 
-    /// Periodically deletes the bandwidth profiles of removed hosts. Runs until the future is
-    /// dropped.
+    /// Periodically deletes the saved bandwidth history of hosts that were removed from the
+    /// cluster. Runs until the future is dropped.
     pub async fn sweep(self, cluster: ClusterHandle) {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         // Skip the timer's immediate first tick: at startup the cluster state may be incomplete,
@@ -101,8 +104,9 @@ impl HostProfile {
         Self { profile: profile.map(Box::new), path, clock, is_saved: true }
     }
 
-    /// Periodically records the session's bandwidth in the host's profile, and passes the typical
-    /// bandwidth for the current hour to the session's bandwidth predictor. Runs until dropped.
+    /// Periodically adds the measured bandwidth of `session` to the host's bandwidth history. Also
+    /// tells the session which bandwidth is typical for the current hour, for use in its
+    /// predictions. Runs until the future is dropped.
     pub(crate) async fn follow(&mut self, session: &Session) -> Infallible {
         let (mut ticks, mut samples) = (tokio::time::interval(SAMPLE_INTERVAL), 0_u32);
         loop {
@@ -119,7 +123,8 @@ impl HostProfile {
         }
     }
 
-    /// Adds `bandwidth` to the host's profile if it was measured on a saturated link.
+    /// Adds a measurement to the host's bandwidth history. The measurement is ignored unless the
+    /// link was saturated, because lighter traffic does not reveal the link's capacity.
     fn sample(&mut self, at: Timestamp, prediction: &Prediction, bandwidth: Bitrate) {
         if matches!(prediction.reason, PredictionBasis::Measured(_)) && bandwidth > Bitrate::ZERO {
             let profile =
@@ -129,7 +134,7 @@ impl HostProfile {
         }
     }
 
-    /// Writes the profile to disk if it has changed.
+    /// Writes the host's bandwidth history to disk if it has changed since the last save.
     pub(crate) async fn save(&mut self) {
         let Some(profile) = self.profile.as_ref().filter(|_| !self.is_saved) else { return };
         let (path, bytes) = (self.path.clone(), profile.encode());
@@ -167,7 +172,8 @@ mod tests {
                 &prediction(PredictionBasis::Measured(ForecastMethod::Last)),
                 Bitrate::mbit(20),
             );
-            // Application-limited samples are ignored.
+            // This bandwidth sample must be ignored, because it was taken while the link was not
+            // saturated.
             site.sample(
                 at + novacron_protocol::Millis(5_000),
                 &prediction(PredictionBasis::LowerBound),

@@ -33,7 +33,8 @@ use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::telemetry::MetricStore;
 
-/// Maximum concurrent joins. Each costs a Raft entry.
+/// Maximum number of requests to join the cluster that are handled concurrently. Each join writes a
+/// Raft log entry.
 const CONCURRENT_JOINS_MAX: usize = 16;
 /// Maximum concurrent RPCs per peer.
 const CONCURRENT_CALLS_MAX: usize = 64;
@@ -163,7 +164,8 @@ impl SessionServer {
     }
 
     async fn receive_from_member(&self, session: &Session, id: MemberId) -> SessionError {
-        // Reject an outdated member: it would acknowledge entries that it cannot apply.
+        // Disconnect a member whose protocol version is older than the cluster's. It would
+        // acknowledge Raft log entries that it is unable to apply.
         let (version, needed) = (session.version(), self.cluster.state().version());
         if version < needed {
             let detail = format!(

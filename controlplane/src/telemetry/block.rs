@@ -1,4 +1,4 @@
-//! Compressed blocks of metric batches.
+//! Compresses a host's older metric reports in blocks, to save memory.
 
 use novacron_protocol::Timestamp;
 use novacron_protocol::encoding::codec;

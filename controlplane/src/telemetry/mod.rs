@@ -1,8 +1,10 @@
 //! In-memory store of the last hour of host and VM metrics.
 //!
-//! Samples are not replicated through Raft: agents keep their own ring buffer, and a restarted
-//! member starts empty. A host's newest batches are kept uncompressed; older ones are compressed
-//! ([`block`]). 100 hosts with 10 VMs each, sampled every 10 s, need less than 12 MiB.
+//! Metrics are not replicated through Raft, so a member's store is empty after a restart. Each
+//! host's agent also keeps its own samples in a ring buffer.
+//!
+//! A host's newest samples are kept uncompressed; older ones are compressed ([`block`]). 100 hosts
+//! with 10 VMs each, sampled every 10 s, need less than 12 MiB.
 
 mod block;
 mod series;
@@ -22,11 +24,12 @@ pub use sweep::sweep;
 
 /// Retention period of samples.
 pub const RETENTION: Millis = Millis(3_600_000);
-/// Memory limit for samples, enough for 10,000 VMs at a 10 s interval. At the limit, a host's new
-/// samples evict its own oldest ones.
+/// Memory limit for all stored metric samples, enough for 10,000 VMs sampled every 10 s. Once the
+/// limit is reached, storing a host's new samples deletes the oldest samples of the same host.
 const BYTES_MAX: usize = 128 << 20;
-/// Maximum VM samples per response; larger ranges are downsampled. At up to 66 bytes each they fit
-/// a 4 MiB frame.
+/// Maximum number of VM metric samples in one response. A query that matches more samples is
+/// downsampled. A sample takes at most 66 bytes, so the response fits the protocol's 4 MiB frame
+/// limit.
 const RESPONSE_SAMPLES_MAX: usize = 40_000;
 /// How far a metric sample's timestamp may be ahead of this member's clock. A later timestamp is
 /// replaced with the current time.
@@ -50,8 +53,8 @@ impl MetricStore {
         Self { clock, inner: Arc::default() }
     }
 
-    /// Stores a host's metric samples for one point in time. Duplicates and samples that arrive too
-    /// late are ignored.
+    /// Stores a host's metric samples for one point in time. They are ignored if that time is
+    /// already stored, or if the host's later samples have already been compressed.
     pub fn push(&self, host: HostId, batch: SampleBatch) {
         let batch = sanitize(batch, self.clock.timestamp());
         let oldest = self.oldest();

@@ -15,7 +15,8 @@ const TAIL_BATCHES: usize = 16;
 /// reports every 3.75 s; a host that reports more often gets a shorter history.
 const BLOCKS_MAX: usize = 60;
 
-/// A host's samples in time order: compressed blocks, then an uncompressed tail.
+/// One host's metric samples, in time order. Older samples are compressed in `blocks`; the newest
+/// are uncompressed in `tail`.
 #[derive(Debug, Default)]
 pub(super) struct HostSeries {
     blocks: VecDeque<SampleBlock>,
@@ -24,8 +25,8 @@ pub(super) struct HostSeries {
 }
 
 impl HostSeries {
-    /// Inserts a metric report in time order. Ignores duplicates and reports older than the newest
-    /// compressed samples.
+    /// Inserts a metric report in time order, ignoring duplicates. Compressed blocks are never
+    /// modified, so a late report is also ignored if a newer one has already been compressed.
     pub(super) fn push(&mut self, batch: SampleBatch) {
         if self.blocks.back().is_some_and(|block| batch.at <= block.last) {
             return;
@@ -40,8 +41,10 @@ impl HostSeries {
         }
     }
 
-    /// Returns the host's metric reports from `since` on, oldest first, downsampled to about
-    /// `samples_max` VM samples. Always includes the newest report.
+    /// Returns the host's metric reports from time `since` onwards, oldest first.
+    ///
+    /// Each report has one sample per VM. If necessary, only every n-th report is returned, to
+    /// limit the total to about `samples_max` samples. The newest report is never skipped.
     pub(super) fn range(&self, since: Timestamp, samples_max: usize) -> Vec<SampleBatch> {
         let blocks = self.blocks.iter().filter(|block| block.last >= since);
         let packed: usize = blocks.clone().map(|block| block.samples).sum();
@@ -55,7 +58,8 @@ impl HostSeries {
             }
             at += 1;
         };
-        // Iterate newest first, so that downsampling keeps the newest batch.
+        // `take` keeps the first metric report that it sees, and then one in every `stride`.
+        // Iterate newest first, so that the newest report is always kept.
         self.tail.iter().rev().filter(|batch| batch.at >= since).cloned().for_each(&mut take);
         for block in blocks.rev() {
             let unpacked = block.unpack();

@@ -1,4 +1,5 @@
-//! Periodically evicts expired samples and those of removed hosts.
+//! Periodically deletes metric samples that have expired or whose host was removed from the
+//! cluster.
 
 use std::time::Duration;
 

@@ -175,8 +175,8 @@ fn member_refetches_damaged_blobs() {
     });
     fleet.kill(2);
     for blob in blobs {
-        // Delete the blob's file to simulate corruption, since a member deletes any blob that it
-        // finds to be corrupt.
+        // Simulate corrupt image data by deleting its file. The effect is the same, because a
+        // member deletes such a file when it detects corruption.
         std::fs::remove_file(fleet.blob(2, blob)).unwrap();
     }
     fleet.start(2);

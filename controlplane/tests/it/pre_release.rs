@@ -41,8 +41,8 @@ fn pre_release_data_directory_is_refused_and_unchanged() {
     let output = controlplane(&config, &init);
     assert!(output.status.success(), "{output:?}");
 
-    // Make the data directory look like that of a pre-release build. It is enough to change the
-    // magic byte of `mark`, the backup copy of the Raft hard state.
+    // Make the data directory look as if a pre-release build had written it. The format is detected
+    // from the first byte of the file named `mark`, so changing that byte is enough.
     let backup = log_path(&data).join("mark");
     let mut record = fs::read(&backup).unwrap();
     record[0] = PRE_RELEASE_MAGIC;

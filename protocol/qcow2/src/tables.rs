@@ -19,8 +19,8 @@ const IS_ZERO: u64 = 1;
 /// data may end partway through its last sector.
 const SECTOR: u64 = 512;
 
-/// Returns the file length needed to hold every cluster that the qcow2 tables reference. `file_len`
-/// is the file's actual length.
+/// Returns the minimum length that a qcow2 file must have to contain all data that its metadata
+/// tables point to. `file_len` is the file's actual length.
 pub(crate) fn required_len<E>(
     header: &Header,
     file_len: u64,
@@ -52,7 +52,8 @@ struct TableScanner<'a, R> {
     /// Remaining budget, in bytes, for reading qcow2 tables. Valid tables do not overlap, so their
     /// total size cannot exceed the file size. A disk that exceeds the budget is damaged.
     unread: u64,
-    /// Minimum file length according to the tables read so far.
+    /// Minimum length that the qcow2 file must have: the end of the furthest table or data block
+    /// found so far.
     required_len: u64,
 }
 

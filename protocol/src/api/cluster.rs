@@ -29,8 +29,9 @@ pub struct ClusterView {
     pub protocol: Option<ProtocolVersions>,
 }
 
-/// Protocol versions of the cluster and of one member. They can differ during a rolling upgrade. A
-/// request is rejected if it needs a version above `cluster`.
+/// The protocol version that the cluster uses, and the newest one that the responding member
+/// supports. The two can differ during a rolling upgrade. An API request is rejected if it needs a
+/// newer version than the cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProtocolVersions {

@@ -87,7 +87,8 @@ pub struct DwcpClass {
     pub queued_bytes: u64,
     /// Predicted number of bytes that this traffic class can send in the next second.
     pub allocated_bytes: u64,
-    /// The reason for the transport's most recent decision to send data of this traffic class.
+    /// Why the transport's scheduler chose this traffic class the last time that the class sent
+    /// data.
     pub sent_because: Option<String>,
     /// Why this traffic class is not sending at the moment.
     pub held_because: String,

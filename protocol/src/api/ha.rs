@@ -10,7 +10,7 @@ use crate::api::common::time::UtcTime;
 pub struct HaView {
     /// Whether VMs with `ha: restart` are started elsewhere when their host is lost.
     pub armed: bool,
-    /// Why failover was disarmed; `null` while it is armed.
+    /// Why automatic VM failover was turned off; `null` while it is on.
     pub reason: Option<String>,
     pub since: Option<UtcTime>,
 }
@@ -20,6 +20,7 @@ pub struct HaView {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DisarmHa {
-    /// Human-readable reason for disarming: 1 to 1,024 bytes without control characters.
+    /// Human-readable reason for turning off automatic VM failover: 1 to 1,024 bytes without
+    /// control characters.
     pub reason: String,
 }

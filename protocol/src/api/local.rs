@@ -56,8 +56,8 @@ pub struct LocalVm {
     pub name: Name,
     pub state: VmState,
     pub target: TargetState,
-    /// Whether an operator set `target` directly on this host, and the control plane has not
-    /// accepted the change yet.
+    /// Whether `target` is a local override: an operator changed the VM's target state directly on
+    /// this host, and the control plane has not accepted the change yet.
     pub overridden: bool,
     /// Why the VM has not reached its target state. Empty if it has.
     pub reason: String,

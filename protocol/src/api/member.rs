@@ -34,7 +34,8 @@ pub struct MemberView {
     /// When the member became unreachable from the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_since: Option<UtcTime>,
-    /// The voter that this member replaces once it has caught up.
+    /// The existing member that this member is replacing. The existing member is removed once this
+    /// member has caught up with the Raft log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<MemberId>,
 }
@@ -74,7 +75,8 @@ pub struct AutopilotSettings {
 pub const DEAD_AFTER_MIN: Millis = Millis(60_000);
 pub const DEAD_AFTER_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 
-/// A member's Raft role, in lifecycle order.
+/// A member's role in the Raft group. The roles are listed in the order in which a member passes
+/// through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -58,7 +58,8 @@ pub struct MigrationView {
 pub enum MigrationPhase {
     /// The VM runs on the source while its disks and memory are copied.
     Transferring,
-    /// Cancellation was requested, and the source has not reported the outcome yet.
+    /// The migration is being cancelled. The source host has not yet reported whether the
+    /// cancellation succeeded.
     Cancelling,
     /// The destination owns the VM but has not reported it running yet.
     Switchover,

@@ -54,8 +54,8 @@ pub struct KindInfo {
     pub name: String,
     /// Plural name, such as `vms`, as used in URL paths.
     pub plural: String,
-    /// Actions that the resource kind supports. A kind that supports `update` can be changed with a
-    /// manifest.
+    /// API actions that the resource kind supports, such as `list` or `create`. If they include
+    /// `update`, an existing object can be changed by submitting its new definition (a manifest).
     pub verbs: Vec<ResourceVerb>,
 }
 

@@ -23,8 +23,8 @@ pub struct CreateToken {
     /// new certificate; its earlier certificates are revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostId>,
-    /// Makes this a single-use token to replace a member. That member is removed permanently once
-    /// the joining member has caught up.
+    /// The control-plane member to replace. If set, the join token can be used only once. The old
+    /// member is removed permanently once the new member has caught up with the Raft log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<MemberId>,
 }
@@ -33,7 +33,7 @@ pub struct CreateToken {
 pub const TOKEN_TTL_MIN: Millis = Millis(1_000);
 /// Maximum lifetime of a join token, which limits the risk from forgotten tokens.
 pub const TOKEN_TTL_MAX: Millis = Millis(30 * 24 * 3_600 * 1_000);
-/// Maximum number of uses of a join token, equal to the host limit.
+/// Maximum number of uses of a join token. It equals the maximum number of hosts in a cluster.
 pub const TOKEN_USES_MAX: u32 = 10_000;
 
 const fn default_ttl() -> Millis {

@@ -151,11 +151,12 @@ pub struct VmView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReplicaView {
-    /// The replica host; `null` while no host can store the replica.
+    /// The host that stores the replica of the VM's disks; `null` while no host can store it.
     pub host: Option<HostRef>,
-    /// Point in time that the replica reflects; `null` until the first full copy completes.
+    /// The disk replica holds the VM's data as of this time; `null` until the first full copy
+    /// completes.
     pub at: Option<UtcTime>,
-    /// Why the replica is missing or out of date.
+    /// Why the replica of the VM's disks is missing or out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }

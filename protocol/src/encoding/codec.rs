@@ -39,9 +39,9 @@ impl CodecError {
 
 /// Decodes with bincode, and limits how much memory the decoder may allocate.
 ///
-/// The limit is at least 64 times the input size. Valid input needs at most about 20 times its size
-/// (Raft entries, events). Unauthenticated peers may send only short messages, for which the limit
-/// is 1 MiB.
+/// The allocation limit is at least 64 times the input size. This is enough, because decoding valid
+/// input allocates at most about 20 times its size. An unauthenticated peer may send only 16 KiB
+/// per message, so decoding its message allocates at most 1 MiB.
 fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize), CodecError> {
     const SMALL: usize = HELLO_BYTES_MAX * ALLOCATION_PER_BYTE;
     const MEDIUM: usize = FRAME_BYTES_MAX * ALLOCATION_PER_BYTE;
@@ -53,8 +53,8 @@ fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize),
     } else if bytes.len() <= FRAME_BYTES_MAX {
         bincode::decode_from_slice(bytes, config.with_limit::<MEDIUM>())
     } else {
-        // An input larger than a protocol frame is trusted: it is checksummed, and comes from the
-        // local disk or the leader's Raft snapshot. A high allocation limit is therefore safe.
+        // Inputs this large come only from the local disk or from the leader's Raft snapshot. Both
+        // sources are trusted and checksummed, so a high allocation limit is safe.
         bincode::decode_from_slice(bytes, config.with_limit::<LARGE>())
     };
     decoded.map_err(CodecError::malformed::<T>)

@@ -10,7 +10,8 @@ use crate::encoding::codec::{self, CodecError};
 use crate::limits::RECORD_BYTES_MAX;
 
 const MAGIC: u8 = b'N';
-/// Magic byte of pre-release builds, whose formats are incompatible with version 1.
+/// First byte of on-disk records written by pre-release builds of NovaCron. Such records are
+/// rejected, because their format is incompatible.
 const PRE_RELEASE_MAGIC: u8 = 0xAC;
 const HEADER_BYTES: usize = 7;
 

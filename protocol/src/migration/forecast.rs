@@ -41,6 +41,7 @@ pub struct MigrationForecast {
 /// Pre-copy rounds after which a migration counts as non-convergent. Converging ones need a few
 /// dozen.
 const ROUNDS_MAX: u32 = 200;
+/// Initial value, increment and maximum of vCPU throttling, in percent. These three constants match
 /// QEMU's `cpu-throttle-initial`, `cpu-throttle-increment` and `max-cpu-throttle`.
 const SLOWDOWN_FIRST: u32 = 20;
 const SLOWDOWN_STEP: u32 = 10;
@@ -58,11 +59,11 @@ pub fn downtime_max(rounds: u32) -> Duration {
     })
 }
 
-/// Returns `true` if a migration is certain not to converge unless the guest is throttled.
+/// Returns `true` if a migration cannot converge without vCPU throttling.
 ///
-/// In the best case the guest keeps rewriting the same pages. The final round then has to send only
-/// the memory dirtied in one second. The migration diverges if even that takes longer than the
-/// maximum downtime of 3 s.
+/// The check assumes the best case: the guest rewrites the same pages every second. Only those
+/// pages then remain to be sent at switchover. If sending them takes longer than the maximum
+/// downtime of 3 s, the migration cannot converge.
 pub fn diverges(dirty_rate: Bitrate, bandwidth: Bitrate) -> bool {
     dirty_rate * Duration::from_secs(1) / bandwidth > downtime_max(u32::MAX)
 }
@@ -162,9 +163,9 @@ mod tests {
         assert_eq!(idle, expected);
         assert_eq!((idle.downtime, idle.slowdown_percent), (Millis(0), 0));
 
-        // The guest dirties memory at a quarter of the link rate, so the pre-copy rounds take 128 +
-        // 32 + 8 + 2 + 0.5 + 0.125 s. The next round takes 31 ms, which is within the allowed
-        // downtime.
+        // The guest dirties memory at a quarter of the link rate, so each pre-copy round takes a
+        // quarter as long as the previous one: 128, 32, 8, 2, 0.5 and 0.125 s. The final round
+        // takes 31 ms, which is within the allowed downtime.
         let works = progress(2).forecast().unwrap();
         assert_eq!((works.left.0, works.downtime.0, works.slowdown_percent), (170_656, 31, 0));
     }

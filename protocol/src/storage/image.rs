@@ -35,7 +35,8 @@ pub struct ImageFile {
     /// Digest of the whole file.
     pub digest: Digest,
     pub size: ByteCount,
-    /// Virtual size of a disk: equal to `size` for raw, from the header for qcow2, 0 otherwise.
+    /// Size of the disk as the guest sees it. For a raw disk, this equals `size`. For a qcow2 disk,
+    /// it comes from the qcow2 header. For a kernel or initrd, it is 0.
     pub virtual_size: ByteCount,
 }
 
@@ -167,8 +168,8 @@ impl ImageBoot {
 
     /// Returns an upper bound on the CBOR-encoded size of this image metadata, in bytes.
     pub fn encoded_len_max(&self) -> usize {
-        // 64 bytes cover the field names, the image id and the length prefixes. Each file adds at
-        // most 96 bytes for its role, digest and two sizes.
+        // The field names, image id and length prefixes need at most 64 bytes of CBOR. Each
+        // `ImageFile` needs at most 96 bytes.
         64 + self.files.len() * 96 + self.cmdline.len()
     }
 }

@@ -50,11 +50,11 @@ pub enum ReplicaStatus {
     Sender(String),
 }
 
-/// One file of a replica.
+/// One file of a VM's disk replica: a disk or the UEFI NVRAM.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReplicaFile {
     pub role: ReplicaFileRole,
-    /// Storage pool that will hold this file if the VM fails over to the replica's host.
+    /// Storage pool for this file after a failover, when the VM starts from its disk replica.
     pub pool: Option<Name>,
 }
 
@@ -67,7 +67,7 @@ pub enum ReplicaFileRole {
 }
 
 impl ReplicationInterval {
-    /// Returns a validation message if the interval is out of range.
+    /// Returns an error message if the disk replication interval is too short or too long.
     pub(crate) fn error(self) -> Option<String> {
         let is_valid = (REPLICATE_MIN..=REPLICATE_MAX).contains(&self.0);
         let text = || format!("must be {REPLICATE_MIN} to {REPLICATE_MAX}, not {self}");

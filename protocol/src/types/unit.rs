@@ -209,8 +209,8 @@ impl Mul<Duration> for Bitrate {
 
     /// Returns the bytes transferred at this rate in `duration`, rounded down.
     fn mul(self, duration: Duration) -> ByteCount {
-        // Rate times nanoseconds can need 158 bits and overflow `u128`, so the multiplication
-        // saturates.
+        // The product of the bit rate and the nanoseconds can need 158 bits. Saturate, because that
+        // would overflow `u128`.
         let bits = u128::from(self.0).saturating_mul(duration.as_nanos()) / 1_000_000_000;
         ByteCount(u64::try_from(bits / 8).unwrap_or(u64::MAX))
     }

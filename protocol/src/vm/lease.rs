@@ -1,14 +1,16 @@
-//! Lease timing shared by agents and members.
+//! Timing of host leases, shared by agents and members.
 //!
-//! A lease is a host's right to run its HA-protected VMs. It starts when the agent sends the
-//! heartbeat that the leader then acknowledges, measured on the agent's clock. Clocks of different
-//! machines are never compared; only their rates must be close. All nodes must use the same
-//! durations, so they are not configurable:
+//! A lease is a host's time-limited right to run its high-availability (HA) VMs. The leader renews
+//! the lease by acknowledging a heartbeat. The lease then counts from the time at which the agent
+//! sent that heartbeat, on the agent's clock. Clocks of different machines are never compared; only
+//! their rates must be close.
+//!
+//! All nodes must use the same durations, so they are not configurable:
 //!
 //! | time since the heartbeat | event |
 //! |---|---|
-//! | `TTL - FENCE_MARGIN` | the agent forces protected VMs off |
-//! | `TTL - KILL_MARGIN` | the fencer kills any that still run |
+//! | `TTL - FENCE_MARGIN` | the agent forces the HA VMs off |
+//! | `TTL - KILL_MARGIN` | a watchdog process (the fencer) kills HA VMs that still run |
 //! | `TTL` | the lease expires |
 //! | `EXPIRED_AFTER` | other hosts may start the VMs |
 
@@ -16,12 +18,13 @@ use std::time::Duration;
 
 use crate::vm::{HaPolicy, OnDisconnect, VmSpec};
 
-/// How long a lease lasts. Longer than an election and a few lost packets, short enough that a lost
-/// host's VMs run elsewhere within half a minute.
+/// Duration of a host's lease to run high-availability VMs. It is long enough to outlast a Raft
+/// election and a few lost packets. It is short enough that the VMs of a failed host restart
+/// elsewhere within half a minute.
 pub const TTL: Duration = Duration::from_secs(20);
 
-/// How long before lease expiry the agent forces off the VMs that need the lease. A healthy libvirt
-/// destroys a domain in well under a second.
+/// The agent forces high-availability VMs off this long before the host's lease expires. The margin
+/// is ample: a healthy libvirt destroys a domain in well under a second.
 pub const FENCE_MARGIN: Duration = Duration::from_secs(5);
 
 /// How long before lease expiry the fencer kills the VMs that need the lease. The fencer is a
@@ -39,8 +42,10 @@ pub const EXPIRED_AFTER: Duration = Duration::from_millis(TTL.as_secs() * (1000 
 /// Maximum heartbeat interval, chosen so that a lease survives several lost heartbeats.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the time at which a VM's lease expires: [`TTL`] after the later of the two arguments.
-/// `protected_since` is the time at which the VM began to need a lease.
+/// Returns the time at which a host's lease to run a VM expires.
+///
+/// `renewed_at` is the time of the last lease renewal. `protected_since` is the time at which the
+/// VM began to need a lease. The lease expires [`TTL`] after the later of these times.
 pub fn expiry(renewed_at: Option<Duration>, protected_since: Option<Duration>) -> Duration {
     renewed_at.max(protected_since).map_or(Duration::ZERO, |begin| begin + TTL)
 }

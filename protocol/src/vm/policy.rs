@@ -11,8 +11,8 @@ use crate::limits::STOP_AFTER_MIN;
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 
-/// How a host treats a running VM while the control plane is unreachable: `keep`, `stop-after 10m`
-/// or `fence`.
+/// Policy for a running VM whose host cannot reach the control plane. Written as `keep`, `fence`,
+/// or `stop-after` with a duration, as in `stop-after 10m`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OnDisconnect {
     /// The VM keeps running.
@@ -46,11 +46,11 @@ pub enum HaPolicy {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnDrift {
-    /// The agent restores the VM's target state.
+    /// The agent returns the VM to the power state that was last requested through NovaCron.
     #[default]
     Reconcile,
-    /// NovaCron accepts the outside change, and makes the VM's new power state its target state. A
-    /// crashed guest is still restarted.
+    /// If the VM is started or stopped outside NovaCron, its new power state becomes the desired
+    /// one. A crashed guest is still restarted.
     Adopt,
 }
 

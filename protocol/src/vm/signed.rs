@@ -11,11 +11,12 @@ use crate::encoding::tagged;
 use crate::limits::FRAME_BYTES_MAX;
 use crate::{Digest, HostId, VmId};
 
-/// An encoded [`DesiredSet`], signed by the cluster CA.
+/// A host's desired state ([`DesiredSet`]), encoded and then signed by the cluster CA.
 ///
 /// The agent verifies and stores the exact bytes that the leader sent. Re-encoding could invalidate
-/// the signature, because releases may encode the same value differently. Each VM is encoded
-/// separately, so the agent needs to write only changed VMs to disk.
+/// the signature, because NovaCron releases may encode the same value differently.
+///
+/// Each VM is encoded separately, so the agent needs to write only changed VMs to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SignedDesiredSet {
     /// CBOR encoding of the [`DesiredSet`] with an empty `vms` list.
@@ -39,16 +40,17 @@ impl SignedDesiredSet {
         }
     }
 
-    /// Returns the message to sign. It includes `host`, so the signature is invalid on other hosts.
+    /// Returns the bytes to sign for this desired state. They include the id `host`, so that the
+    /// signed state cannot be replayed to another host.
     pub fn signing_input(&self, host: HostId) -> Vec<u8> {
         let digest = Digest::of(&codec::encode(&(&self.header, &self.vms)).expect(ENCODES));
         format!("NovaCron desired set of host {host}: {digest}").into_bytes()
     }
 
-    /// Decodes the desired set, without verifying the signature.
+    /// Decodes the host's desired state, without verifying the signature.
     ///
     /// # Errors
-    /// If the set is malformed or uses a field of a newer release.
+    /// If the encoding is malformed, or contains a field that only a newer NovaCron release knows.
     pub fn decode(&self) -> Result<DesiredSet, CodecError> {
         let header = tagged::decode(&self.header, FRAME_BYTES_MAX)?;
         let vms = self.vms.values().map(|vm| tagged::decode(vm, FRAME_BYTES_MAX));

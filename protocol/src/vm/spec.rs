@@ -26,8 +26,8 @@ sparse_struct! {
         pub cpus: VcpuCount,
         /// Memory size.
         pub memory: ByteCount,
-        /// The image to boot from. Required for a new VM and immutable. An adopted VM has none and
-        /// boots from the first of its `disks`.
+        /// The image to boot from. It is required for a new VM and cannot be changed. A VM adopted
+        /// from an existing libvirt domain has no image, and boots from the first of its `disks`.
         #[serde(default)]
         pub image: Option<ImageId>,
         /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
@@ -78,8 +78,9 @@ sparse_struct! {
         /// short.
         #[serde(default)]
         pub priority: u8,
-        /// How the host treats the VM while the control plane is unreachable: `keep`, `stop-after
-        /// DURATION` or `fence`.
+        /// Policy for the VM while its host cannot reach the control plane. `keep` leaves the VM
+        /// running. `stop-after DURATION` stops it after that delay. `fence` forces it off, so that
+        /// another host can safely start it.
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
         pub on_disconnect: OnDisconnect,
@@ -266,8 +267,9 @@ impl VmSpec {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
     }
 
-    /// Returns when the changes from `before` to this spec take effect, or `None` if the specs are
-    /// equal. If the changed fields take effect at different times, returns the latest.
+    /// Compares this spec with the older spec `before`, and returns how soon all changes take
+    /// effect, such as immediately or at the VM's next start. Returns `None` if the specs are
+    /// equal.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
         let effect = self.changed_fields(before).map(Self::effect_of).max()?;
         let needs_restart = effect == ChangeEffect::Live && self.exceeds_hotplug_limits(before);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::vm::{VmSpec, VmState};
 use crate::{ByteCount, VcpuCount, VmId};
 
-/// An unmanaged domain as reported by its host.
+/// An agent's description of a libvirt domain that NovaCron does not manage.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnmanagedDomain {
     /// UUID of the domain.
@@ -22,7 +22,7 @@ pub struct UnmanagedDomain {
     pub adoption: Result<Box<VmSpec>, Vec<String>>,
 }
 
-/// A disk of an unmanaged domain.
+/// A disk of a libvirt domain that NovaCron does not manage.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnmanagedDisk {

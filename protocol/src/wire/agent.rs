@@ -28,9 +28,11 @@ pub enum FromAgent {
     Report(HostReport),
     /// An uncompressed batch of metric samples, sent in traffic class `telemetry`.
     Telemetry(SampleBatch),
-    /// A telemetry batch, delta-encoded by `novacron-hde` against earlier batches of the session.
+    /// A compressed batch of metric samples. The compression crate `novacron-hde` encodes it as a
+    /// delta against earlier batches of the same session.
     CompressedTelemetry(Vec<u8>),
-    /// Sets the bandwidth cap for the member's traffic to this host on this session.
+    /// Asks the member to limit the rate at which it sends to this agent. The limit applies to the
+    /// current session.
     RateMax(Option<Bitrate>),
     /// Status of each disk replica that the host sends or stores, sorted by VM id. Sent after a
     /// [`Self::Report`], in traffic class `command`.
@@ -154,8 +156,9 @@ pub enum ToAgent {
     /// The host's complete desired state, signed with the cluster CA's key. Sent by the leader, in
     /// traffic class `command`.
     Desired(SignedDesiredSet),
-    /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
-    /// [`lease`](crate::vm::lease) from that time.
+    /// The leader acknowledges a heartbeat, and thereby renews the host's
+    /// [`lease`](crate::vm::lease) to run high-availability VMs. The lease counts from `sent`, the
+    /// time at which the agent sent the heartbeat.
     Lease { sent: Millis },
 }
 

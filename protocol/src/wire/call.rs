@@ -51,7 +51,8 @@ pub enum CallRequest {
     /// Tells the migration destination that the source domain has stopped and that the destination
     /// now owns the VM.
     ConfirmMigration { vm: VmId, attempt: u32 },
-    /// Sends the tail of the serial console log to the migration destination. The log follows.
+    /// Sends the end of a VM's serial console log to the migration destination. The log's bytes
+    /// follow this request on the stream.
     ConsoleHistory { vm: VmId, attempt: u32 },
     /// Fetches the progress of a migration from its source agent.
     Migration { vm: VmId },
@@ -67,8 +68,9 @@ pub enum CallRequest {
     /// Asks the migration destination which guest memory pages it has cached from the VM's last run
     /// there. The response holds hashes of those pages, so that the source can skip them.
     MigrationCache { vm: VmId, attempt: u32 },
-    /// Opens a tunnel like [`Self::MigrationSocket`], but the stream omits memory pages that the
-    /// destination has cached.
+    /// Opens a deduplicated tunnel to one of the destination hypervisor's migration sockets. Unlike
+    /// with [`Self::MigrationSocket`], the source skips guest memory pages that the destination has
+    /// cached.
     DeduplicatedSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
     /// Asks a member which of these VMs still exist.
     ExistingVms { vms: Vec<VmId> },
@@ -81,49 +83,56 @@ pub enum CallRequest {
     Adopt { vm: VmId, name: Name },
     /// Fetches the host name, OS and addresses reported by a VM's guest agent.
     Guest { vm: VmId },
-    /// Sends a VM's UEFI NVRAM to the migration destination. The content follows.
+    /// Sends a VM's UEFI NVRAM to the migration destination. The NVRAM's bytes follow this request
+    /// on the stream.
     Nvram { vm: VmId, attempt: u32 },
     /// Asks a member whether this VM's migration may use unlimited vCPU throttling
     /// (`auto_converge`).
     AutoConvergeAllowed { vm: VmId },
-    /// Asks the source agent for the measurements from which a migration dry run estimates duration
-    /// and downtime.
+    /// Asks the VM's agent to take measurements for a migration dry run. The caller uses them to
+    /// estimate the migration's duration and downtime.
     ProbeMigration { vm: VmId, to: MigrationTarget },
     /// Measures the bandwidth between two agents. The request is followed on the stream by dummy
     /// data.
     BandwidthProbe,
-    /// Subscribes to the number of memory bytes that the destination hypervisor has read, as a
-    /// stream of big-endian `u64`.
+    /// Asks the migration destination to keep reporting how many bytes its hypervisor has read from
+    /// the guest memory connection. Each report on the stream is a big-endian `u64`.
     MemoryConsumed { vm: VmId, attempt: u32 },
-    /// Waits until the destination hypervisor has received the complete, paused guest.
+    /// Asks the migration destination to respond once its hypervisor has received the whole VM. The
+    /// VM is still paused at that point.
     AwaitTransfer { vm: VmId, attempt: u32 },
     /// Asks a member how many bytes of a Raft snapshot it already has, to resume the transfer.
     SnapshotOffset { digest: Digest },
-    /// Asks a replica host for the age of its replica of a VM.
+    /// Asks the host that stores a VM's disk replica how long ago the replica was last updated.
     Replica { vm: VmId },
     /// Asks the host that stores a disk replica for the block hashes of its copy of `file`. The
     /// caller then sends only changed data. `len` is the current size of the caller's file.
     ReplicaBase { vm: VmId, file: ReplicaFile, len: ByteCount },
-    /// Sends `file` to a replica host. A `novacron-hde` delta stream follows.
+    /// Sends an update of `file` to the host that stores the VM's disk replica. The data follows
+    /// this request on the stream, delta-encoded by the compression crate `novacron-hde`.
     ReplicaFile { vm: VmId, file: ReplicaFile, len: ByteCount, digest: Digest },
-    /// Completes an update of a VM's disk replica. The replica then consists of `files` and
-    /// reflects the disks at time `at`. A listed file that was not sent in this update keeps its
-    /// previous content.
+    /// Completes an update of a VM's disk replica. `at` is the time at which the disks were copied.
+    /// `files` lists all files of the replica. If a listed file was not sent during this update, it
+    /// keeps its previous content.
     CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
     /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
     /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
-    /// Subscribes to additions to the destination's cache of guest memory pages. The stream carries
-    /// the hash (8 bytes, big-endian) of each page added since the response to
-    /// [`Self::MigrationCache`].
+    /// Asks the migration destination to report the guest memory pages that it has cached since it
+    /// answered [`Self::MigrationCache`]. The destination streams one hash (8 bytes, big-endian)
+    /// per page as it adds the pages.
     CacheExtension { vm: VmId, attempt: u32 },
 }
 
 /// Whether a migration destination is ready to receive a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum DestinationStatus {
-    /// The destination has created the VM's disks, as empty overlays where they are based on an
-    /// image. The list maps the name of each storage location to its path on the destination.
+    /// The migration destination has created the VM's disks and can receive the VM. A disk with a
+    /// base image starts as an empty qcow2 overlay.
+    ///
+    /// Storage paths may differ between hosts. The list therefore maps the name of each storage
+    /// location to its path on the destination. One more entry may name the destination's default
+    /// network.
     Ready(Vec<(String, String)>),
     /// The destination is still preparing; the source should retry shortly.
     Preparing,
@@ -146,7 +155,8 @@ pub enum CallResponse {
     Done,
     /// The callee rejected the request.
     Rejected(CallRejection),
-    /// The blob's content follows as a `novacron-hde` delta stream.
+    /// The requested image blob follows on the stream. It is encoded as a delta against data that
+    /// the caller already has, in the format of the compression crate `novacron-hde`.
     DeltaBlob { delta_len: u64 },
     /// Whether the migration destination is ready.
     DestinationStatus(DestinationStatus),
@@ -157,14 +167,15 @@ pub enum CallResponse {
     HostState(Box<HostState>),
     /// The snapshots of a VM.
     Snapshots(Vec<VmSnapshot>),
-    /// A delta signature follows on the stream. It holds the block hashes of cached guest memory or
-    /// of a replica file, in `novacron-hde` format.
+    /// Block hashes of data that the callee already has follow on the stream, so that the caller
+    /// can skip those blocks. The data is cached guest memory or a file of a disk replica. The
+    /// compression crate `novacron-hde` defines the format.
     DeltaSignature { signature_len: u64 },
     /// The queried VMs that still exist.
     ExistingVms(Vec<VmId>),
-    /// The screenshot follows as a PNG.
+    /// The screenshot follows this response on the stream, in PNG format.
     Screenshot,
-    /// The unmanaged domains of a host.
+    /// The host's libvirt domains that NovaCron does not manage.
     Domains(Vec<UnmanagedDomain>),
     /// The host name, OS and IP addresses reported by a QEMU guest agent.
     Guest(GuestIdentity),
@@ -204,10 +215,11 @@ pub struct HostState {
 pub struct HostStateError;
 
 impl HostState {
-    /// Validates this host state, which comes from an agent, before it is stored through Raft.
+    /// Validates the state that an agent reported for its host. Call this before writing the state
+    /// to the Raft log.
     ///
     /// # Errors
-    /// If a list is unsorted or too long, a spec is invalid, or `states` does not have one entry
+    /// If a list is unsorted or too long, a VM spec is invalid, or `states` does not have one entry
     /// per VM.
     pub fn check(&self) -> Result<(), HostStateError> {
         let vms = &self.desired.vms;

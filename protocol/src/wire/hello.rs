@@ -49,8 +49,9 @@ pub enum HelloResponse {
 pub struct CertificateUpdate {
     /// The new certificate (DER), which must have the same identity as the old one.
     pub certificate: Vec<u8>,
-    /// Signature by the new certificate's key over exported TLS keying material, so that the update
-    /// cannot be replayed on another session or in the opposite direction.
+    /// Signature made with the new certificate's private key. The signed data is keying material
+    /// exported from this TLS session. The update therefore cannot be replayed on another session
+    /// or in the opposite direction.
     pub signature: Vec<u8>,
 }
 

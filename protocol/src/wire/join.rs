@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::wire::join_token::{JoinRole, Secret};
 use crate::{ClusterId, HostId, MemberId, Name, TokenId};
 
-/// A request to join the cluster. Idempotent: a retry with the same key and token gets the same id.
+/// A request to join the cluster. It is idempotent: a retry with the same public key and join token
+/// gets the same host or member id.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinRequest {
     pub token: TokenId,

@@ -33,8 +33,8 @@ pub enum JoinRole {
 pub struct Secret(pub [u8; 32]);
 
 impl Secret {
-    /// Returns the digest that the replicated state stores in place of the secret. A plain hash is
-    /// enough, because the secret has 256 random bits.
+    /// Returns the hash of this join token secret. The cluster stores only the hash. A salt or slow
+    /// hash is unnecessary, because the secret has 256 random bits.
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
     }

@@ -15,7 +15,8 @@ pub fn round_trip<T: Encode + Decode<()> + PartialEq + Debug>(bytes: &[u8], max:
     assert_eq!(codec::decode::<T>(&again, max), Ok(value));
 }
 
-/// Wraps `payload` in a record with a valid checksum, which the fuzzer could not guess.
+/// Wraps `payload` in an on-disk record with a valid checksum. Without this, fuzz inputs would fail
+/// the checksum test and never reach the payload decoder.
 pub fn with_checksum(version: u16, payload: &[u8]) -> Vec<u8> {
     let write = |out: &mut Vec<u8>| {
         out.extend(payload);

@@ -10,7 +10,8 @@ const LIST: &str = "vms?host=h1";
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let _ = decode::<VmId>(LIST, text);
-    // Add a valid checksum, which the fuzzer could not guess.
+    // Random input almost never has a valid checksum. Encode it as a page token, so that it gets
+    // past the checksum test.
     if let Some(id) = decode::<VmId>(LIST, &encode(LIST, text)) {
         assert_eq!(decode(LIST, &encode(LIST, &id.to_string())), Some(id));
     }

@@ -6,15 +6,15 @@ use std::time::Duration;
 use crate::env::faults::{self, Fault, FaultKind};
 use crate::env::rng::SimRng;
 
-/// Fault-free period at the start, in which the cluster forms.
+/// Fault-free period at the start of a simulation run, which gives the cluster time to form.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Period at the end without faults or new requests, in which the cluster must converge.
 const QUIET_PERIOD: Duration = Duration::from_secs(40);
 /// How long the leader is partitioned in test cases that end with
 /// [`FaultKind::FinalLeaderPartition`].
 const LEADERLESS: Duration = Duration::from_secs(2);
-/// Faults are always generated for this much simulated time, even if the run is shorter. Runs of
-/// different lengths with the same seed therefore begin with the same faults.
+/// Length of the fault schedule that is generated from a seed. A shorter simulation run uses only
+/// the beginning of the schedule. Shortening a run therefore does not change its early faults.
 const PLANNED: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,15 +25,15 @@ pub struct TestCase {
     pub clients: usize,
     pub length: Duration,
     pub faults: Vec<Fault>,
-    /// Whether clock drift is within the bound that leases need, so that VMs may use `ha =
-    /// restart`.
+    /// Whether this test case may create high-availability VMs (`ha = restart`). If so, the
+    /// simulator keeps clock drift small, because these VMs rely on time-based host leases.
     pub has_leases: bool,
     /// Whether the number of clients or the list of faults was changed, so that the seed alone does
     /// not reproduce this test case.
     pub is_altered: bool,
 }
 
-/// Overrides for the test case that a seed generates.
+/// Settings that restrict a randomly generated test case: its duration, clients and faults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaseLimits {
     pub length: Duration,

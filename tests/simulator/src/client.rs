@@ -23,7 +23,7 @@ use crate::env::rng::SimRng;
 pub enum ClientRequest {
     /// Proposes a command.
     Write(Box<Envelope>),
-    /// A linearizable read of the state.
+    /// A linearizable read of the cluster state.
     Read,
 }
 
@@ -38,7 +38,8 @@ pub enum ClientReply {
     Unavailable,
 }
 
-/// Describes a client request's intended effect to the invariant checks.
+/// The intended effect of a simulated client's request. The invariant checks use it to judge the
+/// outcome.
 #[derive(Debug, Clone)]
 pub enum ClientIntent {
     /// A request to create, delete or look up the user `name`. Several clients use the same names,
@@ -47,7 +48,8 @@ pub enum ClientIntent {
     /// A request about VMs or hosts.
     Fleet {
         operation: Option<OperationId>,
-        /// The VM, if any, that may stop as a result of this request.
+        /// The VM, if any, that this request may cause to stop. The invariant checks report VMs
+        /// that stop without such a request.
         halts: Option<VmId>,
     },
 }
@@ -56,7 +58,7 @@ pub enum ClientIntent {
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time after which a client gives up on a request. Longer than most faults.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
-/// Longest pause between requests of a burst.
+/// Maximum pause between two requests when a simulated client sends several in quick succession.
 const BURST_PAUSE: Duration = Duration::from_millis(5);
 /// Clients often delay a request to the next multiple of this many seconds, so that their requests
 /// race.
@@ -70,12 +72,14 @@ pub struct Client {
     node: usize,
     rng: SimRng,
     workload: Workload,
-    /// Number of the current request. Replies to older ones are ignored.
+    /// Sequence number of the client's current request. The client ignores replies to earlier
+    /// requests.
     pub request: u64,
     /// Sequence number of the client's latest timer. Timer events with an older number are ignored.
     pub turn: u64,
     pending: Option<PendingRequest>,
-    /// Maximum pause between requests outside of bursts.
+    /// Maximum pause between this client's requests at its normal pace. The client sometimes uses
+    /// the much shorter `BURST_PAUSE` instead.
     pause: Duration,
 }
 
@@ -108,7 +112,8 @@ pub enum ClientStep {
 #[derive(Debug)]
 pub struct CompletedRequest {
     pub intent: ClientIntent,
-    /// The record for the linearizability checker; `None` unless the request accessed a user name.
+    /// The request's timing and result, for the linearizability checker. `None` unless the request
+    /// was to create, delete or look up a user.
     pub record: Option<RequestRecord>,
     /// The result and idempotency key of a write.
     pub written: Option<(WriteResult, RequestId)>,

@@ -1,17 +1,23 @@
-//! Deterministic simulation of the control plane: members, hosts and clients in one process and in
-//! virtual time, with faults generated from one seed.
+//! Deterministic simulation of the control plane.
+//!
+//! Control-plane members, hosts and API clients run in one process and in virtual time. A random
+//! seed determines the test case: the number of nodes and the faults to inject. An event loop runs
+//! the test case and checks invariants.
 //!
 //! ```text
-//!  seed --> case (nodes and faults) --> world: the event loop
-//!
-//!  clients ==network== members: driver, log, state, leader's loops ==sessions== hosts: agent's core
-//!                        |    '--> disk that loses unsynced writes                     '--> hypervisor
-//!                        v
-//!                      checks: invariants, observed from outside
+//!  clients <--network--> members <--sessions--> hosts
+//!                           |                     |
+//!                         disks              hypervisors
 //! ```
-//! The production code under test is raft-rs under `novacron_controlplane::raft::Driver`, its WAL,
-//! `State::apply`, the leader's loops, `HostReconciler` of the agent. Only the environment is
-//! simulated: time, network, disks, power, hypervisors.
+//!
+//! The following production code is under test:
+//!
+//! - raft-rs, its driver (`novacron_controlplane::raft::Driver`) and the WAL
+//! - the Raft state machine (`State::apply`)
+//! - the leader's control loops
+//! - the agent's `HostReconciler`
+//!
+//! Only the environment is simulated: time, network, disks, power and hypervisors.
 
 pub mod bootstrap;
 pub mod case;

@@ -45,7 +45,7 @@ pub struct Machine {
 struct Agent {
     core: HostReconciler,
     reporter: Reporter,
-    /// The journal write in progress.
+    /// The state update that the agent is currently writing to its on-disk journal.
     writing: Option<JournalUpdate>,
 }
 
@@ -78,7 +78,8 @@ pub struct AgentTurn {
 
 impl Machine {
     pub fn new(node: usize, mut rng: SimRng) -> Self {
-        // Hosts are small, so that placement and failover sometimes find no capacity.
+        // Give the simulated hosts few CPUs and little memory, so that a VM sometimes fits on no
+        // host.
         let capacity = HostCapacity {
             cpus: VcpuCount(4 + 2 * rng.below(6) as u32),
             memory: ByteCount::gib(4 + rng.below(12)),
@@ -161,8 +162,8 @@ impl Machine {
         self.fencer.leases()
     }
 
-    /// Whether the host may stop `vm` without a client request, because its lease is running out or
-    /// it has failed over.
+    /// Returns whether the host may stop `vm` without a client request. This is allowed if the
+    /// host's lease to run the VM is about to expire, or if the VM has failed over to another host.
     pub fn may_halt(&self, now: Duration, vm: VmId) -> bool {
         self.fencer.may_halt(now, vm)
     }
@@ -177,7 +178,8 @@ impl Machine {
         let Some(agent) = &mut self.agent else { return };
         match message {
             ToAgent::Leadership { term, leader } => agent.reporter.receive_leadership(term, leader),
-            // Ignore the result: the agent is expected to reject outdated desired sets.
+            // Ignore the result. A desired state can arrive after a newer one, and the agent is
+            // right to reject it.
             ToAgent::Desired(set) => drop(
                 agent
                     .core

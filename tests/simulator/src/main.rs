@@ -37,7 +37,8 @@ struct Options {
     faults: FaultSelection,
 }
 
-/// The value of `--faults`: the numbers of the faults to inject, or `None` for all.
+/// The parsed `--faults` option: indexes into the list of faults generated from the seed. `None`
+/// selects all faults.
 #[derive(Debug, Clone)]
 struct FaultSelection(Option<Vec<usize>>);
 

@@ -154,7 +154,8 @@ impl Member {
         self.notes.take()
     }
 
-    /// Runs the leader's controllers, if this member is leader.
+    /// Runs one iteration of the leader's control loop, which places VMs and renews host leases.
+    /// Skipped unless this member is the Raft leader.
     pub fn lead(&mut self, now: Duration, peers: Peers<'_>) -> LeaderOutput {
         let (local, at) = (self.clock.read(now), self.clock.timestamp(now));
         let Some(process) = &mut self.process else { return LeaderOutput::default() };

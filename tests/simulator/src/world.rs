@@ -290,7 +290,8 @@ impl World {
 }
 
 impl Payload {
-    /// Duplicates the payload, unless it is part of a snapshot transfer.
+    /// Clones this message, so that the simulated network can deliver it twice. Returns `None` for
+    /// the messages of a Raft snapshot transfer, which are never duplicated.
     fn copy(&self) -> Option<Self> {
         match self {
             Self::Raft(message) => Some(Self::Raft(message.clone())),

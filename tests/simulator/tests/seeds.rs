@@ -8,7 +8,7 @@ use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
 use novacron_simulator::runner::run::run;
 
-/// Simulated duration of each seed.
+/// Simulated duration of each run.
 const LENGTH: Duration = Duration::from_secs(120);
 
 fn limits(length: Duration) -> CaseLimits {

@@ -57,7 +57,8 @@ enum DriverName {
 fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        // The signal handler reports the interruption and exits.
+        // After Ctrl-C or SIGTERM, do not print the error. The signal handler thread reports the
+        // interruption and exits the process.
         Err(_) if interrupt::is_interrupted() => interrupt::wait_for_exit(),
         Err(error) => {
             eprintln!("error: {error:#}");

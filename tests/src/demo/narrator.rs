@@ -45,7 +45,8 @@ impl Narrator {
         self.print(&format!("  ! {text}\n"));
     }
 
-    /// Starts a step with the status text `doing`.
+    /// Starts a demo step named `label`. On a terminal, the text `doing` is shown while the step
+    /// runs.
     pub fn step(&mut self, label: &str, doing: &str) {
         let started = Instant::now();
         let ticker = self.is_terminal.then(|| {
@@ -56,11 +57,11 @@ impl Narrator {
         self.step = Some(Step { label: label.to_owned(), started, ticker });
     }
 
-    /// Updates the status text of the current step.
+    /// Replaces the status text that is shown while the current demo step runs.
     pub fn progress(&mut self, doing: &str) {
         if let Some(Step { ticker: Some((doing_tx, _)), .. }) = &self.step {
-            // Sending should not fail, because the thread that redraws the progress line runs until
-            // the demo step ends.
+            // The result can be ignored: the receiving thread, which redraws the progress line,
+            // runs until the demo step ends.
             let _ = doing_tx.send(doing.to_owned());
         }
     }

@@ -15,7 +15,7 @@ use super::process::{self, Daemon};
 /// The name of a VM's boot disk in [`Host::vm_dir`].
 pub const BOOT_DISK: &str = "disk.qcow2";
 
-/// A lab host with its namespaces and daemons.
+/// A hypervisor host of a test fleet, with its Linux namespaces, libvirtd and agent.
 #[derive(Debug)]
 pub struct Host {
     /// Host number, starting at 1.
@@ -78,7 +78,7 @@ impl Host {
         self.join_with(&[token])
     }
 
-    /// Rejoins the cluster with a host that already has a certificate.
+    /// Joins this host to the cluster again, although it has a certificate from an earlier join.
     ///
     /// # Errors
     /// If the agent's `join --again` command fails.
@@ -155,10 +155,11 @@ impl Host {
         self.vm_dir(uuid).join(BOOT_DISK)
     }
 
-    /// The file that QEMU writes the serial console of VM `uuid` to.
+    /// Finds the serial console log of VM `uuid`. Searches the agent's data directory for a file
+    /// that contains the line that the guest prints at boot.
     ///
     /// # Errors
-    /// If the agent's data directory is unreadable or no file in it has the VM's boot message.
+    /// If the directory is unreadable or has no such file.
     pub fn console_file(&self, uuid: &str) -> Result<PathBuf> {
         let marker = format!("{} {uuid} ", guest::READY);
         let mut dirs = vec![self.data.clone()];
@@ -247,6 +248,6 @@ fn agent_config(number: u8, data: &Path, hypervisor: (Driver, Acceleration)) -> 
     )
 }
 
-/// Size limit for files searched for a VM's console log. Larger files are assumed to be images or
-/// disks.
+/// The search for a VM's console log skips files of this size or larger. Such files are assumed to
+/// be images or disks.
 const CONSOLE_BYTES_MAX: u64 = 1 << 20;

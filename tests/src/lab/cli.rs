@@ -1,4 +1,4 @@
-//! Runs the `novacron` CLI inside the lab.
+//! Runs the `novacron` CLI against a test fleet.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -17,7 +17,7 @@ pub struct Cli {
     entry: Vec<String>,
     binary: PathBuf,
     context: PathBuf,
-    /// Overrides the endpoints of the context file.
+    /// API URL to use instead of those in the CLI's configuration file.
     endpoint: Option<String>,
 }
 
@@ -31,7 +31,7 @@ impl Cli {
         }
     }
 
-    /// Returns a CLI that uses only `endpoint`.
+    /// Returns a copy of this CLI handle that sends all requests to the API URL `endpoint`.
     #[must_use]
     pub fn via(&self, endpoint: &str) -> Self {
         Self { endpoint: Some(endpoint.to_owned()), ..self.clone() }

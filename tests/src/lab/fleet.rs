@@ -55,8 +55,8 @@ impl Fleet {
         Self { cli: self.cli.via(&endpoint(number)) }
     }
 
-    /// Returns the leaders that `members` report, by term. Two leaders in one term violate Raft's
-    /// safety.
+    /// Asks each of `members` for the current Raft leader, and groups the leaders' names by term.
+    /// Tests use this to check that no term has two leaders.
     pub fn leaders(&self, members: &[u8]) -> BTreeMap<u64, BTreeSet<String>> {
         let mut leaders: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
         for status in members.iter().filter_map(|&number| self.via(number).status().ok()) {
@@ -141,7 +141,7 @@ impl Fleet {
         self.cli.run(&[&["image", "import", image], files.as_slice()].concat()).map(drop)
     }
 
-    /// Imports the test guest that consists only of a boot sector as a disk image.
+    /// Imports the minimal test disk as an image. The disk contains only a boot sector.
     ///
     /// # Errors
     /// If the CLI command fails.
@@ -226,7 +226,8 @@ impl Fleet {
         })
     }
 
-    /// Waits for the guest's boot marker and returns the console output so far.
+    /// Waits until the guest reports on its serial console that it has booted. Returns the console
+    /// output so far.
     ///
     /// # Errors
     /// If the VM cannot be queried or does not boot within `limit`.
@@ -252,7 +253,8 @@ fn endpoint(member: u8) -> String {
     format!("https://{}:7411", member_address(member))
 }
 
-/// Copies the context file written by `init`, listing every member as an endpoint.
+/// Copies the CLI configuration file `made` to `context`. The copy lists the API endpoints of all
+/// members.
 ///
 /// # Errors
 /// If the original cannot be read or parsed, or the copy cannot be written.

@@ -32,7 +32,8 @@ pub const TICK: &str = "NOVACRON TICK";
 pub const WORKED: &str = "NOVACRON WORKED";
 /// Console marker: the guest has filled the requested memory with random data.
 pub const FILLED: &str = "NOVACRON FILLED";
-/// Console marker: the workload found corrupt memory or disk data.
+/// Text that the test guest prints on its serial console when it finds its memory or disk data
+/// corrupted.
 pub const DAMAGED: &str = "NOVACRON DAMAGED";
 /// Console marker: the ACPI power button was pressed.
 pub const STOPPING: &str = "NOVACRON GUEST STOPPING";
@@ -41,7 +42,8 @@ pub const ASKED: &str = "NOVACRON GUEST ASKED";
 /// Console marker: the guest agent received a file system freeze request.
 pub const FROZEN: &str = "NOVACRON GUEST FROZEN";
 pub const THAWED: &str = "NOVACRON GUEST THAWED";
-/// Console marker followed by the host name and keys from the cloud-init seed.
+/// Text that the test guest prints on its serial console, followed by the host name and SSH keys
+/// from its cloud-init data.
 pub const SEED: &str = "NOVACRON SEED";
 /// Console marker printed at boot by the test guest that consists only of a boot sector.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
@@ -103,7 +105,7 @@ pub fn worked(console: &str) -> u64 {
     console.lines().rev().find_map(number).unwrap_or(0)
 }
 
-/// Counts the boot markers of VM `uuid` in the console output.
+/// Returns how many times VM `uuid` has booted, according to its serial console output.
 pub fn boots(console: &str, uuid: &str) -> usize {
     let marker = format!("{READY} {uuid} ");
     console.lines().filter(|line| line.contains(&marker)).count()

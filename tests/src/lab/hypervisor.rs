@@ -15,7 +15,7 @@ use super::process::{self, Daemon};
 use super::reaper;
 use crate::wait;
 
-/// The hypervisor that the lab's agents drive.
+/// The kind of hypervisor that the hosts of a test fleet use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Driver {
     /// A separate libvirtd with QEMU on each host.
@@ -56,8 +56,8 @@ pub enum Acceleration {
 }
 
 impl Acceleration {
-    /// Selects KVM if a guest boots with it. The result is cached, because a hanging probe takes
-    /// [`KVM_BOOT_LIMIT`].
+    /// Selects KVM if a test guest boots with it, and software emulation otherwise. The result is
+    /// cached, because with broken KVM the test boot can hang for [`KVM_BOOT_LIMIT`].
     ///
     /// # Errors
     /// If QEMU cannot be run or the result cannot be cached.
@@ -189,8 +189,8 @@ impl Libvirtd {
             self.daemon.expect_running()?;
             domains(space).map(|_| true)
         })?;
-        // Warm libvirt's QEMU capability cache, which takes seconds and would otherwise delay the
-        // agent.
+        // Make libvirt probe and cache QEMU's capabilities now. The probe takes seconds, and the
+        // agent would otherwise have to wait for it.
         virsh(space, &["domcapabilities", "--virttype", "qemu"]).map(drop)
     }
 }

@@ -15,7 +15,7 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 static LABS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static WATCHER: OnceLock<()> = OnceLock::new();
 
-/// Registers `lab` for teardown on interruption.
+/// Registers the test fleet named `lab`, so that it is torn down on Ctrl-C or SIGTERM.
 pub fn guard(lab: &str) {
     WATCHER.get_or_init(|| {
         thread::spawn(watch);
@@ -23,7 +23,7 @@ pub fn guard(lab: &str) {
     labs().push(lab.to_owned());
 }
 
-/// Unregisters `lab`, so that a termination signal no longer tears it down.
+/// Unregisters the test fleet named `lab`, so that Ctrl-C or SIGTERM no longer tears it down.
 pub fn release(lab: &str) {
     labs().retain(|name| name != lab);
 }
@@ -44,7 +44,8 @@ pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::SeqCst)
 }
 
-/// Blocks until the signal thread has removed the labs and exited the process.
+/// Blocks forever. Call this after Ctrl-C or SIGTERM, while the signal handler thread removes the
+/// test fleets and exits the process.
 pub fn wait_for_exit() -> ! {
     loop {
         thread::park();

@@ -1,7 +1,9 @@
-//! Network namespaces at the ends of emulated links.
+//! Network namespaces for tests that emulate a network link. Each end of a link has its own
+//! namespace.
 //!
-//! Names include the creator's PID, so that leftovers of a killed process can be found. They are
-//! removed when the next link is created, or by `novacron-lab down --all`.
+//! A namespace's name includes the PID of the process that created it. This identifies namespaces
+//! that a killed process left behind. Such namespaces are removed when the next link is created, or
+//! by `novacron-lab down --all`.
 
 use std::path::Path;
 use std::process;
@@ -31,7 +33,8 @@ pub fn sweep() -> Result<()> {
     Ok(())
 }
 
-/// Parses the creator's PID from the name of a link namespace.
+/// Extracts the PID of the creating process from a network namespace name. Returns `None` if the
+/// name does not have the form that [`names`] generates.
 fn creator_pid(namespace: &str) -> Option<u32> {
     let (pid, rest) = namespace.strip_prefix(PREFIX)?.split_once('-')?;
     let number = rest.strip_suffix(['a', 'b'])?;

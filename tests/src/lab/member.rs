@@ -1,4 +1,4 @@
-//! A control-plane member of the lab.
+//! A control-plane member of a test fleet.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,8 @@ impl Member {
         self.setup(&[&["restore", &text(backup)], args].concat())
     }
 
-    /// The context file with the admin token, which `init` wrote.
+    /// Returns the path of the CLI configuration file that holds the admin token. The member's
+    /// `init` command writes this file.
     pub fn admin_context(&self) -> PathBuf {
         self.data.join("admin.toml")
     }

@@ -1,7 +1,7 @@
-//! Network and mount namespaces of lab hosts.
+//! Network and mount namespaces that isolate each host of a test fleet.
 //!
-//! Teardown asks the kernel for the processes in each namespace, so it needs no PID files and
-//! cannot hit a reused PID.
+//! To remove a namespace, this module asks the kernel for the processes in it and kills them. PID
+//! files are not used, because a stale PID could belong to an unrelated process.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -115,8 +115,9 @@ impl NetNamespace {
     }
 }
 
-/// A lab host's network and mount namespaces, with private `/run` and libvirt directories. A
-/// sleeping process keeps the mounts alive across daemon restarts.
+/// The network and mount namespaces of one host in a test fleet. The host has its own `/run` and
+/// libvirt directories. A sleeping process keeps the mount namespace alive while the host's daemons
+/// restart.
 #[derive(Debug)]
 pub struct HostNamespace {
     pub net: NetNamespace,
@@ -207,7 +208,7 @@ impl HostNamespace {
         self.net.kill_all(self.holder.pid().and_then(|pid| i32::try_from(pid).ok()))
     }
 
-    /// Returns the directory that backs the host's private mounts.
+    /// Returns the directory that holds this test host's own `/run` and libvirt directories.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -230,8 +231,8 @@ const PRIVATE_DIRS: [(&str, &str); 4] = [
     ("log", "/var/log/libvirt"),
     ("run", "/run"),
 ];
-/// Timeout for setting up a host's mounts. Mounting takes milliseconds, but longer while the
-/// machine is compiling.
+/// Timeout for mounting a test host's private directories. Mounting normally takes milliseconds,
+/// but is much slower on a loaded machine.
 const MOUNT_LIMIT: Duration = Duration::from_secs(10);
 /// Number of attempts, 20 ms apart, to kill a namespace's processes. Allows 10 s in total, because
 /// a QEMU blocked on disk I/O is slow to exit.

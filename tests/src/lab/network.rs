@@ -1,7 +1,8 @@
-//! The lab's network: one bridge with the members' addresses, and a veth pair to each host.
+//! Network of a test fleet. One bridge has the IP addresses of all control-plane members. A veth
+//! pair connects each host to the bridge.
 //!
-//! All interfaces are inside the lab's namespaces, so labs can reuse addresses and do not affect
-//! the machine.
+//! All interfaces are inside the fleet's own network namespaces. Several fleets can therefore use
+//! the same addresses, and the machine's own network is unaffected.
 
 use std::net::Ipv4Addr;
 
@@ -9,14 +10,16 @@ use anyhow::Result;
 
 use super::namespace::NetNamespace;
 
-/// The lab's namespace with the bridge `br0`, where the members live.
+/// The main network namespace of a test fleet. It contains the bridge `br0`, and the control-plane
+/// members run in it.
 #[derive(Debug)]
 pub struct Network {
     pub net: NetNamespace,
 }
 
 impl Network {
-    /// Creates the test fleet's network namespace and a bridge with one address per member.
+    /// Creates the test fleet's network namespace and its bridge. The bridge gets one IP address
+    /// for each control-plane member.
     ///
     /// # Errors
     /// If an `ip` command fails.
@@ -78,8 +81,8 @@ pub fn host_namespace_name(lab: &str, host: u8) -> String {
     format!("nc-{lab}-h{host}")
 }
 
-/// Extracts the lab name from a network namespace name; `None` if the namespace does not belong to
-/// a lab.
+/// Returns the name of the test fleet that owns a network namespace, such as `demo` for
+/// `nc-demo-h1`. Returns `None` for unrelated namespaces.
 pub fn lab_of(namespace: &str) -> Option<&str> {
     let rest = namespace.strip_prefix("nc-")?;
     let (lab, host) = rest.split_once('-').unwrap_or((rest, "h0"));

@@ -1,7 +1,7 @@
-//! Daemon processes managed by the lab.
+//! Starts and stops the daemons of a test fleet, such as agents and libvirtd.
 //!
-//! Each daemon runs in its own session, so it survives Ctrl-C and the exit of its parent. Teardown
-//! finds processes through namespaces rather than these handles.
+//! Each daemon runs in its own Unix session, so it survives Ctrl-C and the exit of its parent. When
+//! the fleet is removed, any remaining daemons are found by their network namespace and killed.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -26,7 +26,8 @@ pub struct Daemon {
     child: Option<OwnedChild>,
 }
 
-/// A child process that the orphan-reaping thread does not reap until this handle is dropped.
+/// A daemon's child process. While this handle exists, the background thread in `reaper` skips the
+/// process, so that [`Daemon`] can collect its exit status.
 #[derive(Debug)]
 struct OwnedChild(Child);
 

@@ -13,8 +13,9 @@ use rustix::process::{
     Pid, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, waitid, waitpid,
 };
 
-/// Pause between scans for exited orphans. Prevents busy looping while an exited child waits for
-/// another thread to reap it.
+/// Pause between scans for orphaned processes that have exited. A scan skips children that another
+/// thread must reap. Such a child makes `waitid` return immediately, so the loop would spin without
+/// the pause.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Makes this process the subreaper of its descendants and starts the reaping thread, once.

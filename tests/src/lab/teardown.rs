@@ -1,7 +1,7 @@
-//! Idempotent removal of labs.
+//! Removes test fleets ("labs") from this machine. Removal is idempotent.
 //!
-//! Resources are discovered from the kernel and the file system, because the process that created
-//! the lab may have exited.
+//! The process that created a fleet may have exited. This module therefore finds the fleet's
+//! namespaces, processes and files through the kernel and the file system.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,13 +13,17 @@ use anyhow::{Context, Result};
 use super::namespace::NetNamespace;
 use super::network;
 
-/// Returns the data directory of a lab's hosts and members. The path is short because it contains
-/// Unix sockets, whose paths are limited to 107 bytes. It is on disk so that WAL fsyncs are real.
+/// Returns the data directory of the test fleet named `lab`.
+///
+/// The path must be short, because the directory holds Unix sockets, whose paths are limited to 107
+/// bytes. The directory is on disk rather than tmpfs, so that fsyncs of the Raft WAL really reach a
+/// disk.
 pub fn state_dir(lab: &str) -> PathBuf {
     Path::new(STATE_ROOT).join(lab)
 }
 
-/// Creates the lab's directory, retrying if another lab's teardown removes the parent concurrently.
+/// Creates the data directory of the test fleet named `lab`. All fleets share a parent directory,
+/// which another test may delete at the same moment. Creation is retried in that case.
 pub(super) fn make_state_dir(lab: &str) -> Result<()> {
     let dir = state_dir(lab);
     let made = (0..3)
@@ -29,7 +33,7 @@ pub(super) fn make_state_dir(lab: &str) -> Result<()> {
         .with_context(|| format!("make {}", dir.display()))
 }
 
-/// Removes every trace of `lab`: processes, namespaces, mounts, files.
+/// Removes the test fleet named `lab`, including its processes, namespaces, mounts and files.
 ///
 /// # Errors
 /// If a namespace or the data directory cannot be removed.
@@ -47,12 +51,13 @@ pub fn down(lab: &str) -> Result<()> {
         }
         _ => Ok(()),
     }?;
-    // Remove the parent directory of all labs. This fails harmlessly while another lab exists.
+    // Remove the parent directory that all test fleets share. This fails harmlessly if another
+    // fleet still has files in it.
     let _ = fs::remove_dir(STATE_ROOT);
     Ok(())
 }
 
-/// Lists the labs that have namespaces or files on this machine.
+/// Lists the test fleets that have network namespaces or files on this machine.
 ///
 /// # Errors
 /// If the network namespaces cannot be listed.

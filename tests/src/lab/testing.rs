@@ -1,6 +1,8 @@
-//! Runs end-to-end tests in labs: acquires root, limits concurrency and shares fleets.
+//! Helpers for running end-to-end tests. They acquire root privileges, limit the number of
+//! concurrent tests, and let several tests reuse one test fleet.
 //!
-//! Run the tests with many threads. Each test waits here until the machine has capacity for it.
+//! Run the test binary with many threads. The helpers block each test until the machine has
+//! capacity for it.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -17,12 +19,13 @@ use super::privilege::{Privilege, acquire_for_test};
 use super::{LOCK_DIR, Lab, Plan};
 use crate::wait;
 
-/// CPU demand of a test. Each class has its own concurrency limit.
+/// How much CPU time an end-to-end test needs. The number of concurrent tests is limited separately
+/// for each level.
 #[derive(Debug, Clone, Copy)]
 pub enum CpuLoad {
-    /// The test mostly waits for leases and timeouts.
+    /// The test needs little CPU time, because it mostly waits for leases or timeouts to expire.
     Low,
-    /// The test keeps emulated guests busy.
+    /// The test needs a lot of CPU time, because it runs guests under QEMU emulation.
     High,
 }
 
@@ -36,13 +39,14 @@ pub struct SharedLab {
     name: &'static str,
     hosts: u8,
     waiting: AtomicUsize,
-    /// The running fleet while no test uses it, and its file lock from [`acquire_slot`].
+    /// Holds the running fleet between tests. The file is the lock from [`acquire_slot`], which
+    /// counts the fleet against the limit on concurrent tests.
     idle: Mutex<Option<(Lab, File)>>,
 }
 
-/// A shared test fleet with one member and two hosts.
+/// A fleet with one control-plane member and two hosts, reused by several tests.
 pub static TWO_HOSTS: SharedLab = SharedLab::new("shared2", 2);
-/// A shared test fleet with one member and three hosts.
+/// A fleet with one control-plane member and three hosts, reused by several tests.
 pub static THREE_HOSTS: SharedLab = SharedLab::new("shared3", 3);
 
 const RESET_TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,14 +111,16 @@ impl SharedLab {
         let Self { name, hosts, .. } = *self;
         let plan = Plan { name: name.to_owned(), members: 1, hosts, driver: Driver::Qemu };
         let mut lab = Lab::for_test(plan)?;
-        // Enable multifd on one host only, so that tests cover both single-connection and multifd
-        // migration.
+        // Enable QEMU's multifd (migration over parallel connections) on only one host, so that the
+        // tests cover migration both with and without it.
         lab.hosts[1].configure("multifd = 2")?;
         Ok((lab, slot))
     }
 }
 
-/// Removes all VMs, images and cordons, and empties the agent logs, which tests parse.
+/// Prepares a reused fleet for the next test. Deletes all VMs and images, and lets every host
+/// accept new VMs again. Also empties the agent logs, so that the next test does not read old
+/// entries.
 fn reset(lab: &Lab) -> Result<()> {
     let fleet = lab.fleet();
     for vm in fleet.vms()? {

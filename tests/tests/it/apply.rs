@@ -1,4 +1,5 @@
-//! Declarative management with `apply`, `diff` and `--prune`, against a real member and agent.
+//! Tests the CLI commands `apply`, `diff` and `apply --prune` against a real control plane and host
+//! agent.
 
 use std::fs;
 

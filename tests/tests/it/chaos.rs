@@ -100,7 +100,8 @@ fn send(cli: &Cli, request: &VmRequest) -> RequestOutcome {
     }
 }
 
-/// Process that was killed, by member or host index.
+/// The process that the chaos test killed. The number is the index of its control-plane member or
+/// host.
 enum Killed {
     Member(usize),
     Agent(usize),

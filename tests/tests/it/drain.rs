@@ -71,8 +71,8 @@ fn drain(default_guests: usize) -> Result<()> {
             "{guests} guests left their host in {:.1?}, {PARALLEL} at a time",
             began.elapsed()
         );
-        // Wait for the drained host to remove its last domain, which happens only after that VM's
-        // migration is confirmed.
+        // Wait until the drained host has no libvirt domains left. A source host removes a VM's
+        // domain only after the migration is confirmed, so the last domain may still exist here.
         wait::for_true("no copy to be left", DRAIN_LIMIT, || {
             Ok(lab.host("h1")?.domains()?.is_empty())
         })?;

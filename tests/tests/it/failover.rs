@@ -159,7 +159,7 @@ impl CopyMonitor {
 }
 
 const VM: &str = "web";
-/// Time after a host failure by which the VM would have restarted on another host if HA were
-/// enabled.
+/// Time within which automatic failover restarts a VM after its host fails. A test waits this long
+/// to show that no failover happens.
 const FAILED_OVER: Duration = lease::EXPIRED_AFTER.saturating_add(Duration::from_secs(10));
 const LIMIT: Duration = Duration::from_secs(240);

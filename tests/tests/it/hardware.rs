@@ -158,7 +158,8 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     refused("vm snapshot create new before", "contains an old snapshot before")
 }
 
-/// Gives a host the bridges, the network and the pool of [`SPEC`].
+/// Creates on `host` the bridges, libvirt network and storage pool that the test VM ([`SPEC`])
+/// needs.
 fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     host.space.show_own_interfaces()?;
     let default = format!("own{}", host.number);

@@ -1,4 +1,4 @@
-//! Tests of the lab harness that the other end-to-end tests use.
+//! Tests the harness that runs a whole fleet on one machine for the other end-to-end tests.
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -110,8 +110,8 @@ fn start_worker(lab: &Lab, disk_mib: u64) -> Result<()> {
     wait_worked(&fleet, 3)
 }
 
-/// Drains a host with a running and a stopped VM. The first keeps running and the second keeps its
-/// data.
+/// Drains a host that has one running VM and one stopped VM. Checks that the running VM keeps
+/// running and that the stopped VM keeps its disk contents.
 fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.import_disk("sector", &lab.guest)?;
     fleet.cli.run(&["vm", "create", OFF, "--image", "sector", "--memory", "64MiB", "--stopped"])?;
@@ -256,8 +256,8 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         wait_settled(&fleet, VM)?;
         let to = host_of(&fleet.vm(VM)?)?;
         ensure!(to != from);
-        // Migrate the VM back. This exercises deduplication of memory pages that match disk blocks
-        // already sent.
+        // Migrate the VM back to its first host. This tests deduplication: a memory page is not
+        // sent if the same data was already sent as a disk block.
         limit_bandwidth(lab, &to, 100)?;
         fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
         wait_settled(&fleet, VM)?;
@@ -570,7 +570,8 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
         println!(
             "{kills} kills, {moved} migrations done all the same, {boots} boots in the console"
         );
-        // Check the file itself, because a running QEMU would not notice that its disk was unlinked.
+        // Stop the VM and inspect its disk file. A running guest does not prove that the file still
+        // exists, because QEMU can keep using a deleted file.
         fleet.cli.run(&["vm", "stop", VM, "--force"])?;
         let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
         let disk = home.boot_disk(&uuid);
@@ -580,7 +581,8 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
     })
 }
 
-/// Injects a fault into host `at` and then repairs it.
+/// Kills the agent, kills libvirtd or cuts the network of the host with index `at`. Then restarts
+/// the process or restores the network.
 fn inject_fault(lab: &mut Lab, at: usize, victim: MigrationFault) -> Result<()> {
     let number = lab.hosts[at].number;
     match victim {
@@ -608,7 +610,7 @@ fn wait_settled(fleet: &Fleet, vm: &str) -> Result<()> {
     })
 }
 
-/// Repeats [`assert_never_twice`] for `duration`.
+/// Checks repeatedly, for `duration`, that the VM never runs on both hosts at once.
 fn assert_never_twice_for(lab: &Lab, duration: Duration) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < duration {
@@ -619,15 +621,15 @@ fn assert_never_twice_for(lab: &Lab, duration: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Fails if both hosts run a guest at the same time.
+/// Fails if the VM is running on both the migration source and the destination.
 fn assert_never_twice(lab: &Lab) -> Result<()> {
     let runs = |host: &novacron_tests::lab::agent::Host| -> Result<bool> {
         let list = ["-q", "-c", "qemu:///system", "list", "--state-running", "--uuid"];
         let listed = novacron_tests::lab::process::output(&mut host.space.command("virsh", &list)?);
         Ok(listed.is_ok_and(|text| !text.trim().is_empty()))
     };
-    // Query the first host again, because the guest may have migrated between the first two
-    // queries.
+    // The hosts are queried one after the other, so a VM that migrates between the queries appears
+    // on both. Query the first host a second time to rule that out.
     let twice = runs(&lab.hosts[0])? && runs(&lab.hosts[1])? && runs(&lab.hosts[0])?;
     ensure!(!twice, "two copies run");
     Ok(())

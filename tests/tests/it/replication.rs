@@ -59,7 +59,8 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
         let first = wait_for_replica(&fleet, None)?;
         let replica_host = first.host.as_ref().context("replica has no host")?.name.to_string();
         assert_ne!(replica_host, from, "replica must be on another host");
-        // The second replica is incremental and includes the writes since the first.
+        // Wait for a second round of disk replication. That round is incremental: it copies the
+        // data that the guest wrote since the first round.
         let second = wait_for_replica(&fleet, Some(&first))?;
         assert_eq!(second.host, first.host);
 
@@ -97,7 +98,8 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
     })
 }
 
-/// Imports the Linux test guest with a blank root disk.
+/// Imports the VM image `worker`, which consists of the test kernel, its initrd and a blank root
+/// disk.
 fn import(fleet: &Fleet, lab: &Lab) -> Result<()> {
     let path = |path: &std::path::Path| path.to_string_lossy().into_owned();
     let (kernel, initrd) = (path(&lab.guest.kernel), path(&lab.guest.initrd));
@@ -107,7 +109,7 @@ fn import(fleet: &Fleet, lab: &Lab) -> Result<()> {
     fleet.cli.run(&[&image, files.as_slice()].concat()).map(drop)
 }
 
-/// Waits for a replica that is newer than `before`.
+/// Waits until disk replication has produced a copy of the VM's disks that is newer than `before`.
 fn wait_for_replica(fleet: &Fleet, before: Option<&ReplicaView>) -> Result<ReplicaView> {
     let last = before.and_then(|before| before.at);
     let mut reason = None;
@@ -119,7 +121,8 @@ fn wait_for_replica(fleet: &Fleet, before: Option<&ReplicaView>) -> Result<Repli
     copied.with_context(|| format!("no copy: {reason:?}"))
 }
 
-/// Returns the disk counters that the guest printed at its last boot.
+/// Returns the counter values that the guest found on its root disk and data disk at its last boot.
+/// The guest writes an increasing counter to both disks, so the values show how recent the data is.
 fn counters_at_boot(fleet: &Fleet) -> Result<[u32; 2]> {
     wait::until("the guest to print its counters", LIMIT, || {
         let console = fleet.console(VM)?;

@@ -79,8 +79,9 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         ensure!(domains == untouched, "hypervisor state changed during the restore");
         restored.create("new", "tiny")?;
 
-        // Restart two members of the cluster from before the restore. They elect their own leader,
-        // but the hosts must stay with the restored cluster.
+        // Restart two control-plane members of the old cluster, which the restored cluster
+        // replaced. The two form a Raft quorum and elect a leader. The hosts must ignore them and
+        // stay with the restored cluster.
         for member in &mut lab.members[1..] {
             member.daemon.start()?;
         }
@@ -106,7 +107,8 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
         let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
         fs::write(&key, "a key of at least thirty-two characters\n")?;
         take_backup(&fleet, &backup, &key)?;
-        // This VM is newer than the backup, so only its host has a record of it.
+        // Create this VM after the backup. The restored control plane can then learn about the VM
+        // only from its host.
         fleet.create("web", "tiny")?;
         fleet.wait_booted("web", LIMIT)?;
         let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;
@@ -123,7 +125,8 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
         );
         let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
         ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
-        // The image `tiny` must have been restored too, so creating a VM from it must succeed.
+        // Check that the restore also brought back the image `tiny`, by creating a VM from that
+        // image.
         fleet.create("web-2", "tiny")?;
         Ok(())
     })

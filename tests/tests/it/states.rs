@@ -271,8 +271,8 @@ fn signal_libvirtd(host: &Host, signal: Signal) -> Result<()> {
     host.libvirtd.as_ref().context("the host has a libvirtd")?.signal(signal)
 }
 
-/// Whether `state` is stable, so that the test needs no injected fault to hold a VM in it. Only
-/// then can the CLI wait for an operation to finish.
+/// Returns whether a VM stays in `state` by itself. The test holds VMs in the other states by
+/// injecting a fault, so a CLI command must not wait for completion in those states.
 fn is_steady(state: VmStatus) -> bool {
     matches!(state, VmStatus::Running | VmStatus::Paused | VmStatus::Stopped)
 }
@@ -291,8 +291,8 @@ fn words(words: &[&str]) -> Vec<String> {
 
 const IMAGE: &str = "sector";
 const SNAPSHOT: &str = "before";
-/// Placeholder failure reason in the table of expected error messages. The test removes it before
-/// comparing messages, because the VMs in this test fail for a different reason.
+/// Example cause of a VM failure that appears in the expected error messages. The VMs in this test
+/// fail with a different cause, so the test strips this text before it compares messages.
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);

@@ -123,8 +123,9 @@ impl MachineRun {
     }
 }
 
-/// Prepares a lease file for every possible lease start time, because the VM's boot time varies.
-/// Subdirectory `N` holds a lease that starts at `N` seconds of uptime.
+/// Writes lease files for the fencing daemon, which runs inside the test VM. The lease must start
+/// when the scenario starts, but the VM's boot time varies. There is therefore one file per second:
+/// subdirectory `N` holds a lease that starts at `N` seconds of uptime.
 fn write_leases(dir: &Path) -> Result<()> {
     let vm = ProtectedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
     for second in 0..LIMIT_S {

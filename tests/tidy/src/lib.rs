@@ -8,7 +8,7 @@ pub mod markdown;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A rule violation and its location.
+/// A place in the source tree that breaks one of the project's coding rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,

@@ -19,8 +19,8 @@ const PURE: [(&str, &str); 5] = [
 #[test]
 fn pure_cores_reach_no_runtime_clock_or_random_source() {
     for (package, _) in PURE {
-        // Query each package alone, because a workspace build unifies the features of shared
-        // dependencies.
+        // Run `cargo tree` for one package at a time. For the whole workspace, Cargo would also
+        // list optional dependencies that only other packages enable.
         let output = Command::new(env!("CARGO"))
             .args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"])
             .args(["--prefix", "none", "--format", "{p}", "--package", package])

@@ -65,7 +65,8 @@ use transit::{OneWayDelay, TimestampedAck};
 /// Severity of a packet loss event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LossSeverity {
-    /// Isolated packet losses. The path model remains valid.
+    /// Only some packets were lost. The congestion controller's bandwidth and RTT estimates remain
+    /// valid.
     Transient,
     /// Persistent congestion (RFC 9002, section 7.6): all packets were lost for several timeouts.
     Persistent,
@@ -114,7 +115,8 @@ enum AcpPhase {
     },
 }
 
-/// Totals for the ACK frame being processed.
+/// Summary of the packets that the current ACK frame acknowledges: their total size and the latest
+/// send time.
 #[derive(Debug, Clone, Copy, Default)]
 struct AckBatch {
     bytes: u64,
@@ -374,7 +376,7 @@ impl Acp {
 }
 
 fn bitrate(bytes_per_second: f64) -> Bitrate {
-    // The cast saturates for negative and infinite rates.
+    // The cast cannot overflow: a negative rate becomes 0 and an infinite rate becomes `u64::MAX`.
     Bitrate((bytes_per_second * 8.0) as u64)
 }
 
@@ -390,9 +392,9 @@ const WINDOW_MAX: f64 = (1_u64 << 30) as f64;
 /// RTT assumed before the first sample. Lower than RFC 9002's 333 ms, to suit paths within one
 /// country.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
-/// Minimum base RTT for pacing. At lower RTTs, the 1 ms timer resolution would limit the send rate,
-/// so the sender relies on ACK clocking. The sender still paces if ACKs are queued on the reverse
-/// path.
+/// Pacing is disabled on paths whose minimum RTT is below this value, because the 1 ms timer
+/// resolution would limit the send rate. Packets are then sent as ACKs arrive. As an exception,
+/// pacing stays enabled while ACKs are delayed by a queue on the return path.
 const PACED_RTT_MIN: Duration = Duration::from_micros(1_000);
 /// Headroom for delayed and aggregated ACKs: the congestion window is enlarged by the bytes sent in
 /// this time at the current rate.
@@ -400,8 +402,9 @@ const SLACK: Duration = Duration::from_millis(4);
 /// Decay factor per control interval for the size of the largest recent ACK burst. A burst is
 /// forgotten after about ten intervals.
 const ACK_BURST_DECAY: f64 = 0.9;
-/// Maximum bytes added to the congestion window to allow for ACK aggregation. Equals four GSO
-/// batches; packet batching in the hosts does not cause larger ACK bursts.
+/// ACKs can arrive in bursts, so the congestion window is enlarged to keep sending between bursts.
+/// This is the maximum enlargement in bytes. It equals four 64 KiB GSO batches, the largest burst
+/// that packet batching in the hosts causes.
 const ACK_BURST_BYTES_MAX: f64 = 262_144.0;
 /// Pacing gain during startup. It exceeds 1 so that pacing does not limit window growth.
 const START_PACING: f64 = 1.1;

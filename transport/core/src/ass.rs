@@ -43,15 +43,16 @@ use priority::PriorityBudget;
 use queue::ClassQueue;
 use set::ClassSet;
 
-/// Maximum bytes that a traffic class may send in one turn while classes compete. Under fair
-/// queueing, only the highest-weight class gets the full amount. The limit always applies to
-/// `lease` and `command` traffic.
+/// Maximum bytes that a traffic class may send in one scheduler turn while other classes wait.
+/// Under fair queueing, the class with the highest weight gets this amount, and the others get
+/// less. The high-priority classes `lease` and `command` have this limit even when no other class
+/// waits.
 pub const QUANTUM_BYTES: u64 = 16 << 10;
 /// Maximum bytes per scheduling decision when only one non-urgent traffic class is ready to send.
 /// Equals one send batch of the QUIC driver.
 pub const QUANTUM_ALONE_BYTES: u64 = 64 << 10;
-/// Consecutive bytes that the urgent traffic classes (`lease` and `command`) may send while a
-/// lower-priority class waits.
+/// Maximum bytes that the high-priority traffic classes (`lease` and `command`) may send in a row
+/// before a waiting lower-priority class gets a turn.
 pub const URGENT_RUN_BYTES: u64 = 64 << 10;
 /// Messages near their deadline may overtake other non-urgent traffic for at most this many
 /// consecutive bytes.
@@ -82,8 +83,8 @@ pub struct Ass {
     resume_at: Option<Duration>,
 }
 
-/// The latest scheduling decision and the traffic classes that were ready to send, kept until the
-/// sent bytes are reported.
+/// The stream scheduler's latest decision, with the traffic classes that were ready to send at that
+/// time. [`Ass::handle_sent`] uses it to account for the bytes that were actually sent.
 #[derive(Debug, Clone, Copy)]
 struct PendingGrant {
     grant: Grant,
@@ -92,8 +93,8 @@ struct PendingGrant {
     due: ClassSet,
 }
 
-/// Numbers of message send deadlines that a traffic class met and missed. Messages that the
-/// scheduler tracks under one combined deadline count once.
+/// Counts how often a traffic class met or missed the deadline for sending a message. The scheduler
+/// sometimes merges the deadlines of several messages, and a merged deadline counts once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadlineCount {
     pub met: u64,
@@ -131,15 +132,16 @@ impl Ass {
         self.resume_at = None;
     }
 
-    /// Updates the bandwidth estimate, which determines how long before its deadline a message gets
-    /// priority.
+    /// Updates the scheduler's bandwidth estimate. The scheduler uses it to compute when a message
+    /// must start sending to meet its deadline.
     pub fn handle_bandwidth(&mut self, bandwidth: Bitrate) {
         self.pace = pace_of(bandwidth);
         self.deadline_check_at = 0;
     }
 
-    /// Records that the application queued `bytes`. `deadline` is the time by which the last byte
-    /// should be sent; urgent classes ignore it.
+    /// Records that the application queued `bytes` in the traffic class `class`. `deadline` is the
+    /// time by which the last byte should be sent. It is ignored for the `lease` and `command`
+    /// classes, which already have priority.
     pub fn handle_queued(
         &mut self,
         now: Duration,
@@ -202,8 +204,8 @@ impl Ass {
             grain = grain.min(bucket.min_grant_bytes());
         }
         if let Some(site) = &self.site {
-            // If the connection's total rate cap is reached, all traffic classes wait. The selected
-            // class thus keeps its turn.
+            // If the connection's total rate cap does not allow this send yet, wait instead of
+            // trying another traffic class. Otherwise the selected class would lose its turn.
             let available = site.available(now);
             if available < grain.min(site.min_grant_bytes()) {
                 self.resume_at = site.ready_at(grain);
@@ -388,8 +390,8 @@ impl Ass {
         Some((class, GrantReason::Share { weight, of }, quantum))
     }
 
-    /// Updates the priority budgets and the fair queueing state after a traffic class has sent
-    /// `bytes`.
+    /// Accounts for the `bytes` that a traffic class has sent. Updates the fair queueing state, and
+    /// the byte limits that keep high-priority traffic from starving other traffic.
     fn charge(&mut self, PendingGrant { grant, ready, due }: PendingGrant, bytes: u64) {
         let class = grant.class;
         let shared = ready.and(ClassSet::SHARED);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// Retry delay that doubles from `first` up to `max`. Half of each delay is random, so that agents
-/// that lost the same member do not reconnect simultaneously.
+/// Retry delay that doubles with each attempt, from `first` up to `max`. Each delay is randomly
+/// shortened by up to half, so that agents do not all reconnect at once after a control-plane
+/// member fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,
@@ -11,8 +12,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Backoff for connections to members, short enough to converge within 5 s after a partition
-    /// heals.
+    /// Backoff for reconnecting to a control-plane member. The delays are short, so that the fleet
+    /// recovers within 5 s after a network partition ends.
     pub const LINK: Self =
         Self { first: Duration::from_millis(100), max: Duration::from_millis(1500) };
 

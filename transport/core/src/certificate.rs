@@ -11,16 +11,17 @@ pub struct ValidityPeriod {
     pub not_after: Timestamp,
 }
 
-/// Lower bound of the retry interval for certificate renewal, to avoid overloading a failing
-/// member.
+/// Lower bound of the retry interval for certificate renewal. It keeps retries from overloading a
+/// control plane that is already failing.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 /// Upper bound of the retry interval for certificate renewal, so that renewal succeeds soon after a
 /// fault is fixed.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
 impl ValidityPeriod {
-    /// Returns the delay until renewal, which is due at two thirds of the lifetime. Jitter of up to
-    /// 1/30 of the lifetime keeps hosts that joined together from renewing together.
+    /// Returns the time until the certificate should be renewed. Renewal is due after two thirds of
+    /// the certificate's lifetime, plus a random delay of up to 1/30 of the lifetime. The delay
+    /// spreads out the renewals of certificates that were issued at the same time.
     pub fn renew_in(&self, now: Timestamp, entropy: u64) -> Duration {
         let lifetime = Duration::from(self.not_after - self.not_before);
         let due = lifetime * 2 / 3 + crate::jitter(lifetime / 30, entropy);

@@ -1,7 +1,8 @@
 //! Queue limits per traffic class, and the delivery order of received messages.
 //!
-//! Received messages are delivered in the strict priority order of [`TrafficClass::ALL`]. Sending
-//! is scheduled by [`crate::ass`].
+//! Received messages of a higher-priority class are always delivered first. [`TrafficClass::ALL`]
+//! lists the classes by priority. The order of sending is decided separately, by the stream
+//! scheduler in [`crate::ass`].
 
 use novacron_protocol::limits::{CLASS_QUEUE_MESSAGES, FRAME_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;

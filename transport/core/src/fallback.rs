@@ -49,7 +49,8 @@ pub enum PacketTransport {
 /// Network operation that [`Fallback`] asks its caller to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallbackAction {
-    /// Open a TLS tunnel and report the result with `handle_opened` or `handle_closed`.
+    /// Open a TLS connection over TCP to carry the QUIC packets, because UDP appears to be blocked.
+    /// Report the result with `handle_opened` or `handle_closed`.
     OpenTunnel,
     /// Open a plain TCP connection for the fast path and report the result with `handle_opened` or
     /// `handle_closed`. UDP stays in use meanwhile.
@@ -84,7 +85,8 @@ pub struct Fallback {
     /// Send time of the first ack-eliciting packet since the last received packet.
     unacked_since: Option<Duration>,
     has_received: bool,
-    /// Whether the session qualifies for the TCP fast path and has not tried it yet.
+    /// Whether the session may still switch from UDP to plain TCP to save CPU time. Only sessions
+    /// for bulk transfers do so, and they try only once.
     may_open_fast_path: bool,
     action: Option<FallbackAction>,
 }
@@ -108,13 +110,15 @@ impl Fallback {
         Self { may_open_fast_path: true, ..Self::default() }
     }
 
-    /// Returns whether the session still needs RTT samples to decide about switching to plain TCP.
+    /// Returns whether the caller should keep calling [`Self::handle_rtt`]. The RTT decides whether
+    /// a bulk transfer switches from UDP to plain TCP to save CPU time.
     pub fn wants_rtt(&self) -> bool {
         self.may_open_fast_path
     }
 
-    /// Processes an RTT sample. If the RTT is below 2 ms, a bulk session requests the TCP fast
-    /// path, which uses less CPU time than UDP.
+    /// Processes an RTT sample. If the session is for bulk transfers and the RTT is below 2 ms,
+    /// asks the caller to open a plain TCP connection. Sending the QUIC packets over TCP takes less
+    /// CPU time than over UDP.
     pub fn handle_rtt(&mut self, rtt: Duration) {
         if self.may_open_fast_path
             && self.has_received
@@ -135,8 +139,9 @@ impl Fallback {
     /// Records a packet received from the peer.
     pub fn handle_received(&mut self, transport: PacketTransport) {
         self.has_received = true;
-        // While the session uses plain TCP, only TCP packets count as responses. A UDP packet may
-        // mean that TCP failed and the peer switched back.
+        // A received packet normally stops the timer that detects an unresponsive peer. While the
+        // session uses plain TCP, a UDP packet must not stop it. The peer may be using UDP because
+        // the TCP connection has failed.
         if self.state != FallbackState::FastPath || transport == PacketTransport::Tunnel {
             self.unacked_since = None;
         }
@@ -145,8 +150,9 @@ impl Fallback {
                 false
             }
             FallbackState::Opening | FallbackState::Waiting { .. } => true,
-            // Only a response to a UDP probe proves that UDP works both ways. Ignore UDP packets
-            // before the first probe, because the peer may not have switched to the tunnel yet.
+            // While the session uses the TCP tunnel, ignore UDP packets until this side has sent
+            // its first UDP probe. The peer may have sent such packets before it switched to the
+            // tunnel. They do not prove that UDP works in both directions.
             FallbackState::Tunnelled { interval, .. } => interval != PROBE_FIRST,
         };
         if transport == PacketTransport::Udp && seeks_udp {
@@ -155,7 +161,8 @@ impl Fallback {
         }
     }
 
-    /// Records that the tunnel or fast path is connected.
+    /// Records that the requested TCP connection (TLS tunnel or plain TCP) is open and can carry
+    /// QUIC packets.
     pub fn handle_opened(&mut self, now: Duration) {
         self.state = match self.state {
             FallbackState::Opening => {

@@ -1,4 +1,5 @@
-//! The type byte that starts every stream except the hello stream.
+//! The first byte of a QUIC stream, which identifies the stream's type. Only the stream for the
+//! session's initial handshake ("hello") has no such byte.
 
 use novacron_protocol::wire::TrafficClass;
 

@@ -36,13 +36,14 @@ const DELAY_MIN: Duration = Duration::from_millis(2);
 /// How long urgent messages are sent twice after a packet loss or path change. The period spans the
 /// gaps between losses on a slightly lossy path: 10 s at 0.1 % loss and 100 packets per second.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
-/// One byte of message duplicates may be sent per this many bytes of regular traffic. This limits
-/// the overhead to 5 %.
+/// Limits the cost of sending urgent messages twice. Every 20 bytes of regular traffic allow one
+/// duplicate byte, which is an overhead of 5 %.
 const TRAFFIC_PER_COPY: u64 = 20;
-/// Initial and maximum byte budget for sending message duplicates, about sixteen 1 KiB messages.
+/// Urgent messages are sent twice to mask packet loss, and a token bucket limits the duplicates.
+/// This is the bucket's capacity, about sixteen 1 KiB messages. The bucket starts full.
 const CREDIT_MAX_BYTES: u64 = 16 << 10;
-/// The budget for message duplicates grows by this many bytes per second, even without traffic. An
-/// idle session can thus still send its heartbeats twice.
+/// Bytes per second that may be spent on sending urgent messages twice, regardless of other
+/// traffic. This lets an otherwise idle session protect its heartbeats against packet loss.
 const CREDIT_PER_SECOND_BYTES: u64 = 1 << 10;
 /// Per-datagram overhead: IP, UDP and QUIC headers and the AEAD tag.
 const OVERHEAD_BYTES: u64 = 64;
@@ -55,7 +56,8 @@ pub struct Hedge<M> {
     /// Urgent messages are sent twice until this time. Each packet loss extends it.
     active_until: Duration,
     lost_packets: u64,
-    /// Remaining budget for message duplicates. Sending one byte costs [`TRAFFIC_PER_COPY`] units.
+    /// Tokens available for sending urgent messages a second time. Each byte of regular traffic
+    /// earns one token. Each duplicate byte costs [`TRAFFIC_PER_COPY`] tokens.
     credit: u64,
     credited_at: Duration,
 }
@@ -75,8 +77,8 @@ struct PendingCopy<M> {
 }
 
 impl<M: AsRef<[u8]>> Hedge<M> {
-    /// Creates the state for a new connection. Urgent messages are initially sent twice, because
-    /// the loss rate is unknown.
+    /// Creates the message duplication state of a new connection. The path is assumed to be lossy
+    /// at first, so urgent messages are sent twice.
     pub fn new(now: Duration) -> Self {
         Self {
             waiting: VecDeque::with_capacity(COPIES_WAITING_MAX),
@@ -96,8 +98,8 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         if !(class.is_urgent() && is_small && has_capacity && now < self.active_until) {
             return;
         }
-        // Never schedule a duplicate before the previous one. That could otherwise happen when the
-        // RTT falls and `self.delay` shrinks.
+        // Keep the queue of duplicates sorted by send time. `self.delay` shrinks when the RTT
+        // falls, so this duplicate could otherwise be due before the previous one.
         let after = self.waiting.back().map_or(Duration::ZERO, |last| last.due_at);
         let due_at = after.max(now + self.delay);
         let copy = UrgentCopy { class, seq, message };

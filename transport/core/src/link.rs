@@ -1,4 +1,4 @@
-//! Reconnect state machine that maintains a session to one member.
+//! Reconnect state machine that maintains a session to one control-plane member.
 //!
 //! ```text
 //!          wanted             dialled
@@ -40,12 +40,14 @@ pub enum LinkPhase {
     Waiting { until: Duration },
 }
 
-/// State machine that connects to one member and reconnects with backoff.
+/// State machine that connects to one control-plane member, and reconnects with backoff after a
+/// failure.
 #[derive(Debug, Clone)]
 pub struct ReconnectingLink {
     state: LinkPhase,
     backoff: Backoff,
-    /// Connection attempts since the last stable session.
+    /// Number of connection attempts since a session last stayed up for [`STABLE_AFTER`].
+    /// Determines the backoff delay.
     attempt: u32,
     action: Option<LinkAction>,
 }
@@ -55,7 +57,8 @@ impl ReconnectingLink {
         Self { state: LinkPhase::Idle, backoff, attempt: 0, action: None }
     }
 
-    /// Starts connecting if the link is idle.
+    /// Starts connecting to the control-plane member. Has no effect if already connected,
+    /// connecting or waiting to retry.
     pub fn handle_wanted(&mut self) {
         if self.state == LinkPhase::Idle {
             self.attempt = 0;
@@ -105,8 +108,8 @@ impl ReconnectingLink {
         }
     }
 
-    /// Retries immediately because a link to another member came up, so the network may have
-    /// recovered.
+    /// Skips the remaining backoff delay and reconnects now. Call this when a connection to another
+    /// control-plane member succeeds, which suggests that the network has recovered.
     pub fn handle_other_link_up(&mut self) {
         if let LinkPhase::Waiting { .. } = self.state {
             self.dial();
@@ -135,9 +138,11 @@ impl ReconnectingLink {
         self.action = Some(LinkAction::Dial);
     }
 
-    /// Schedules the next connection attempt. The duration of the failed attempt, `elapsed`, is
-    /// subtracted from the backoff delay, so that recovery is noticed quickly. At least a quarter
-    /// of the random delay remains, so that agents do not all reconnect at once.
+    /// Schedules the next connection attempt after a randomized backoff delay.
+    ///
+    /// The time spent on the failed attempt (`elapsed`) counts towards the delay, so that slow
+    /// failures do not make retries rarer. The wait is still at least a quarter of the delay, so
+    /// that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
         let until = now + delay.saturating_sub(elapsed).max(delay / 4);

@@ -49,7 +49,8 @@ use horizon::{HorizonPredictor, IntervalForecast};
 use quantiles::RateQuantiles;
 use seconds::SampleAggregator;
 
-/// Bottleneck that limited a delivery rate sample.
+/// Whether the application or the network limited the throughput while a delivery rate was
+/// measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitedBy {
     /// The application had no more data, so path capacity may be higher.
@@ -66,10 +67,12 @@ pub const PATH_BYTES_MAX: usize = 2 << 10;
 pub const HORIZONS: [u32; 2] = [1, 5];
 /// Number of seconds for which a bandwidth forecast is kept for comparison with later measurements.
 const PENDING: usize = 5;
-/// Time constant with which an old measurement decays towards the typical bandwidth.
+/// As the last measurement ages, the bandwidth prediction moves from that measurement towards the
+/// long-term typical bandwidth. This is the time constant of that exponential decay.
 const MEASUREMENT_DECAY: Duration = Duration::from_secs(60);
-/// A rate achieved without saturating the path is a lower bound on the bandwidth. The bound expires
-/// after this time: the longest forecast (5 s) plus one sampling interval.
+/// If the sender reaches a rate without saturating the path, the bandwidth is at least that rate.
+/// Predictions use that rate as a lower bound for this long. The value is the furthest forecast (5
+/// s ahead) plus the 1 s between samples.
 const LOWER_BOUND_TTL: Duration = Duration::from_secs(6);
 /// Bandwidth assumed without any data. Matches the stream scheduler's default.
 const ASSUMED: Bitrate = Bitrate::mbit(1);
@@ -82,7 +85,8 @@ pub struct Pba {
     horizons: [HorizonPredictor; HORIZONS.len()],
     /// Ring buffer of the bandwidth forecasts made in the last [`PENDING`] seconds.
     records: [Option<ForecastRecord>; PENDING],
-    /// Time of the latest bandwidth measurement, on the predictor's wrapping counter of seconds.
+    /// Time of the latest bandwidth measurement, in whole seconds since an arbitrary origin. Wraps
+    /// on overflow.
     second: u32,
     /// Seconds since the path's bandwidth was last measured.
     idle: u32,
@@ -167,7 +171,8 @@ impl Pba {
         self.horizons.each_ref().map(HorizonPredictor::losses)
     }
 
-    /// Returns the site's typical bandwidth for this hour, falling back to this path's history.
+    /// Returns the long-term typical bandwidth. Uses the value passed to [`Self::handle_typical`]
+    /// if there is one, and otherwise this path's own past measurements.
     fn typical(&self) -> Option<TypicalBandwidth> {
         self.typical.or_else(|| self.history.typical())
     }
@@ -201,8 +206,8 @@ impl Pba {
             Some(ForecastRecord { second: self.second, forecasts, intervals });
     }
 
-    /// Predicts the bandwidth from the forecasts in `record`. `lead_time` is how far to look ahead,
-    /// counted from when those forecasts were made.
+    /// Predicts the bandwidth at `lead_time` after `record` was created, using the forecasts stored
+    /// in `record`.
     fn forecast(&self, record: &ForecastRecord, lead_time: Duration) -> Prediction {
         let [near, far] = &record.intervals;
         let [near_at, far_at] = HORIZONS.map(f64::from);

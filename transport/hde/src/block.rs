@@ -7,7 +7,7 @@
 //!   2 fill   byte:u8                            the byte repeated content_len times
 //!   3 lz4    payload_len:u32, payload           one LZ4 block
 //!   4 zstd   payload_len:u32, payload           starts a zstd stream
-//!   5 copy   offset:u64                         content_len bytes of the base at offset
+//!   5 copy   offset:u64                         copied from the receiver's existing data
 //!   6 zstd   payload_len:u32, payload           continues the current zstd stream
 //! end     0:u8 content_len:u64                  total length of the content
 //! ```
@@ -26,7 +26,7 @@ pub(crate) const PREAMBLE_BYTES: usize = 2;
 /// Upper bound on the size of an encoded block header.
 pub(crate) const HEADER_BYTES_MAX: usize = 1 + 4 + 8 + 4;
 
-/// How the integrity of a stream is verified.
+/// How the receiver detects corruption in a compressed stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum IntegrityMode {
     /// The receiver verifies a digest of the whole content, so blocks have no checksums.
@@ -124,7 +124,7 @@ impl BlockHeader {
         out.freeze()
     }
 
-    /// Returns the encoded size of a header of `kind`.
+    /// Returns the size in bytes of a block header whose first byte is `kind`.
     pub(crate) fn encoded_len(kind: u8, checks: IntegrityMode) -> Result<usize, StreamError> {
         let check = if checks == IntegrityMode::PerBlock { 4 } else { 0 };
         match kind {

@@ -1,8 +1,11 @@
 //! Sans-I/O decoder for compressed streams.
 //!
-//! Push received bytes, then poll until `None`. Memory use stays below
-//! [`crate::limits::RECEIVER_BYTES_MAX`] plus the last push, because declared sizes are checked
-//! before allocation.
+//! Pass received bytes to [`StreamDecoder::push`]. Then call [`StreamDecoder::poll`] until it
+//! returns `None`.
+//!
+//! The decoder validates the sizes in each block header before it allocates memory. Its memory use
+//! therefore stays below [`crate::limits::RECEIVER_BYTES_MAX`] plus the size of the most recently
+//! pushed buffer.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use zstd::zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer, ResetDirective};
@@ -11,7 +14,8 @@ use crate::block::{self, BlockHeader, IntegrityMode, PREAMBLE_BYTES, StreamError
 use crate::limits::WINDOW_LOG_MAX;
 use crate::rope::Rope;
 
-/// The next range of decoded content.
+/// One part of the decompressed output. It holds either the bytes themselves or an instruction that
+/// tells the caller how to produce them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DecodedPiece {
     Bytes(Bytes),
@@ -46,8 +50,8 @@ pub struct StreamDecoder {
     checks: IntegrityMode,
     content_len: u64,
     content_max: u64,
-    /// Size in bytes of the receiver's existing data (the delta base). References beyond it are
-    /// rejected.
+    /// Size in bytes of the data that the receiver already has. A delta-encoded stream can tell the
+    /// receiver to copy ranges of that data. Ranges that end beyond this size are rejected.
     base_len: u64,
     zstd: Option<DCtx<'static>>,
 }
@@ -98,7 +102,7 @@ impl StreamDecoder {
         self.input.push(bytes);
     }
 
-    /// Returns the next decoded piece, or `None` if more input is needed.
+    /// Returns the next part of the decompressed output, or `None` if more input is needed.
     ///
     /// # Errors
     /// [`StreamError`] if the stream is malformed, corrupt or too long. The decoder is unusable
@@ -176,8 +180,8 @@ impl StreamDecoder {
         BlockHeader::decode(&bytes, self.checks).map(Some)
     }
 
-    /// Starts decoding the block that `header` describes. Blocks that repeat one byte or reference
-    /// the receiver's existing data have no payload, so their result is returned immediately.
+    /// Starts decoding the block that `header` describes. `Fill` and `Copy` blocks consist of only
+    /// a header, so their output is returned immediately. For all other blocks, returns `None`.
     fn begin(&mut self, header: BlockHeader) -> Result<Option<DecodedPiece>, StreamError> {
         self.content_len += header.content_len();
         if self.content_len > self.content_max {

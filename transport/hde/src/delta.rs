@@ -8,7 +8,7 @@
 //! ```
 //!
 //! As in rsync, the signature lists a keyed 64-bit hash of each chunk of the base. Chunks have a
-//! fixed size for disk images, or are content-defined for data that shifts. A hash collision
+//! fixed size for disk images, or are content-defined to tolerate insertions. A hash collision
 //! (probability 2^-28 for two 1 GiB images) is caught by the digest of the whole content.
 //!
 //! Live migration streams have no digest known in advance. Their pages are deduplicated before

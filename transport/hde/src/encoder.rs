@@ -72,17 +72,18 @@ pub enum PushError {
     Finished,
 }
 
-/// Granularity in bytes at which runs of one repeated byte are detected. Shorter runs do not
-/// justify a separate block.
+/// The encoder checks its input in units of this many bytes for data that repeats a single byte,
+/// such as zeros. Such data is sent as a byte value and a length. Shorter repetitions are
+/// compressed normally.
 const RUN_UNIT: usize = 32 << 10;
-/// Uncompressed blocks are sized to take this long to send. Fast links thus get larger blocks and
-/// less per-block overhead.
+/// Target transmission time of one uncompressed block, in seconds. Faster links thus get larger
+/// blocks, which reduces the per-block overhead.
 const PASS_SECONDS: f64 = 2e-3;
-/// Below this bandwidth, high-entropy blocks are still compressed in case they duplicate earlier
-/// data.
+/// On links slower than this, the encoder tries to compress even random-looking data. Such data
+/// still shrinks if it repeats an earlier part of the stream.
 const SLOW_LINK_BYTES_PER_S: f64 = 12.5e6;
-/// A random-looking block that compresses to less than this fraction of its size is assumed to
-/// repeat earlier data.
+/// Threshold on compressed size divided by original size. If random-looking data compresses below
+/// this threshold, the encoder stops treating the input as incompressible.
 const COMPRESSIBLE_RATIO: f64 = 0.9;
 /// While the link is busy, the encoder waits for at least this much input.
 const LEN_MIN: usize = BLOCK_SIZES[1];
@@ -211,7 +212,8 @@ impl StreamEncoder {
         };
         let plan = self.planner.plan(self.pending.len(), complete, link, progress);
         let len = match plan.codec {
-            // End a raw block at the buffer boundary to avoid a copy.
+            // Take an uncompressed block from the first input buffer only, because joining buffers
+            // would copy the data.
             Codec::Raw => plan.len.min(self.pending.front().len()),
             _ => plan.len,
         };

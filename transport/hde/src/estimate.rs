@@ -32,11 +32,12 @@ pub(crate) struct CodecEstimate {
 #[derive(Debug, Clone)]
 struct KalmanFilter {
     mean: [f64; CODEC_COUNT],
-    /// Uncertainty of the estimates and their correlation between codecs.
+    /// Covariance matrix of the estimates in `mean`, with one row and one column per codec.
     covariance: Covariance,
-    /// Measurement noise: the random variance between blocks.
+    /// The Kalman filter's measurement noise: the variance of measurements from one compressed
+    /// block to the next.
     noise: f64,
-    /// Covariance before any measurement.
+    /// Initial value of `covariance`.
     prior_covariance: &'static Covariance,
 }
 
@@ -45,8 +46,8 @@ type Covariance = [[f64; CODEC_COUNT]; CODEC_COUNT];
 /// Standard deviation of a codec's CPU time and compression ratio across different kinds of
 /// content, on a logarithmic scale.
 const CONTENT_STD_DEV: f64 = 1.5;
-/// Fraction by which the Kalman filter's covariance moves back to its initial value with each
-/// compressed block, so that old measurements lose influence.
+/// How quickly the codec estimates forget old measurements. Each measurement moves the Kalman
+/// filter's covariance this fraction of the way back to its initial value.
 const FORGETTING_RATE: f64 = 0.01;
 /// Initial value of [`KalmanFilter::noise`].
 const NOISE: f64 = 0.1;
@@ -57,8 +58,10 @@ const NOISE_GAIN: f64 = 0.1;
 /// Larger differences are clamped to limit the effect of outliers such as a block of zeros.
 const INNOVATION_MAX: f64 = 2.0;
 
-/// Returns the exponent `e` for which `codec`'s CPU time is proportional to `(ratio / (1 -
-/// ratio))^e`. Compressible data is faster to compress, though less so at zstd 16 and above, which
+/// Returns how strongly `codec`'s CPU time depends on the compressibility of the data.
+///
+/// The result is the exponent `e` in the model `cpu_time ~ odds(ratio)^e`. Data that compresses
+/// well also compresses faster. The effect is weaker at zstd levels 16 and above, which always
 /// search exhaustively.
 fn seconds_by_odds(codec: Codec) -> f64 {
     if matches!(codec, Codec::Zstd(16..)) { 0.1 } else { 0.3 }
@@ -67,18 +70,20 @@ fn seconds_by_odds(codec: Codec) -> f64 {
 static SECONDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
 static ODDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| {
     covariance(|codec| match codec {
-        // These two levels differ more from the next faster codec. The step from LZ4 to zstd -7
-        // changes the algorithm. The step from zstd 1 to zstd 2 enlarges the window.
+        // Each value says how much a codec's compression ratio may deviate from that of the next
+        // faster codec. Two zstd levels deviate most. Level -7 follows LZ4, a different algorithm.
+        // Level 2 has a larger window than level 1.
         Codec::Zstd(-7 | 2) => 0.3,
         Codec::Zstd(-3..=1) => 0.1,
         _ => 0.03,
     })
 });
 
-/// Builds the initial covariance matrix of the codec estimates.
+/// Builds the initial covariance matrix of a Kalman filter that estimates codec performance.
 ///
-/// The model is a random walk over the codecs, from fastest to slowest. `step_std_dev` gives the
-/// standard deviation of each step. Adjacent codecs are therefore the most correlated.
+/// Codecs are ordered from fastest to slowest. Each codec's estimation error is modelled as the
+/// previous codec's error plus random noise, whose standard deviation is `step_std_dev(codec)`.
+/// Neighbouring codecs are therefore the most correlated.
 fn covariance(step_std_dev: impl Fn(Codec) -> f64) -> Covariance {
     let mut shared = CONTENT_STD_DEV * CONTENT_STD_DEV;
     let variances = PRIORS.map(|prior| {
@@ -98,7 +103,8 @@ impl Default for CodecEstimator {
 }
 
 impl CodecEstimator {
-    /// Records the compression ratio that the codec at index `at` achieved on a block.
+    /// Updates the estimates of all codecs after the codec `PRIORS[at]` compressed a block to
+    /// `ratio` times its original size.
     pub(crate) fn handle_ratio(&mut self, at: usize, ratio: f64) {
         let correction = self.odds.handle(at, odds(ratio));
         for (mean, prior) in self.seconds.mean.iter_mut().zip(&PRIORS) {
@@ -120,8 +126,8 @@ impl CodecEstimator {
     }
 }
 
-/// Converts a compression ratio to `ratio / (1 - ratio)`, clamped to stay finite for incompressible
-/// data.
+/// Returns `ratio / (1 - ratio)`, where `ratio` is compressed size divided by original size. Clamps
+/// `ratio` first, so that incompressible data does not cause a division by zero.
 fn odds(ratio: f64) -> f64 {
     let ratio = ratio.clamp(1e-4, 0.99);
     ratio / (1.0 - ratio)
@@ -137,8 +143,8 @@ impl KalmanFilter {
         self.mean[at].exp()
     }
 
-    /// Updates the estimates with a measured `value` for the codec at index `at`. Returns the
-    /// change in the logarithm of that codec's estimate.
+    /// Runs one Kalman filter update with `value`, a measurement of the codec `PRIORS[at]`. Returns
+    /// the change in `mean[at]`.
     fn handle(&mut self, at: usize, value: f64) -> f64 {
         let cross = self.covariance[at];
         let variance = cross[at] + self.noise;
@@ -198,8 +204,8 @@ mod tests {
         for (codec, ratio) in ratios.into_iter().cycle().take(8) {
             estimates.handle_ratio(at(codec), ratio);
         }
-        // The content now compresses to twice the size. Although only LZ4 is measured, the zstd
-        // estimate must double too.
+        // Double the measured LZ4 ratio, as if the data had become less compressible. The estimated
+        // zstd ratio must double too, although zstd is not measured again.
         for _ in 0..8 {
             estimates.handle_ratio(at(Codec::Lz4), 0.08);
         }

@@ -9,23 +9,23 @@
 
 use crate::codec::Codec;
 
-/// Tracks whether zstd 1 currently compresses better than higher levels.
+/// Detects data that zstd level 1 compresses better than higher levels, such as text full of UUIDs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InversionDetector {
-    /// Number of consecutive trial compressions in which [`BASELINE`] produced smaller output than
-    /// a higher zstd level.
+    /// Number of consecutive sample blocks that zstd level 1 compressed better than a higher level
+    /// did.
     wins: u32,
     /// Input offset in bytes at which two zstd levels were last compared.
     compared_at_bytes: u64,
 }
 
 const BASELINE: Codec = Codec::Zstd(1);
-/// zstd level that is periodically compared with level 1 while higher levels are disabled, to
-/// decide whether to enable them again.
+/// zstd level used for trial compressions. Levels above 1 are disabled while they compress the data
+/// worse than level 1. An occasional trial at this level shows whether that is still the case.
 const STRONG: Codec = Codec::Zstd(6);
-/// Number of consecutive comparisons in which zstd 1 must compress better before higher levels are
-/// disabled. A single result may come from one unusual file, and changing the level discards zstd's
-/// window.
+/// zstd levels above 1 are disabled once level 1 has compressed better on this many consecutive
+/// sample blocks. One block is not enough, because it may be atypical and a level change discards
+/// the compression history.
 const WINS_MIN: u32 = 2;
 /// Minimum input bytes between two comparisons of zstd 1 with a higher level. The interval doubles
 /// after each comparison. It is reset to this minimum when zstd 1 starts to compress better.

@@ -23,7 +23,8 @@ pub struct EncodeJob {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockTask {
     Compress(Codec),
-    /// Compress with the first codec, and measure the second codec's output size for comparison.
+    /// Compress the block with both codecs to compare their output sizes. Only the first codec's
+    /// output is sent.
     Compare(Codec, Codec),
     /// Compress a high-entropy block in case it duplicates earlier data.
     TryCompress(Codec),
@@ -45,11 +46,12 @@ pub(crate) enum BlockTask {
 #[derive(Debug)]
 pub struct EncodedBlock {
     pub(crate) header: BlockHeader,
-    /// The payload. A raw block shares the input buffer.
+    /// The bytes to send after `header`. For an uncompressed block, this is a slice of the input
+    /// rather than a copy.
     pub(crate) body: Bytes,
     pub(crate) task: BlockTask,
-    /// For [`BlockTask::Compare`], the size in bytes of the same block compressed with the second
-    /// codec.
+    /// Compressed size in bytes that a second codec achieved on the same block. Set only by
+    /// [`BlockTask::Compare`].
     pub(crate) alternative_len: Option<usize>,
     pub(crate) compressor: Compressor,
 }
@@ -73,7 +75,8 @@ impl std::fmt::Debug for Compressor {
     }
 }
 
-/// Blocks that do not compress below this ratio are sent raw to save decompression time.
+/// A block is sent compressed only if it shrinks below this fraction of its original size. A
+/// smaller saving is not worth the receiver's decompression time.
 const RATIO_MAX: f64 = 0.985;
 
 impl Compressor {
@@ -169,8 +172,9 @@ impl Compressor {
     }
 }
 
-/// Returns the zstd window log for `level`, or 0 for the default. Fast levels gain little from a
-/// large window and suffer cache misses.
+/// Returns the base-2 logarithm of the zstd window size for `level`, or 0 for zstd's default. Fast
+/// levels keep the default, because a larger window would add CPU cache misses and barely improve
+/// their compression.
 fn window_log(level: i8) -> u32 {
     match level {
         ..=1 => 0,

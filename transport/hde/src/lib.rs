@@ -4,7 +4,7 @@
 //! ```text
 //! content ──> StreamEncoder ──> EncodeJob ──> EncodedBlock ──> wire ──> StreamDecoder
 //!               │ skips data that the peer has (delta)
-//!               │ detects runs and incompressible data (probe)
+//!               │ detects repeated bytes and incompressible data (probe)
 //!               └ selects a codec for the link and CPU speed (planner)
 //! samples ──> telemetry::BatchEncoder ──> bytes ──> telemetry::BatchDecoder
 //! ```
@@ -12,7 +12,7 @@
 //! The crate uses no clock, I/O or randomness. The caller measures and reports the CPU time of each
 //! job and the link's bandwidth.
 //!
-//! Migrations use a [`StreamEncoder`], which adapts to the data as it goes. Image chunks use
+//! Migrations use a [`StreamEncoder`], which adapts to the data as it goes. Disk image chunks use
 //! [`delta::encode_once`] with built-in codec estimates.
 
 mod block;

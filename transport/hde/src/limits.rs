@@ -17,19 +17,24 @@ pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 pub const COMPRESSOR_BYTES_MAX: usize = 72 << 20;
 /// Base-2 logarithm of the largest zstd window (8 MiB). Decoders reject larger windows.
 pub const WINDOW_LOG_MAX: u32 = 23;
-/// Memory limit of one decoder: a payload, a decompressed block, and zstd's window and tables.
+/// Memory limit of one stream decoder. It covers one compressed block, one decompressed block, and
+/// zstd's window and tables.
 pub const RECEIVER_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX + (1 << WINDOW_LOG_MAX) + (1 << 20);
 
-/// Maximum number of chunk hashes that a delta receiver sends. They take 32 MiB and cover the pages
-/// of a 16 GiB guest. Larger data uses larger chunks or is only partly deduplicated.
+/// Maximum number of hashes with which the receiver of a delta transfer describes its existing
+/// data.
+///
+/// This many hashes take 32 MiB. At one hash per 4 KiB page, they cover 16 GiB. Larger data must be
+/// hashed in larger chunks, or is only partly deduplicated.
 pub const SIGNATURE_HASHES_MAX: usize = 4 << 20;
 /// Maximum number of newly cached pages that a receiver may report during a transfer. This equals 1
 /// GiB of pages. The sender needs 9 MB of memory to index their hashes.
 pub const EXTENSION_PAGES_MAX: usize = 256 << 10;
-/// Maximum size of an encoded signature, reached with content-defined chunks.
+/// Maximum size of the list of chunk hashes that the receiver of a delta transfer sends. Each chunk
+/// takes at most 12 bytes: its hash and its length.
 pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;
-/// Maximum content of one deduplicated frame, which is buffered until verified. Larger frames are
-/// rejected before memory is allocated.
+/// Maximum decoded size of one frame of a deduplicated migration stream. The decoder buffers a
+/// whole frame to verify its checksum. It rejects larger frames before allocating memory.
 pub const DEDUP_FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum VMs in one telemetry batch, equal to the per-host limit. Larger batches are rejected.

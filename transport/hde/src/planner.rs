@@ -72,36 +72,43 @@ pub(crate) struct StreamProgress {
 /// Candidate block sizes. The smallest lets transmission start quickly on any link.
 pub(crate) const BLOCK_SIZES: [usize; 5] =
     [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
-/// Blocks smaller than this are too unrepresentative to update the estimates.
+/// Minimum block size for measuring a codec's speed and compression ratio. Smaller blocks give
+/// unreliable measurements.
 const SAMPLE_BYTES_MIN: f64 = (16 << 10) as f64;
-/// The send queue may hold this fraction of the stream's compressed output so far. Short streams
-/// therefore keep a small queue.
+/// Limits how far compression runs ahead of the network. The compressed data waiting to be sent may
+/// be this fraction of the stream's total output so far. The limit thus starts small and grows
+/// during the transfer.
 const QUEUE_SHARE: f64 = 0.5;
-/// The send queue may always hold enough data to keep the link busy for this many seconds. Longer
-/// streams get a larger queue, which leaves time for slow zstd levels.
+/// Compression may run at least this far ahead of the network, measured in seconds of transmission.
+/// The allowance grows during a transfer, so that the link stays busy while a slow zstd level
+/// compresses the next block.
 const QUEUE_SECONDS_MIN: f64 = 0.02;
 const QUEUE_SECONDS_MAX: f64 = 4.0;
-/// Fixed processing time per block in seconds, which is significant at gigabytes per second.
+/// Estimated overhead in seconds of processing one block, regardless of its size. It makes fast
+/// links favour large blocks.
 const BLOCK_SECONDS: f64 = 20e-6;
 /// Safety factor on the estimated compression time. It favours faster codecs: a codec that is too
 /// slow leaves the link idle, which outweighs its slightly smaller output.
 const CPU_MARGIN: f64 = 1.2;
-/// Safety factor on compression time when changing the zstd level. It prevents flapping between
-/// fast levels, whose differences are within the noise.
+/// Multiplies the estimated compression time of zstd levels other than the one in use. Without this
+/// penalty, measurement noise would make the encoder keep switching between similar levels.
 const CPU_MARGIN_RESTART: f64 = 1.4;
-/// Compressor memory that is not used for match tables.
+/// Approximate size of a zstd compressor's buffers. The rest of its memory is assumed to be lookup
+/// tables, which take time to initialize.
 const BUFFER_BYTES: usize = 3 << 20;
 /// Upper bound on the size of zstd's match tables, in bytes per byte of remaining input.
 const TABLE_SHARE: f64 = 2.0;
 /// Rate at which zstd initializes its match tables.
 const TABLE_BYTES_PER_S: f64 = 3.3e9;
-/// Average fraction of the data in the zstd window that recurs later in the stream.
+/// Assumed fraction of recent input that appears again later in the stream. It is used to estimate
+/// how much compression is lost when zstd's history is discarded.
 const DUPLICATE_SHARE: f64 = 0.05;
-/// Upper bound on the estimated cost of restarting the compressor, as a fraction of the input bytes
-/// so far. A short stream has little compression history to lose.
+/// Restarting a compressor discards its history, so later data compresses worse. The estimated loss
+/// in bytes is capped at this fraction of the input so far, because a short stream has little
+/// history to lose.
 const HISTORY_SHARE: f64 = 1.0 / 3.0;
-/// Maximum number of future input bytes that codec selection assumes when it estimates transfer
-/// time.
+/// The encoder picks the codec that would deliver the remaining input soonest. If the input's
+/// length is unknown, it guesses how many bytes remain. This constant caps that guess.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 
 impl BlockPlanner {
@@ -114,15 +121,16 @@ impl BlockPlanner {
         }
     }
 
-    /// Returns the send queue size at which compression pauses, given the bytes sent so far.
+    /// Returns how many compressed bytes may wait to be sent before compression pauses. The limit
+    /// grows with `sent_bytes`, the stream's output so far.
     pub(crate) fn queue_bytes_max(link: LinkEstimate, sent_bytes: u64) -> usize {
         let seconds = QUEUE_SHARE * sent_bytes as f64 / link.bytes_per_s;
         let bytes = link.bytes_per_s * seconds.clamp(QUEUE_SECONDS_MIN, QUEUE_SECONDS_MAX);
         (bytes as usize).clamp(128 << 10, QUEUE_BYTES_MAX)
     }
 
-    /// Plans a block of at most `pending` bytes, using the codec that delivers the upcoming content
-    /// soonest.
+    /// Chooses the codec and size of the next block to compress, so as to minimize the estimated
+    /// transfer time. `pending` is the number of buffered input bytes, which limits the block size.
     pub(crate) fn plan(
         &self,
         pending: usize,
@@ -139,7 +147,8 @@ impl BlockPlanner {
             // badly.
             _ if progress.content_bytes <= BLOCK_SIZES[0] as u64 => pending.min(BLOCK_SIZES[0]),
             InputComplete::Yes => pending,
-            // Assume that the stream continues for about as long as it has already run.
+            // The input's length is unknown. Guess that as many bytes remain as have been
+            // compressed so far.
             InputComplete::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
         };
         let mut best = (f64::INFINITY, BlockPlan { codec: Codec::Raw, len: pending });
@@ -156,9 +165,9 @@ impl BlockPlanner {
         best.1
     }
 
-    /// Estimates the seconds needed to deliver the next `ahead` input bytes in blocks of `len`
-    /// bytes. `at` is the codec's index in [`PRIORS`]. The slowest of compression, transmission and
-    /// decompression determines the result.
+    /// Estimates how many seconds it takes to compress, send and decompress `ahead` bytes of input.
+    /// Assumes the codec `PRIORS[at]` and a block size of `len` bytes. The three stages run in
+    /// parallel, so the slowest determines the result.
     fn seconds(
         &self,
         at: usize,
@@ -172,9 +181,10 @@ impl BlockPlanner {
         let decompressing = PRIORS[at].decompress_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
-        // - `restarts`: how often the compressor starts with an empty window.
-        // - `tables`: seconds needed to initialize zstd's match tables.
-        // - `margin`: safety factor on the compression time.
+        // Determine the overheads of choosing this codec:
+        // - `restarts`: number of times that the compressor loses its history of earlier data.
+        // - `tables`: seconds needed to initialize zstd's lookup tables.
+        // - `margin`: safety factor that multiplies the estimated compression time.
         let (restarts, tables, margin) = match codec {
             Codec::Raw => (0.0, 0.0, CPU_MARGIN),
             Codec::Lz4 => (ahead / len, 0.0, CPU_MARGIN),
@@ -192,9 +202,9 @@ impl BlockPlanner {
             }
         };
         let history = history_value_bytes(codec, progress.content_bytes as f64);
-        // A restarted compressor cannot reference earlier data, so its output is larger. The
-        // stream's first block had no earlier data either. Estimate the extra bytes as that block's
-        // compressed size minus its expected size at `ratio`.
+        // Estimate how many extra output bytes a compressor restart causes by discarding the
+        // history. The stream's first block serves as a sample, because it was also compressed
+        // without history. Compare its actual size with the size that `ratio` predicts.
         let repeated = self.first_bytes - ratio * BLOCK_SIZES[0] as f64;
         let lost = restarts * (history * ratio).max(repeated) / bytes_per_s;
         let blocks = BLOCK_SECONDS * ahead / len;
@@ -272,7 +282,8 @@ pub(crate) fn block_size_max(codec: Codec) -> usize {
     match codec {
         Codec::Raw => BLOCK_SIZES[4],
         Codec::Lz4 => BLOCK_SIZES[2],
-        // Larger blocks do not improve the ratio, because zstd keeps its history across blocks.
+        // Larger blocks would not compress better, because zstd already finds matches in earlier
+        // blocks.
         Codec::Zstd(_) => BLOCK_SIZES[3],
     }
 }
@@ -289,8 +300,9 @@ fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
         Codec::Zstd(..=16) => 200,
         Codec::Zstd(_) => 400,
     };
-    // zstd levels 2 and above have a larger window, in which they also find distant duplicates. A
-    // restart loses these matches too.
+    // zstd levels 2 and above remember several MiB of input and find duplicates within it.
+    // Restarting the compressor discards that history, so add the duplicates that it would then
+    // miss.
     let copies = match codec {
         Codec::Zstd(2..) => DUPLICATE_SHARE * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
         _ => 0.0,

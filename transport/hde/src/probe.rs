@@ -1,4 +1,5 @@
-//! Cheap tests for runs of one byte and for incompressible data, done before compression.
+//! Cheap checks for blocks that need no compressor: blocks that repeat a single byte, and blocks
+//! that look random.
 
 /// Entropy in bits per byte above which a block is incompressible. Compressed data measures at
 /// least 7.9; machine code and memory at most 7.2.
@@ -20,7 +21,8 @@ pub(crate) struct EntropyProbe {
     /// Number of upcoming blocks that may skip the full entropy test and get only the cheap count
     /// of distinct bytes.
     skips_left: u32,
-    /// Value that `skips_left` gets the next time a full entropy test finds incompressible data.
+    /// Number of blocks that may skip the full entropy test after the next incompressible block. It
+    /// grows while the data stays incompressible.
     next_skips: u32,
 }
 
@@ -52,13 +54,15 @@ impl EntropyProbe {
         BlockEntropy::Low
     }
 
-    /// Stops skipping entropy tests, because a random-looking block turned out to be compressible.
+    /// Resumes testing every block for compressibility. Call it when a block that looked random
+    /// compressed well.
     pub(crate) fn handle_repeats(&mut self) {
         *self = Self::default();
     }
 }
 
-/// Quick check: returns whether the middle of `block` has as many distinct bytes as random data.
+/// Returns whether a 64-byte sample from the middle of `block` looks random, judged by its number
+/// of distinct byte values.
 fn has_many_distinct_bytes(block: &[u8]) -> bool {
     let middle = &block[block.len() / 2..];
     let mut seen = [0_u64; 4];
@@ -68,7 +72,8 @@ fn has_many_distinct_bytes(block: &[u8]) -> bool {
     seen.iter().map(|values| values.count_ones()).sum::<u32>() >= DISTINCT_VALUES_MIN
 }
 
-/// Tests the order-0 entropy of samples across `block`. It does not detect long-distance repeats.
+/// Returns whether `block` looks random, judged by the Shannon entropy of sampled byte values.
+/// Random data that repeats also passes this test, although it is compressible.
 fn has_high_entropy(block: &[u8]) -> bool {
     if block.len() < SAMPLES * SAMPLE_BYTES {
         return false;
@@ -95,8 +100,8 @@ pub(crate) fn run(content: &[u8], unit: usize) -> usize {
     unit * content.chunks(unit).take_while(whole).count()
 }
 
-/// Splits `content` into chunks of `unit` bytes and skips the first. Returns the offset of the next
-/// chunk whose bytes are all equal.
+/// Returns the offset of the first `unit`-byte chunk of `content` that repeats a single byte. Only
+/// offsets that are nonzero multiples of `unit` are checked.
 pub(crate) fn next_run(content: &[u8], unit: usize) -> Option<usize> {
     let found = content.chunks_exact(unit).skip(1).position(is_run)?;
     Some(unit * (found + 1))

@@ -1,9 +1,13 @@
-//! Telemetry compression: column-wise deltas to the previous batch, range coded.
+//! Compresses batches of host and VM metrics.
 //!
-//! Each session has one encoder and one decoder with identical state. A message consists of a
-//! sequence number, a checksum of the batch and the range coder's output. Sequence number 0 is a
-//! keyframe that needs no earlier message. One is sent every [`KEYFRAME_INTERVAL`] messages, so a
-//! decoder that detects a gap or a bad checksum soon resynchronizes.
+//! Each metric is sent as the difference from its value in the previous batch. A range coder (a
+//! form of arithmetic coding) compresses these differences. A session's encoder and decoder must
+//! therefore keep identical state.
+//!
+//! A message holds a sequence number, a checksum of the batch and the compressed data. A message
+//! with sequence number 0 is a keyframe, which can be decoded without earlier messages. A keyframe
+//! is sent every [`KEYFRAME_INTERVAL`] messages, so the decoder soon recovers from a lost or
+//! corrupt message.
 
 mod model;
 mod range;
@@ -41,8 +45,8 @@ pub enum BatchError {
     Unsorted,
     #[error("malformed telemetry batch: {0}")]
     Malformed(&'static str),
-    /// An earlier message was lost or came from another encoder. Decoding resumes at the next
-    /// keyframe.
+    /// The telemetry message depends on an earlier message that this decoder did not receive.
+    /// Decoding resumes at the next self-contained message (keyframe).
     #[error("telemetry decoder is out of sync until the next keyframe")]
     OutOfSync,
 }
@@ -170,7 +174,8 @@ impl BatchState {
         Ok(())
     }
 
-    /// Encodes or decodes changes to the set of VMs. New VMs start with all values at zero.
+    /// Encodes or decodes which VMs were added or removed since the previous telemetry batch. The
+    /// previous metric values of an added VM are taken to be zero.
     fn code_vms(
         &mut self,
         coder: &mut impl BitCoder,

@@ -1,13 +1,13 @@
 //! QUIC configuration: flow control windows, stream limits, timeouts and stateless reset keys.
 //!
-//! Unread bulk data must not use up the connection window and block commands. The connection window
-//! therefore exceeds the combined windows of seven message streams (one per traffic class) and
-//! [`BODIES_MAX`] streamed RPC bodies. Bidirectional byte channels are not included, so code that
-//! opens many channels must keep reading them.
+//! Unread bulk data must not fill the connection's flow control window, because that would block
+//! urgent messages too. The window is therefore large enough for all seven message streams (one per
+//! traffic class) plus [`BODIES_MAX`] streamed RPC bodies. It reserves no space for the byte
+//! streams that migrations use (`Channel`). Code that opens many of those must keep reading them.
 //!
 //! Each stream holds at most [`STREAM_WINDOW`] unread bytes in quinn-proto, and the same amount in
-//! the driver's buffers. Windows are not preallocated. They bound the memory that an authenticated
-//! peer can consume.
+//! our own buffers. This memory is allocated on demand. The windows limit how much of it an
+//! authenticated peer can consume.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -32,8 +32,10 @@ pub(crate) const BODIES_MAX: usize = 8;
 /// Maximum concurrent RPCs per side of a session. The limit is high because Raft followers forward
 /// bursts of proposals to the leader. Each proposal occupies one RPC until it commits.
 pub(crate) const CALLS_MAX: u32 = 256;
-/// Per-stream receive window, large enough for 600 Mbit/s at 300 ms RTT. Out-of-order data does not
-/// use up the window, because the driver moves it from quinn-proto into its own buffers.
+/// Per-stream receive window, large enough for 600 Mbit/s at 300 ms RTT.
+///
+/// Data that waits behind a lost packet does not use up this window. Our QUIC driver reads such
+/// data from quinn-proto at once and reorders it in separate buffers.
 const STREAM_WINDOW: u32 = 24 << 20;
 /// Per-connection receive window. The module documentation explains its size.
 const CONNECTION_WINDOW: u32 = 368 << 20;
@@ -56,8 +58,9 @@ const UNAUTHENTICATED_WINDOW: u32 = 64 << 10;
 /// Maximum concurrent unidirectional streams. A session needs one per traffic class, and others for
 /// sending renewed certificates.
 const UNI_STREAMS_MAX: u32 = 16;
-/// RTT assumed before the first sample. It is below QUIC's 333 ms to retransmit a lost Initial
-/// sooner, at the cost of one spurious packet on slow paths.
+/// RTT assumed before the first measurement. It is lower than QUIC's default of 333 ms, so a lost
+/// handshake packet is retransmitted sooner. On high-latency paths, this causes one unnecessary
+/// retransmission.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Requested UDP socket buffer size. The kernel may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -101,8 +104,9 @@ pub(crate) fn endpoint_config(identity: &Identity) -> quinn::EndpointConfig {
     // Allow packets above the Ethernet MTU. This setting applies to the whole endpoint, but only
     // sessions for bulk transfers send such large packets.
     config.max_udp_payload_size(PACKET_BYTES_MAX).expect("the size is within QUIC's limits");
-    // Allow frequent stateless resets, because hundreds of agents may need one at once after a
-    // restart. Connection IDs are validated, so forged IDs do not trigger resets.
+    // Allow frequent stateless resets. After this endpoint restarts, hundreds of peers may need a
+    // reset to learn that their connection is gone. Packets with forged connection IDs fail
+    // validation and trigger no reset.
     config.min_reset_interval(Duration::from_millis(1));
     config
 }
@@ -148,8 +152,8 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
 /// Raises a connection's window and stream limits once the peer is authenticated.
 pub(crate) fn raise_limits(connection: &QuicConnection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
-    // Allow one stream more than the RPC limit, because the stream of the initial hello exchange
-    // counts until both sides have closed it.
+    // Each RPC uses one bidirectional stream. Allow one extra stream for the session's initial
+    // hello request, whose stream may still be open.
     connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(CALLS_MAX + 1));
     connection.set_max_concurrent_streams(Dir::Uni, VarInt::from_u32(UNI_STREAMS_MAX));
 }

@@ -26,14 +26,14 @@ const WINDOW_OPEN: u64 = 1 << 40;
 /// Bytes that urgent traffic may send while congestion control blocks other data: enough for a few
 /// commands.
 const OVERDRAFT_BYTES: u64 = 4 << 10;
-/// To save system calls, the sender waits until a burst of packets fits in the congestion window.
-/// It never waits for more than this many bytes of free window.
+/// Upper bound on the result of [`burst_min`], the smallest batch of packets that is worth a system
+/// call.
 const BURST_TARGET_BYTES: u64 = 48 << 10;
 /// Congestion window reported to quinn-proto to stop it from sending. quinn-proto does not allow
 /// zero.
 const WINDOW_CLOSED: u64 = 1;
 
-/// Creates an ACP congestion controller for each network path.
+/// Creates an instance of NovaCron's congestion controller (ACP) for each network path.
 #[derive(Debug, Default)]
 pub(crate) struct AcpFactory;
 
@@ -77,11 +77,12 @@ struct CongestionState {
     delivered_bytes: u64,
     /// Bytes of urgent data that may still be sent while congestion control blocks other data.
     overdraft: u64,
-    /// Whether the current packets bypass congestion control. If so, their size is subtracted from
-    /// the `overdraft` allowance.
+    /// Whether the packets being sent are urgent ones that may exceed the congestion limit. Their
+    /// size is then subtracted from `overdraft`.
     in_overdraft: bool,
-    /// The latest ACK, not yet reported to ACP. The peer's timestamp follows it in the same packet,
-    /// and ACP needs both together.
+    /// The latest ACK, if it has not been reported to the congestion controller yet. The report is
+    /// deferred because the same packet may also contain a timestamp from the peer, and the
+    /// controller needs both together.
     acked: Option<PendingAck>,
 }
 
@@ -94,8 +95,8 @@ struct PendingAck {
 }
 
 impl CongestionState {
-    /// Reports the pending ACK to the congestion controller. `clock` is the peer's timestamp, if
-    /// one arrived with the ACK.
+    /// Reports the ACK stored in `self.acked` to the congestion controller. `clock` is the time at
+    /// which the peer sent the ACK, by the peer's clock, if known.
     fn flush_ack(&mut self, clock: Option<Duration>) {
         let Some(PendingAck { now, in_flight, newest }) = self.acked.take() else { return };
         if let Some((bytes, sent)) = newest {
@@ -125,8 +126,9 @@ impl PathCongestion {
             return u64::MAX;
         }
         let budget = state.acp.send_budget(self.since(now));
-        // Each ACK frees only a few packets of the congestion window. To save system calls, wait
-        // until a full burst fits, unless no data is in flight and so no further ACK will arrive.
+        // Sending a few packets after every ACK would waste system calls. Wait until further ACKs
+        // make room for a larger batch. Do not wait if no data is in flight, because no ACK would
+        // arrive.
         let waits = budget < burst_min(&state.acp)
             && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
         let budget = if waits { 0 } else { budget };
@@ -152,8 +154,8 @@ impl PathCongestion {
         self.open.store(true, Ordering::Relaxed);
     }
 
-    /// Returns how many more bytes urgent traffic may send beyond the congestion limit. Unblocks
-    /// quinn-proto if that number is not zero.
+    /// Urgent messages may exceed the congestion limit by a small allowance. Returns the bytes left
+    /// in that allowance, and lets quinn-proto send if any are left.
     pub(super) fn overdraft(&self) -> u64 {
         let mut state = self.lock();
         state.in_overdraft = true;
@@ -161,7 +163,8 @@ impl PathCongestion {
         state.overdraft
     }
 
-    /// Records the peer's timestamp from the packet just processed.
+    /// Reports the latest ACK to the congestion controller, together with `clock`, the peer's
+    /// timestamp from the same packet.
     pub(super) fn handle_clock(&self, clock: Duration) {
         self.lock_without_flush().flush_ack(Some(clock));
     }
@@ -186,9 +189,11 @@ impl PathCongestion {
         at.map(|at| self.epoch + at)
     }
 
-    /// Reports a path change to the congestion controller, and copies the count of delivered bytes
-    /// from the previous path `old`. If only the peer's port changed, `old` and `self` are the same
-    /// object.
+    /// Tells the congestion controller that the connection moved to this network path from the path
+    /// `old`. Carries over the total of acknowledged bytes.
+    ///
+    /// `old` may be `self`, because quinn-proto keeps the controller if only the peer's port
+    /// changes.
     pub(super) fn take_over_from(&self, now: Instant, old: &Self) {
         let delivered_bytes = old.delivered_bytes();
         let mut state = self.lock();
@@ -208,7 +213,7 @@ impl PathCongestion {
         self.lock().delivered_bytes
     }
 
-    /// Calls a closure with the ACP state.
+    /// Calls `with_acp` with read access to the congestion controller.
     pub(super) fn with_acp<T>(&self, with_acp: impl FnOnce(&Acp) -> T) -> T {
         with_acp(&self.lock().acp)
     }
@@ -234,7 +239,8 @@ fn burst_min(acp: &Acp) -> u64 {
     BURST_TARGET_BYTES.min(millisecond.0).min(acp.cwnd_bytes() / 4)
 }
 
-/// The controller object that quinn-proto owns.
+/// Implements quinn-proto's congestion [`Controller`] trait by forwarding to the shared
+/// [`PathCongestion`].
 #[derive(Debug, Clone)]
 struct AcpController {
     path: Arc<PathCongestion>,

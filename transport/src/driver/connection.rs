@@ -52,7 +52,8 @@ pub(super) trait ConnectionOwner: Send + Sync + std::fmt::Debug {
     /// Returns the destination for outgoing packets.
     fn router(&self) -> &PacketRouter;
 
-    /// Processes a connection's endpoint events and returns the resulting connection events.
+    /// Passes `events` from the connection `handle` to quinn-proto's endpoint. Returns the
+    /// endpoint's replies, such as new connection IDs.
     fn handle_events(
         &self,
         handle: ConnectionHandle,
@@ -75,7 +76,8 @@ pub(super) struct ConnectionShared {
     notifiers: ConnectionNotifiers,
 }
 
-/// Notifications that connection handles wait on.
+/// Wakes tasks that wait for an event on a QUIC connection, such as the end of the handshake or a
+/// new stream.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionNotifiers {
     connected: Notify,
@@ -114,7 +116,8 @@ pub(super) struct ConnectionState {
     /// Whether duplicates of urgent messages (hedged copies) are queued in quinn-proto. They are
     /// sent as urgently as the originals.
     pub(super) copies_queued: bool,
-    /// Received datagrams, except timestamps.
+    /// Received QUIC datagrams that the session has not read yet. Timestamp datagrams go to the
+    /// congestion controller instead.
     datagrams: VecDeque<Bytes>,
     pub(super) clock: timestamp::TimestampSender,
     /// Buffer for the packets being sent. If the socket is full, they stay here, and
@@ -122,7 +125,8 @@ pub(super) struct ConnectionState {
     pub(super) burst: Vec<u8>,
     pub(super) blocked_transmit: Option<Transmit>,
     pub(super) inbound: RecvBuffers,
-    /// Waiters for a send stream to be fully acknowledged or stopped.
+    /// One notifier per send stream. It fires when the peer has acknowledged the whole stream or
+    /// sent `STOP_SENDING`.
     stream_done: HashMap<StreamId, Arc<Notify>>,
     driver: Option<Waker>,
     /// The runtime that the driver task should move to.
@@ -205,9 +209,10 @@ impl ConnectionShared {
                 state.dispatch(Instant::now(), &self.notifiers);
             }
         }
-        // If the peer's address changed, send immediately to start path validation. A peer that
-        // uses a TCP tunnel sends single UDP packets to test whether UDP works again. If we waited,
-        // its next TCP packet would change the address back.
+        // If the peer's address changed, start QUIC path validation immediately. The peer may be
+        // using a TCP tunnel and testing with a single packet whether UDP works again. We must
+        // answer over UDP before its next TCP packet switches the connection back to the tunnel's
+        // address.
         let is_new = state.remote != state.quic.remote_address();
         let is_short = state.quic.stats().udp_rx.bytes - before < COALESCE_BYTES_MAX;
         let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
@@ -225,9 +230,11 @@ impl ConnectionShared {
         }
     }
 
-    /// Sends newly written data immediately if at least [`COALESCE_BYTES_MAX`] bytes are waiting or
-    /// the data is a latency-critical lease message. Otherwise the send is deferred so that small
-    /// writes share packets.
+    /// Sends data that the application has just written to a stream.
+    ///
+    /// If fewer than [`COALESCE_BYTES_MAX`] bytes are waiting, sending is deferred briefly so that
+    /// small writes share packets. [`TrafficClass::Lease`] data is latency-critical and is never
+    /// deferred.
     pub(super) fn transmit_written(
         &self,
         state: MutexGuard<'_, ConnectionState>,
@@ -247,7 +254,8 @@ impl ConnectionShared {
         unlock_and_wake(state);
     }
 
-    /// Sends on the caller's thread, and wakes the driver only if work remains.
+    /// Sends pending packets from the calling thread. Wakes the connection's background task only
+    /// if work remains.
     pub(super) fn transmit_now(
         &self,
         mut state: MutexGuard<'_, ConnectionState>,
@@ -283,8 +291,8 @@ impl ConnectionShared {
     /// due.
     async fn wait_writable(&self, destination: SocketAddr) {
         let writable = self.endpoint.router().writable(destination);
-        // Also stop waiting if the peer's address changes, because sending to the new address may
-        // not be blocked.
+        // Also stop waiting if the peer's address changes. The new address may use another socket
+        // (UDP instead of TCP, or the reverse), which could be writable already.
         let moved = poll_fn(|context| {
             let mut state = self.lock();
             register_waker(&mut state.driver, context);
@@ -374,7 +382,8 @@ impl ConnectionShared {
     }
 }
 
-/// Wakes the driver task after releasing the lock that it needs.
+/// Unlocks the connection state and then wakes the connection's driver task. In this order, the
+/// woken task does not block on the lock.
 fn unlock_and_wake(mut state: MutexGuard<'_, ConnectionState>) {
     let driver = state.driver.take();
     drop(state);
@@ -385,9 +394,10 @@ fn unlock_and_wake(mut state: MutexGuard<'_, ConnectionState>) {
 
 /// Maximum number of unread datagrams. The oldest is dropped first.
 const DATAGRAMS_MAX: usize = 64;
-/// Maximum bursts that the driver sends before yielding to other connections.
+/// Maximum number of packet batches that a connection's task sends before it yields to other tasks.
 const BURSTS_PER_TURN: usize = 16;
-/// Maximum bursts sent from the endpoint's receive loop, which all connections share.
+/// Maximum number of packet batches that a connection sends directly in response to received
+/// packets. It is small because these sends block the receive loop, which all connections share.
 const BURSTS_ON_ARRIVAL: usize = 2;
 /// Maximum packet bursts that a stream write sends directly. The connection's driver task sends the
 /// rest.
@@ -423,7 +433,8 @@ impl Drop for DriverTask {
 enum TurnOutcome {
     Drained,
     Move(runtime::Handle),
-    /// Yield, so that other tasks can add data to the next burst.
+    /// The driver task should yield before sending, so that small writes from other tasks can share
+    /// packets.
     Coalesce,
     SocketFull(SocketAddr),
 }
@@ -472,8 +483,9 @@ impl ConnectionState {
     /// Opens a stream, if the peer allows one more.
     pub(super) fn open(&mut self, dir: Dir, class: TrafficClass) -> Option<StreamId> {
         let id = self.quic.streams().open(dir)?;
-        // Prioritize by class inside quinn-proto too, which matters mostly for retransmissions.
-        // This cannot fail for a locally opened stream.
+        // Our scheduler prioritizes new data, but quinn-proto orders the retransmissions. Give it
+        // the traffic class's priority too. `set_priority` cannot fail for a stream that we just
+        // opened.
         let _ = self.quic.send_stream(id).set_priority(-(class as i32));
         self.outgoing.open(id, class);
         Some(id)
@@ -540,8 +552,9 @@ impl ConnectionState {
         }
     }
 
-    /// Processes a packet. Timestamp datagrams go to ACP; other datagrams are queued for the
-    /// session.
+    /// Passes a received packet to quinn-proto and collects the QUIC datagrams in it. Datagrams
+    /// with the peer's timestamp go to the congestion controller. The others are queued for the
+    /// session to read.
     pub(super) fn handle_event(&mut self, event: quinn_proto::ConnectionEvent) {
         self.quic.handle_event(event);
         while let Some(datagram) = self.quic.datagrams().recv() {

@@ -47,7 +47,7 @@ pub(crate) struct Incoming {
 struct EndpointShared {
     state: Mutex<EndpointState>,
     router: PacketRouter,
-    /// Notified on a connection attempt and when the endpoint closes.
+    /// Wakes tasks that wait to accept a connection, when a client connects or the endpoint closes.
     arrived: Notify,
     /// Notified when the last connection is removed.
     idle: Notify,
@@ -107,8 +107,10 @@ impl QuicEndpoint {
         self.0.shared.router.udp.local_addr()
     }
 
-    /// Starts connecting over UDP. `tunnel` configures the TCP fallback, and `purpose` decides
-    /// whether the TCP fast path is allowed.
+    /// Starts a QUIC connection to `addr` over UDP.
+    ///
+    /// If UDP is blocked, the connection falls back to a TCP tunnel with the TLS configuration
+    /// `tunnel`. With [`DialPurpose::Bulk`], it may also switch to plain TCP to save CPU time.
     pub(crate) fn connect(
         &self,
         config: ClientConfig,
@@ -306,7 +308,8 @@ impl EndpointShared {
                     // The socket is empty. No explicit yield is needed, because the next iteration
                     // awaits new packets.
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue 'turns,
-                    // An ICMP error concerns one peer and must not stop the loop.
+                    // Keep receiving after a socket error. It may be an ICMP error about a single
+                    // peer, and this socket serves all peers.
                     Err(error) => {
                         tracing::debug!("cannot receive: {error}");
                         tokio::time::sleep(RETRY_AFTER).await;
@@ -387,7 +390,8 @@ impl ConnectionOwner for EndpointShared {
 
     fn forget(&self, connection: &connection::ConnectionShared) {
         let (mut state, handle) = (self.lock(), connection.handle);
-        // Compare pointers, because a drained connection's handle may have been reused.
+        // quinn-proto reuses the handles of closed connections. Check that `handle` still refers to
+        // this connection before removing it.
         if state.connections.get(&handle).is_some_and(|it| std::ptr::eq(&**it, connection)) {
             self.remove(&mut state, handle);
             state.quic.handle_event(handle, EndpointEvent::drained());
@@ -396,9 +400,9 @@ impl ConnectionOwner for EndpointShared {
 
     fn route_tunnelled(&self, addr: SocketAddr, packets: Vec<BytesMut>) {
         let now = Instant::now();
-        // A QUIC handshake packet that arrives over TCP suggests that UDP is blocked. This does not
-        // apply to tunnels opened for speed (the fast path), because a peer opens those only after
-        // UDP has worked.
+        // If the peer sends its QUIC handshake through a TCP tunnel, UDP is probably blocked.
+        // Tunnels without TLS are the exception: a peer opens those to save CPU time, and only
+        // after UDP has worked.
         let udp_may_be_blocked =
             packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
         let mut state = self.lock();

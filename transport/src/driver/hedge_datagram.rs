@@ -1,17 +1,18 @@
-//! Wire format of the datagram that carries a hedged copy of an urgent message.
+//! Wire format of a redundant ("hedged") copy of an urgent message. The copy is sent as a QUIC
+//! datagram in case the original is lost.
 //!
 //! ```text
-//!   class u8 | number of the message on its class's stream, u64 big-endian | message
+//!   traffic class, u8 | sequence number within the class, u64 big-endian | message
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::hedge::UrgentCopy;
 
-/// Size of the class and sequence number that precede the message.
+/// Size of the datagram header: one byte for the traffic class and eight for the sequence number.
 const HEADER_BYTES: usize = 1 + 8;
 
-/// Encodes a hedged copy as a datagram.
+/// Encodes the redundant copy of an urgent message as a QUIC datagram.
 pub(crate) fn encode(copy: &UrgentCopy<Bytes>) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + copy.message.len());
     out.put_u8(copy.class as u8);
@@ -20,13 +21,15 @@ pub(crate) fn encode(copy: &UrgentCopy<Bytes>) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a hedged copy into its class, sequence number and message.
+/// Decodes a datagram built by [`encode`] into its traffic class, sequence number and message.
+/// Returns `None` if it is invalid.
 pub(crate) fn parse(datagram: &Bytes) -> Option<(TrafficClass, u64, Bytes)> {
     let (class, rest) = datagram.split_first()?;
     let class =
         TrafficClass::ALL.get(usize::from(*class)).copied().filter(|class| class.is_urgent())?;
     let seq = u64::from_be_bytes(*rest.first_chunk()?);
-    // Copy, because a slice would pin the whole receive buffer while the message is queued.
+    // Copy the message. A `Bytes` slice would keep the whole receive buffer allocated until the
+    // application reads the message.
     Some((class, seq, Bytes::copy_from_slice(&datagram[HEADER_BYTES..])))
 }
 

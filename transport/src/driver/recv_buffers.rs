@@ -20,9 +20,11 @@ use quinn_proto::{Chunks, ReadError};
 const READY_BYTES_MAX: usize = 24 << 20;
 /// Bytes handed to a reader per call.
 const READ_BYTES: usize = 64 << 10;
-/// Buffered chunks shorter than this are copied, so that they do not pin a whole packet buffer.
+/// Received chunks shorter than this are copied if they must wait to be read. Otherwise a small
+/// slice would keep a whole packet buffer allocated.
 const SHORT_BYTES: usize = 1 << 10;
-/// Overhead charged per chunk, so that a peer cannot evade the limits with one-byte chunks.
+/// Bytes added to each received chunk's size when counting buffer memory. Otherwise a peer could
+/// exceed the memory limit by sending many one-byte chunks.
 const CHUNK_OVERHEAD_BYTES: usize = 100;
 
 /// Receive buffers of all streams of a connection.
@@ -39,7 +41,7 @@ struct StreamBuffer {
     /// Contiguous data, ready to be read.
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
-    /// Stream offset of the first byte after `ready`.
+    /// Stream offset of the next in-order byte, which will be appended to `ready`.
     next: u64,
     /// Out-of-order chunks, by stream offset.
     ahead: BTreeMap<u64, Bytes>,
@@ -185,9 +187,10 @@ impl RecvBuffers {
 }
 
 impl StreamBuffer {
-    /// Returns whether quinn-proto's next chunk is in order, or no chunk is available.
+    /// Returns `false` if the next chunk in `chunks` is out of order. Returns `true` otherwise,
+    /// including when there is no chunk.
     fn is_next(&self, chunks: &mut Chunks<'_>) -> bool {
-        // A zero-length read reveals the offset without consuming data.
+        // Read zero bytes to learn the next chunk's stream offset without consuming the chunk.
         !matches!(chunks.next(0), Ok(Some(chunk)) if chunk.offset != self.next)
     }
 

@@ -21,8 +21,8 @@ pub(super) trait PacketSink {
     /// Returns how many packets of `mtu` bytes fit in one UDP send.
     fn segments_max(&self, mtu: u16) -> usize;
 
-    /// Returns whether `destination` is reached over the TCP fast path, where TCP does the
-    /// congestion control.
+    /// Returns whether packets to `destination` go through a plain TCP tunnel (the fast path).
+    /// TCP's congestion control then replaces ours.
     fn is_fast_path(&self, destination: SocketAddr) -> bool;
 
     /// Sends through the destination's tunnel, or else over UDP. May return `WouldBlock`.
@@ -37,7 +37,7 @@ pub(super) trait PacketSink {
 pub(super) struct PacketRouter {
     pub(super) udp: OffloadSocket,
     tunnels: RwLock<HashMap<SocketAddr, Arc<Tunnel>>>,
-    /// Length of `tunnels`, which avoids locking when there are none.
+    /// Number of entries in `tunnels`. While it is zero, senders need not lock that map.
     count: AtomicUsize,
     accepted: AtomicUsize,
 }

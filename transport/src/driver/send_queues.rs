@@ -1,8 +1,8 @@
-//! Send queues: application data waiting for the scheduler, by class and stream.
+//! Per-stream queues of application data that has not been passed to quinn-proto yet.
 //!
-//! A stream accepts a whole chunk while it holds less than [`QUEUE_BYTES_MAX`]. Streams of one
-//! class are served round-robin. A stream blocked by flow control is skipped until it becomes
-//! writable.
+//! A queue accepts a write of any size as long as it holds less than [`QUEUE_BYTES_MAX`]. The
+//! scheduler picks the traffic class that sends next, and the streams of that class take turns. A
+//! stream is skipped while QUIC flow control blocks it.
 
 use std::collections::{HashMap, VecDeque};
 use std::task::Waker;
@@ -11,14 +11,16 @@ use bytes::Bytes;
 use novacron_protocol::wire::TrafficClass;
 use quinn::{StreamId, VarInt};
 
-/// Queue size at which a stream's writer blocks: two maximum bursts at 10 Gbit/s.
+/// Writes to a stream wait once its send queue holds this many bytes. This is enough data for two
+/// full batches of packets at 10 Gbit/s.
 const QUEUE_BYTES_MAX: usize = 512 << 10;
 
 /// The send queues of all streams of a connection.
 #[derive(Debug, Default)]
 pub(super) struct SendQueues {
     streams: HashMap<StreamId, StreamQueue>,
-    /// Streams of each class that have bytes waiting and may send them.
+    /// For each traffic class, the streams that have queued data and are not blocked by flow
+    /// control.
     ready: [VecDeque<StreamId>; TrafficClass::ALL.len()],
 }
 
@@ -28,14 +30,14 @@ struct StreamQueue {
     chunks: VecDeque<Bytes>,
     bytes: usize,
     end: SendPhase,
-    /// Whether the stream is in its class's `ready` list.
+    /// Whether this stream is listed in [`SendQueues::ready`]. Prevents adding it twice.
     listed: bool,
     /// Stopped by the peer's flow control.
     blocked: bool,
     writer: Option<BlockedWriter>,
 }
 
-/// A writer waiting for the queue to shrink to `queued_max` bytes.
+/// A task that waits until a stream's send queue holds at most `queued_max` bytes.
 #[derive(Debug)]
 struct BlockedWriter {
     queued_max: usize,
@@ -113,8 +115,8 @@ impl SendQueues {
         OfferOutcome::Queued
     }
 
-    /// Returns whether at most `queued_max` bytes are queued. If not, wakes `writer` when that
-    /// changes.
+    /// Returns whether the send queue of stream `id` holds at most `queued_max` bytes. If it holds
+    /// more, `writer` is woken once the queue has shrunk to that size.
     pub(super) fn is_drained(&mut self, id: StreamId, queued_max: usize, writer: &Waker) -> bool {
         let Some(queue) = self.streams.get_mut(&id) else { return true };
         let is_drained = queue.bytes <= queued_max;
@@ -150,8 +152,9 @@ impl SendQueues {
         dropped
     }
 
-    /// Moves up to `bytes_max` bytes of one class into quinn-proto, round-robin. Returns the number
-    /// moved, which flow control may limit.
+    /// Moves up to `bytes_max` queued bytes into quinn-proto, taking turns among the streams of
+    /// traffic class `class`. Returns the number of bytes moved, which may be lower because of flow
+    /// control.
     pub(super) fn fill(
         &mut self,
         quic: &mut quinn_proto::Connection,
@@ -243,8 +246,8 @@ impl StreamQueue {
                         *chunk = chunk.slice(written.bytes..);
                     }
                 }
-                // Blocked by flow control or stopped by the peer. A stream event follows in both
-                // cases.
+                // Flow control blocks the stream, or the peer sent `STOP_SENDING`. Skip the stream
+                // until quinn-proto reports it as writable or stopped.
                 Err(_) => {
                     self.blocked = true;
                     break;

@@ -102,8 +102,9 @@ impl RecvBatch {
         }
     }
 
-    /// Iterates over runs of packets from one sender. All but the last packet of a run are
-    /// `meta.stride` bytes long.
+    /// Iterates over the filled receive buffers. The kernel may concatenate several packets from
+    /// one sender in a buffer (GRO). Each packet is `meta.stride` bytes long, except that the last
+    /// may be shorter.
     pub(super) fn runs(&self) -> impl Iterator<Item = (&RecvMeta, &[u8])> {
         let buffers = self.bytes.chunks(RECEIVE_BYTES);
         self.metas

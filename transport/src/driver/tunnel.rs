@@ -36,8 +36,8 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// `TCP_USER_TIMEOUT` for unacknowledged data. The kernel's default is about 15 minutes.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// Maximum size of a QUIC packet in a TCP tunnel. Larger packets save CPU time, but two packets
-/// must fit in the largest burst that pacing allows.
+/// Maximum size of a QUIC packet in a TCP tunnel. Larger packets save CPU time. The size is limited
+/// because the pacer must be able to send two packets at once.
 pub(crate) const PACKET_BYTES_MAX: u16 = 32_000;
 
 /// Whether a tunnel uses TLS (the fallback for blocked UDP) or plain TCP (the fast path).
@@ -48,11 +48,12 @@ pub(super) enum TunnelMode {
 }
 
 impl TunnelMode {
-    /// Returns the tunnel's buffer size in bytes. It applies separately to the send queue, to
-    /// unsent data in the kernel and to each socket read. The send queue may exceed it by one burst
+    /// Returns the size in bytes of each of a TCP tunnel's three buffers: our send queue, the
+    /// kernel's unsent data and our read buffer. The send queue may exceed this size by one batch
     /// of packets.
     ///
-    /// With TLS, the size equals one burst. Plain TCP uses a larger size to reduce task wakeups.
+    /// A TLS tunnel buffers one batch. A plain TCP tunnel buffers more, so that its tasks wake less
+    /// often.
     pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
             Self::Tls => 64 << 10,
@@ -113,8 +114,11 @@ impl Tunnel {
         self.mode.queue_bytes_max() / usize::from(mtu)
     }
 
-    /// Sends or queues packets of `segment_bytes` each, or returns `WouldBlock`. A closed tunnel
-    /// drops them silently.
+    /// Sends `packets` through the TCP tunnel. `packets` is a concatenation of QUIC packets of
+    /// `segment_bytes` each.
+    ///
+    /// Returns `WouldBlock` if the send queue is full. If the tunnel is closed, drops the packets
+    /// and returns `Ok`.
     pub(super) fn try_send(&self, packets: &[u8], segment_bytes: usize) -> io::Result<()> {
         let mut queue = self.lock();
         if queue.closed {
@@ -232,7 +236,9 @@ impl Tunnel {
 }
 
 impl TunnelQueue {
-    /// Frames packets of `segment_bytes` each, writing them directly if no earlier data is pending.
+    /// Splits `packets` every `segment_bytes` bytes and prefixes each packet with its length. A
+    /// plain TCP tunnel without a backlog writes the result straight to the socket. All unwritten
+    /// bytes are queued.
     fn push(&mut self, packets: &[u8], segment_bytes: usize) {
         let packets = packets.chunks(segment_bytes);
         let length = |packet: &[u8]| {

@@ -1,5 +1,8 @@
-//! Opens TCP tunnels. The fast path omits the outer TLS, because QUIC packets are already encrypted
-//! and authenticated.
+//! Opens TCP connections that tunnel QUIC packets.
+//!
+//! A tunnel that replaces blocked UDP uses TLS to pass firewalls. A tunnel opened for speed (the
+//! fast path) uses plain TCP. That is safe because QUIC already encrypts and authenticates its
+//! packets.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +22,7 @@ use super::tunnel::{ALPN_TUNNEL, FAST_PATH_PREAMBLE, TunnelMode, TunnelStream, c
 /// The kind of traffic that a connection is opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DialPurpose {
-    /// Mixed traffic of all classes.
+    /// An ordinary session with messages and RPCs of any priority.
     General,
     /// Large transfers such as a migration, which may use the TCP fast path.
     Bulk,
@@ -47,7 +50,8 @@ impl TunnelConnector {
         Self { addr, tls: Arc::new(tls), purpose }
     }
 
-    /// Returns the state machine that decides when to open a tunnel.
+    /// Creates the state machine that decides when the connection switches between UDP and a TCP
+    /// tunnel.
     pub(super) fn fallback(&self) -> Fallback {
         match self.purpose {
             DialPurpose::General => Fallback::default(),
@@ -55,7 +59,8 @@ impl TunnelConnector {
         }
     }
 
-    /// Connects and completes the TLS handshake or the fast path preamble.
+    /// Opens a TCP connection to the peer. Depending on `mode`, then runs a TLS handshake or sends
+    /// the magic bytes that announce a plain tunnel.
     pub(super) async fn open(&self, mode: TunnelMode) -> io::Result<TunnelStream> {
         let mut stream = TcpStream::connect(self.addr).await?;
         configure_socket(&stream, mode)?;

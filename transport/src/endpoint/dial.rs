@@ -29,8 +29,8 @@ use crate::{Identity, driver};
 /// Placeholder TLS server name. Peers are identified by the URI in their certificate.
 pub(crate) const SERVER_NAME: &str = "novacron";
 
-/// Returns whether the peer accepts TCP within LAN latency. Only such paths benefit from large
-/// packets.
+/// Returns whether `addr` appears to be on the same LAN, judged by how quickly it accepts a TCP
+/// connection. Tunnelling large QUIC packets through TCP pays off only on a LAN.
 pub(super) async fn is_near(addr: SocketAddr) -> bool {
     let opened = tokio::time::timeout(NEAR_CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
     matches!(opened, Ok(Ok(_)))
@@ -164,8 +164,10 @@ async fn exchange_hello(
     }
 }
 
-/// Classifies a connection failure while awaiting the hello response. In TLS 1.3, a rejected client
-/// certificate surfaces at this point.
+/// Converts an error that occurred while the client waited for the server's response to its hello.
+///
+/// The error may mean that the server rejected our certificate. A TLS 1.3 client learns of that
+/// only after its own side of the handshake has completed.
 fn hello_error(
     connection: &PeerConnection,
     addr: SocketAddr,

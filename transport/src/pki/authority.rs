@@ -290,7 +290,8 @@ fn set_validity(params: &mut CertificateParams, before: Duration, ttl: Duration)
 }
 
 const FILE_NAME: &str = "authority.pem";
-/// Certificates are backdated by this much, at most a tenth of their TTL, to tolerate clock skew.
+/// A certificate's validity starts this long before it is issued, to tolerate clock skew. For
+/// short-lived certificates, the margin is limited to a tenth of their lifetime.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// Validity of the CA certificate. It is long because CA rotation is manual.
 const AUTHORITY_TTL: Duration = Duration::from_secs(20 * 365 * 86_400);

@@ -22,7 +22,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<Pem>> {
     pem::parse_many(text).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The contents of the `nth` section with this label.
+/// Returns the contents of the `nth` PEM section (counting from 0) that has `label`, such as
+/// `CERTIFICATE`.
 pub(crate) fn section<'a>(sections: &'a [Pem], label: &str, nth: usize) -> Option<&'a [u8]> {
     sections.iter().filter(|pem| pem.tag() == label).nth(nth).map(Pem::contents)
 }

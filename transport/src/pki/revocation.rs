@@ -14,14 +14,15 @@ pub struct RevokedSet {
     pub peers: BTreeSet<Peer>,
     /// Peers that rejoined with a new key, and when. Their older certificates are rejected.
     pub replaced: BTreeMap<Peer, Timestamp>,
-    /// Members with a lower ID are revoked. They were members before the control plane was restored
-    /// from a backup.
+    /// Lowest valid ID of a control-plane member. Restoring the control plane from a backup raises
+    /// this ID, which revokes the certificates of all earlier members.
     pub first_member: MemberId,
 }
 
-/// When a peer rejoins with a new key, its certificates from before the rejoin are revoked. The
-/// cutoff is moved back by this margin, so that backdating and clock skew cannot revoke the new
-/// certificate.
+/// When a peer rejoins with a new key, its old certificates are revoked. A certificate counts as
+/// old if its `not_before` precedes the rejoin by more than this margin. The margin protects the
+/// new certificate, whose `not_before` is set slightly in the past and may come from a skewed
+/// clock.
 const CLOCK_TOLERANCE: Millis = Millis(10 * 60 * 1000);
 
 impl RevokedSet {

@@ -1,8 +1,11 @@
-//! Signatures by the cluster CA, for data that must be verifiable without a session.
+//! Signs and verifies data with the cluster CA's key, for use outside a TLS session.
 //!
-//! Every member has the CA key and every host its certificate, so a host can verify data on its
-//! disk without a certificate chain or a clock. Signed messages start with a context string, so
-//! they cannot be confused with certificates.
+//! Every control-plane member has the CA's private key and can sign. Every host has the CA
+//! certificate. A host can thus verify data stored on its disk without a certificate chain or a
+//! correct clock.
+//!
+//! Each signed message starts with a string that states its purpose, so it cannot be mistaken for a
+//! certificate.
 
 use rcgen::SigningKey as _;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};

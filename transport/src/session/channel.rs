@@ -1,8 +1,10 @@
-//! Bidirectional byte streams, used for migration traffic.
+//! Channels: bidirectional byte streams within a session, used for migration traffic.
 //!
-//! A channel starts as a call: the request states its purpose and the response accepts or rejects
-//! it. The caller may write before the response arrives. Each side finishes its own direction;
-//! dropping a side without finishing aborts the channel, and the peer gets an error.
+//! An RPC opens a channel. The request states the channel's purpose, and the response accepts or
+//! rejects it. The caller may start writing before the response arrives.
+//!
+//! Each side must call [`ChannelWriter::finish`] when it has written all its data. Dropping the
+//! writer earlier aborts the channel, and the peer gets an error.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Tracks the peer's certificate and verifies renewals on a live session.
+//! Tracks the peer's certificate, which the peer may renew while the session is open.
 //!
-//! A renewed certificate comes with its key's signature over keying material exported from this TLS
-//! session, which proves that the session's peer holds that key.
+//! The peer must prove that it holds the new certificate's private key. It does so by signing
+//! keying material exported from this TLS session.
 
 use std::sync::Arc;
 
@@ -88,7 +88,8 @@ impl PeerCredentials {
     }
 }
 
-/// Builds the signed update that presents this side's certificate on a live session.
+/// Builds the message that announces our renewed certificate to the peer. The message is signed
+/// with the certificate's private key, to prove that we hold that key.
 pub(crate) fn sign_update(
     connection: &PeerConnection,
     identity: &Identity,
@@ -103,8 +104,9 @@ pub(crate) fn sign_update(
     Ok(CertificateUpdate { certificate, signature })
 }
 
-/// Returns the bytes that a certificate update signs. They are bound to this TLS session, the
-/// signer's role (client or server) and the new certificate.
+/// Returns the bytes that a node must sign to announce a renewed certificate. They depend on this
+/// TLS session, the signer's role (client or server) and the certificate, so the signature cannot
+/// be replayed elsewhere.
 fn statement(connection: &PeerConnection, side: Side, certificate: &[u8]) -> Vec<u8> {
     let mut context = vec![u8::from(side.is_server())];
     context.extend(fingerprint(certificate));

@@ -1,7 +1,9 @@
-//! Hedged messages: urgent messages sent on their stream and again, shortly after, as a datagram.
+//! Removes duplicates of urgent messages on the receiving side.
 //!
-//! Each message is delivered once, in order, from the first copy. When and whether a copy is sent
-//! is decided in `novacron_transport_core::hedge`.
+//! To hide packet loss, the peer may send an urgent message twice: on a QUIC stream, and shortly
+//! afterwards as a QUIC datagram. This is called hedging. This module delivers whichever copy
+//! arrives first, and keeps the messages in order. The sender's logic is in
+//! `novacron_transport_core::hedge`.
 
 use bytes::Bytes;
 use novacron_protocol::wire::TrafficClass;
@@ -21,7 +23,8 @@ pub(crate) struct HedgeMerger {
 }
 
 impl HedgeMerger {
-    /// Delivers the next message from a class's stream.
+    /// Handles a message that arrived on the QUIC stream of traffic class `class`. Adds it to
+    /// `inbox`, unless its redundant copy was already delivered.
     pub(crate) async fn push_stream(
         &self,
         inbox: &Inbox,
@@ -36,7 +39,8 @@ impl HedgeMerger {
         Ok(())
     }
 
-    /// Delivers a hedged copy received as a datagram.
+    /// Handles a QUIC datagram that carries a redundant copy of an urgent message. The message
+    /// reaches `inbox` in order, unless it was already delivered.
     pub(crate) async fn push_datagram(
         &self,
         connection: &PeerConnection,

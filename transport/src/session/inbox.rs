@@ -48,7 +48,8 @@ impl Inbox {
         })
     }
 
-    /// Adds a message; waits while its class's queue is full.
+    /// Queues a received message for the application. Waits while the queue of traffic class
+    /// `class` is full.
     pub(crate) async fn push(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         tokio::select! {
             biased;
@@ -59,8 +60,11 @@ impl Inbox {
         Ok(())
     }
 
-    /// Returns the next message of the most urgent class in `wanted`. Queued messages are still
-    /// delivered after the peer closes, but not after a local close.
+    /// Waits for a message in any of the `wanted` traffic classes, and prefers the most urgent
+    /// class.
+    ///
+    /// If the peer closed the session, messages that were already received are still returned. If
+    /// this side closed it, they are discarded.
     pub(crate) async fn recv(
         &self,
         wanted: &[TrafficClass],

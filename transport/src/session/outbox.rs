@@ -42,7 +42,7 @@ struct QueuedFrame {
     due: Option<Instant>,
 }
 
-/// Serializes writes to one class's stream.
+/// Writes the messages of one traffic class to its QUIC stream, one at a time and in order.
 #[derive(Debug)]
 struct ClassSender {
     class: TrafficClass,
@@ -72,7 +72,8 @@ impl Outbox {
         Self { connection, queues: Default::default() }
     }
 
-    /// Sends a frame; waits while its class's queue is full.
+    /// Sends the encoded message `frame`. Waits while the send queue of traffic class `class` is
+    /// full.
     pub(crate) async fn send(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
         let free = async {
@@ -142,7 +143,8 @@ impl ClassSender {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes a frame directly if that needs no waiting, and returns whether it did.
+    /// Tries to write `frame` straight to the QUIC stream. Returns `false` if the stream is
+    /// unavailable or full, or if earlier messages are still waiting.
     fn write_now(
         &self,
         state: &mut ClassSenderState,
@@ -194,7 +196,8 @@ impl ClassSender {
         Ok(ClassStream { writer, count: 0 })
     }
 
-    /// Counts a written message, and registers it for hedging if it is urgent and small.
+    /// Advances the stream's message sequence number after a write. For a small urgent message,
+    /// also schedules a redundant copy to protect against packet loss.
     fn handle_written(&self, stream: &mut ClassStream, frame: &Bytes) {
         let message = frame.slice(HEADER_BYTES..);
         if self.class.is_urgent() && message.len() <= COPY_BYTES_MAX {

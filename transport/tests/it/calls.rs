@@ -214,7 +214,8 @@ async fn truncated_body_is_an_error() {
         let call = server.accept_call().await.unwrap();
         call.respond_with_body(&CallResponse::Done, FailingReader(100_000)).await.unwrap_err()
     });
-    // A stream reset may overtake earlier data, including the response.
+    // The server resets the stream when reading the body fails. The reset may arrive before the
+    // response, so either the call or the body read fails.
     let error = match soon(pair.host.call(TrafficClass::Bulk, &any_request())).await {
         Ok((_, mut body)) => soon(body.read_to_end(1 << 20)).await.unwrap_err(),
         Err(error) => error,

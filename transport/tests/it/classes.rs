@@ -118,7 +118,7 @@ async fn most_urgent_message_is_delivered_first() {
     .await;
     arrived.sort();
     assert_eq!(arrived, TrafficClass::ALL);
-    // When both classes have a backlog, the more urgent one comes first.
+    // An urgent message must overtake a backlog of bulk messages.
     let sent = flood(&pair.host);
     until(|| sent.load(Ordering::Relaxed) * BULK_BYTES > FRAME_BYTES_MAX).await;
     pair.host.send(TrafficClass::Lease, &vec![1_u8]).await.unwrap();
@@ -127,8 +127,8 @@ async fn most_urgent_message_is_delivered_first() {
         while pair.member.recv().await.unwrap().0 == TrafficClass::Bulk {
             bulk_before += 1;
         }
-        // Bulk messages that are still queued at the sender must not be delivered before the urgent
-        // lease message.
+        // The urgent message must overtake the bulk messages in the sender's queue. Only those that
+        // were already sent may arrive before it.
         assert!(bulk_before * BULK_BYTES < FRAME_BYTES_MAX, "{bulk_before} bulk messages first");
     })
     .await;

@@ -23,7 +23,7 @@ use crate::fallback::assert_lossless_during;
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 7_000;
 
-/// A host's session to a member at the other end of a link.
+/// Both ends of a session between a host and a control-plane member, over an emulated network link.
 struct EmulatedPair {
     link: Arc<Emulator>,
     host: Session,

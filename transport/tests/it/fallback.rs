@@ -32,7 +32,8 @@ struct FaultyProxy {
     tcp_connections: Arc<AtomicU64>,
     /// Black-holes the existing TCP connections, like a firewall that lost its state.
     forget_tcp_tx: watch::Sender<()>,
-    /// Switches to a new source port towards the member, like a NAT rebinding.
+    /// Makes the proxy forward UDP packets to the server from a new source port, to simulate NAT
+    /// rebinding.
     rebind_tx: watch::Sender<()>,
     /// While true, the proxy withholds UDP packets addressed to the host. When this becomes false,
     /// the proxy delivers the withheld packets together.
@@ -259,7 +260,8 @@ async fn session_uses_tcp_when_udp_is_blocked() {
     let setup = ProxiedPair::new(FaultyProxy::block_udp).await;
     assert_eq!(setup.network.tcp_connections.load(Ordering::Relaxed), 1);
     assert_lossless_during(setup.sessions(), TrafficClass::Event, async {}).await;
-    // The member reports the peer's real address, not the tunnel's synthetic one.
+    // The server must report the client's real IPv4 address, not the placeholder IPv6 address that
+    // identifies the TCP tunnel internally.
     assert!(setup.member.remote_addr().is_ipv4());
 }
 
@@ -301,8 +303,9 @@ async fn udp_probe_is_a_single_packet() {
     until(|| received() > 1 << 20).await;
     let before = stopped();
     until(|| stopped() > before).await;
-    // The proxy has just dropped a UDP probe packet. Wait while 256 KiB arrive over TCP, to check
-    // that the probe had no further packets. This wait ends before the next probe is due.
+    // The client periodically tests whether UDP works again, and must use only one packet per test.
+    // The proxy has just dropped such a packet. Allow time for any further packets by waiting for
+    // 256 KiB of TCP traffic, which takes less time than the interval between tests.
     let then = received();
     until(|| received() > then + (256 << 10)).await;
     assert_eq!(stopped() - before, 1);
@@ -334,8 +337,8 @@ async fn nearby_bulk_session_uses_fast_path_until_it_fails() {
     let setup = ProxiedPair::dialled(|_| (), dial).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Migration, async {
         until(|| setup.host.stats().transport == PacketTransport::Tunnel).await;
-        // Over the TCP fast path, MTU discovery reaches packet sizes far above the 2 KiB that the
-        // UDP proxy forwards.
+        // The proxy forwards UDP packets of at most 2 KiB. A much larger MTU therefore shows that
+        // the session sends large packets over TCP.
         until(|| setup.host.stats().mtu_bytes > 8_000).await;
         setup.network.forget_tcp_tx.send_replace(());
         until(|| setup.host.stats().transport == PacketTransport::Udp).await;

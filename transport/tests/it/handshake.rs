@@ -67,8 +67,8 @@ async fn closing_an_endpoint_tells_all_its_peers_why() {
 #[tokio::test]
 async fn a_member_of_another_clusters_ca_is_not_trusted() {
     let host = endpoint(Cluster::numbered(1).host(1));
-    // Both impostor clusters have a different CA key from the host's. The first also reuses the
-    // host's cluster ID.
+    // The host must reject any server whose certificate comes from another CA. Try one server with
+    // the host's cluster ID and one with a different ID.
     for impostor in [Cluster::numbered(1), Cluster::numbered(2)] {
         let server = endpoint(impostor.member(1));
         let refused = soon(host.connect(server.local_addr(), member(1))).await.unwrap_err();

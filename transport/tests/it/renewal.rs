@@ -122,7 +122,8 @@ async fn a_refused_renewal_leaves_the_identity_as_it_was() {
         Err(RenewError::Rejected(CallRejection::Unavailable("no leader".into())))
     });
     assert!(refused.await.unwrap_err().to_string().contains("no leader"));
-    // Renewal must reject a certificate issued for another key, and one issued for another host.
+    // Renewal must fail if the returned certificate has the wrong public key or names the wrong
+    // host.
     let foreign = KeyRequest::generate().unwrap();
     let wrong_key = cluster.authority.sign_host(foreign.csr(), crate::cluster::host_id(1), SHORT);
     let wrong_key = wrong_key.unwrap();

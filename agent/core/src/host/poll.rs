@@ -55,12 +55,14 @@ impl HypervisorPoller {
         self.due_at = self.due_at.min(self.now.max(self.started_at + SPACING));
     }
 
-    /// Requests the next poll no later than `interval` after the previous one.
+    /// Schedules the next hypervisor poll to start at most `interval` after the previous poll
+    /// started.
     pub(super) fn request_within(&mut self, interval: Duration) {
         self.due_at = self.due_at.min(self.started_at + interval);
     }
 
-    /// Returns whether a poll is due, and if so marks it as started.
+    /// Returns whether the caller should poll the hypervisor now. If so, records that the poll has
+    /// started.
     pub(super) fn poll(&mut self) -> bool {
         let due = !self.in_flight && self.due_at <= self.now;
         if due {

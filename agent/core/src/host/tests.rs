@@ -206,7 +206,8 @@ fn restart_interrupted_by_agent_crashes_happens_exactly_once() {
     };
     let mut destroyed = 0;
     let mut domain = DomainState::On;
-    // Crash the agent after every action until the restart is complete.
+    // Simulate repeated agent crashes during the VM's restart: each iteration builds a new
+    // reconciler from the journal.
     for _ in 0..20 {
         let mut host = HostReconciler::new(Duration::ZERO, journal.clone());
         assert_eq!(host.poll_action(), Some(HostAction::Observe));
@@ -261,8 +262,8 @@ fn images_of_a_set_that_is_not_yet_acted_on_count_as_in_use() {
 /// An event in a random test history.
 #[derive(Debug, Clone)]
 enum TestEvent {
-    /// The control plane sends a new desired set. `vms` lists the VMs to update, and `leaves` names
-    /// a VM to remove.
+    /// The control plane sends new VM assignments. `vms` lists the VMs to add or update, and
+    /// `leaves` names a VM to remove.
     Desired {
         raise: u64,
         vms: Vec<(u8, u8, bool, u32)>,
@@ -277,8 +278,8 @@ enum TestEvent {
     Unmanaged(u8),
     Task(u8, u8),
     Restart,
-    /// Runs the given number of simulation steps without faults. Without this event, few random
-    /// tests would get as far as starting a guest.
+    /// Runs the given number of simulation steps without injecting faults. Otherwise faults would
+    /// be so frequent that few random test runs would ever start a guest.
     FaultFree(u8),
 }
 
@@ -308,7 +309,7 @@ struct HostModel {
     domains: BTreeMap<VmId, DomainState>,
     accepted: DesiredSet,
     restarts_asked: BTreeMap<VmId, u32>,
-    /// One-shot actions that were started, by VM and sequence number.
+    /// VM id and sequence number of every one-time action (such as a reset) that was started.
     actions_started: BTreeSet<(VmId, u32)>,
     left: BTreeSet<VmId>,
     writing: Option<JournalUpdate>,
@@ -390,7 +391,8 @@ impl HostModel {
             let asked = self.restarts_asked.entry(vm.id).or_default();
             *asked += restarts / 2;
             vm.restarts = *asked;
-            // Use the generation as the action's sequence number, because it increases.
+            // Each new reset request needs a higher sequence number. `generation` increases with
+            // every update, so reuse it.
             let number = u32::try_from(generation).unwrap();
             vm.action =
                 (restarts % 2 == 1).then_some(OneShotAction { number, kind: OneShotKind::Reset });
@@ -398,8 +400,8 @@ impl HostModel {
         });
         let vms: BTreeMap<VmId, DesiredVm> =
             self.accepted.vms.drain(..).chain(updates).map(|vm| (vm.id, vm)).collect();
-        // Keep removed VMs out of all later desired sets, because the control plane never reuses a
-        // VM id.
+        // Never assign a removed VM to the host again, because the real control plane never reuses
+        // a VM id.
         self.left.extend(leaves.map(|at| vm_id(at.into())));
         let vms = vms.into_values().filter(|vm| !self.left.contains(&vm.id)).collect();
         self.accepted = set(generation, vms);

@@ -1,22 +1,25 @@
 //! Decides when a migration's disk mirror must switch to write-blocking mode.
 //!
-//! QEMU mirrors guest writes in the background, and the memory transfer starts only once the mirror
-//! has caught up. The mirror never catches up if the guest writes faster than the link, or at least
-//! once per network round trip. Write-blocking mode solves this by making each guest write wait for
-//! the destination.
+//! QEMU copies the guest's disk writes to the destination in the background. The memory transfer
+//! starts only after this mirror has caught up. The mirror never catches up if the guest writes
+//! faster than the link can send. It also never catches up if the guest writes at least once per
+//! network round trip, because some write is then always in flight. Write-blocking mode solves both
+//! problems: each guest write waits until it has reached the destination.
 //!
-//! The switch is irreversible, so a short burst of writes must not trigger it. Progress is
-//! therefore measured in windows. A window ends when all of these conditions hold:
+//! The switch slows the guest and cannot be undone, so a short burst of writes must not trigger it.
+//! Progress is therefore measured over periods called windows. A window ends when all of these
+//! conditions hold:
 //!
 //! - One second has passed.
 //! - A sixteenth of the remaining data was sent.
 //! - The data sent would fill QEMU's mirror buffer.
 //!
-//! The mirror counts as lagging if the guest wrote more than half as many bytes as were sent in the
-//! window. QEMU uses the same rule for memory.
+//! The mirror counts as lagging if, during a window, the guest wrote more than half as many bytes
+//! as the mirror sent. QEMU uses the same rule to decide when to throttle a guest that dirties
+//! memory too fast.
 //!
-//! In the last minute of a migration, the switch slows the guest only briefly, so
-//! [`WriteBlockingTrigger`] uses a lower threshold.
+//! In the last minute of a migration, the switch slows the guest only briefly.
+//! [`WriteBlockingTrigger`] therefore switches at a lower write rate during that minute.
 
 use std::time::Duration;
 
@@ -26,7 +29,8 @@ use novacron_protocol::{Bitrate, ByteCount, Millis};
 /// Detects a disk mirror that does not catch up with the guest's writes.
 #[derive(Debug, Clone, Default)]
 pub struct MirrorMonitor {
-    /// Migration progress at the start of the current measurement window.
+    /// Migration progress at the start of the current measurement window, the period over which
+    /// guest writes are compared with mirrored bytes.
     window_start: Option<MigrationProgress>,
     /// Incremented for each measurement window in which the disk mirror lagged behind the guest's
     /// writes, and decremented for every other window.
@@ -36,7 +40,8 @@ pub struct MirrorMonitor {
     least: Option<(ByteCount, u32)>,
 }
 
-/// Status of a lagging disk mirror, which should use write-blocking mode.
+/// Reports that a migration's disk mirror cannot keep up with the guest's writes. The caller should
+/// switch the mirror to QEMU's write-blocking mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MirrorLag {
     Started,
@@ -48,19 +53,20 @@ pub enum MirrorLag {
 
 const WINDOW_MIN: Millis = Millis(1_000);
 const WINDOWS: u64 = 16;
-/// Minimum bytes to send per measurement window. QEMU's disk mirror reports new guest writes only
-/// after copying this much, so a smaller window could miss them.
+/// Minimum bytes that the disk mirror must send before its progress is evaluated again. QEMU
+/// reports new guest writes only after copying this much, so an earlier evaluation could miss them.
 const IN_FLIGHT_BYTES: ByteCount = ByteCount::mib(16);
-/// The disk mirror switches to write-blocking mode after lagging in this many measurement windows.
-/// One window is not enough: when another disk starts mirroring, the added backlog looks like guest
-/// writes.
+/// Number of measurements in which the disk mirror must fall behind the guest's writes before it
+/// switches to write-blocking mode. A single measurement can mislead: when another disk starts
+/// mirroring, that disk's data looks like a burst of guest writes.
 const LAG_THRESHOLD: u32 = 2;
 const STALL_WINDOWS: u32 = 32;
 
 impl MirrorMonitor {
-    /// Records a migration progress sample; call this several times per second. At the end of each
-    /// measurement window, returns a [`MirrorLag`] if the disk mirror keeps falling behind the
-    /// guest's writes.
+    /// Records a sample of the migration's progress. Call this method several times per second.
+    ///
+    /// Returns a [`MirrorLag`] if the disk mirror keeps falling behind the guest's writes. This is
+    /// evaluated at most once per second; calls in between return `None`.
     pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<MirrorLag> {
         if now.disk_left == ByteCount::ZERO {
             *self = Self::default();
@@ -101,15 +107,16 @@ impl MirrorMonitor {
     }
 }
 
-/// Triggers the disk mirror's write-blocking mode in the last minute of a migration, if guest
-/// writes use at least a fifth of the link's bandwidth.
+/// Decides whether to switch the disk mirror to write-blocking mode in the last minute of a
+/// migration. It switches if the guest's disk writes use at least a fifth of the link's bandwidth.
 ///
-/// Writes that use the fraction `s` of the bandwidth make the disk copy take up to `1 / (1 - s)`
+/// If guest writes use the fraction `s` of the bandwidth, the disk copy takes up to `1 / (1 - s)`
 /// times as long.
 ///
-/// The write rate comes from the guest's disk statistics, because the mirror's statistics omit
-/// writes to blocks that are not sent yet. Those writes also cost bandwidth: the changed blocks no
-/// longer match the destination's cache.
+/// The write rate comes from the guest's disk statistics. The mirror's own statistics omit writes
+/// to blocks that it has not sent yet, but those writes can cost bandwidth too. The destination may
+/// have cached a block when it last ran the VM. Once the guest changes that block, it must be sent
+/// in full.
 #[derive(Debug, Clone, Default)]
 pub struct WriteBlockingTrigger {
     /// Elapsed migration time and total bytes that the guest had written to disk at the previous
@@ -122,15 +129,19 @@ pub struct WriteBlockingTrigger {
 
 const FINAL_PERIOD: Duration = Duration::from_secs(60);
 const LINK_SHARE: u64 = 5;
-/// Lowest guest write rate (1 MiB/s) that can switch the disk mirror to write-blocking mode. An
-/// idle link's bandwidth is underestimated, so without this minimum even a guest's logging could
-/// trigger the switch.
+/// Guest disk writes below this rate (1 MiB/s) never switch the disk mirror to write-blocking mode.
+///
+/// The usual threshold is a fraction of the link's estimated bandwidth, and that estimate is too
+/// low on an idle link. Without this minimum, even the guest's log writes could trigger the switch.
 const BUSY_RATE_MIN: Bitrate = Bitrate(8 << 20);
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
 impl WriteBlockingTrigger {
-    /// Records the total bytes `written` by the guest and the measured `link` bandwidth. Call it
-    /// several times per second.
+    /// Records a sample of the migration's progress. Call this method several times per second.
+    /// Returns a [`MirrorLag`] if the disk mirror should use write-blocking mode.
+    ///
+    /// `written` is the total bytes that the guest has written to disk. `link` is the measured
+    /// network bandwidth.
     pub fn handle_progress(
         &mut self,
         now: &MigrationProgress,
@@ -164,9 +175,11 @@ impl WriteBlockingTrigger {
 mod tests {
     use super::*;
 
-    /// Simulates mirroring a disk of `mib` MiB for up to an hour, and returns the second at which
-    /// the monitor first reports `expected`. For every second, `each` returns the MiB sent by the
-    /// mirror and the MiB written by the guest.
+    /// Simulates mirroring a disk of `mib` MiB for up to an hour. Returns the second at which
+    /// [`MirrorMonitor`] first reports `expected`.
+    ///
+    /// The callback `each` describes one second of the simulation as `(MiB sent by the mirror, MiB
+    /// written by the guest)`.
     fn first(expected: MirrorLag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
         let (mut mirror, mut total, mut left) = (MirrorMonitor::default(), mib, mib);
         (0..3_600).find(|&second| {
@@ -228,7 +241,8 @@ mod tests {
                 disk_total: ByteCount::mib(disk),
                 disk_left: ByteCount::mib(disk - sample * 5),
                 memory_left: ByteCount::mib(memory),
-                // The reported bandwidth is inflated, as after many deduplicated pages.
+                // Simulate QEMU reporting far more bandwidth than the link has. This happens when
+                // many pages are deduplicated instead of sent.
                 bandwidth: Bitrate(link.0 * 30),
                 ..MigrationProgress::default()
             };

@@ -35,7 +35,7 @@ pub enum SourceStatus {
     Alive,
     /// The domain stopped because it was migrated successfully.
     Sent,
-    /// The domain is off for another reason.
+    /// The domain is off, but not because of a successful migration.
     Off,
 }
 

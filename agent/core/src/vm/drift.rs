@@ -13,19 +13,23 @@ use novacron_protocol::vm::{DesiredVm, OnDrift, TargetState};
 use super::ShutoffReason;
 use super::transition::VmPhase;
 
-/// Debounce time for drift, so that `virsh destroy` followed by `virsh start` is not adopted as a
-/// stop.
+/// How long a power state set outside NovaCron must last before the agent accepts it as the desired
+/// state. With this delay, `virsh destroy` followed by `virsh start` is not mistaken for a request
+/// to keep the VM stopped.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
-/// Tracks an external power state change until it is adopted.
+/// Tracks a power state change made outside NovaCron (for example with `virsh`) until it becomes
+/// the VM's desired state.
 #[derive(Debug, Default)]
 pub(super) struct DriftTracker {
-    /// The power state that was set outside NovaCron, and the time at which to record it as a local
-    /// override.
+    /// The power state that was set outside NovaCron, and the time at which the agent will accept
+    /// it as the VM's desired state.
     found: Option<(TargetState, Duration)>,
-    /// The power state that `poll_override` last returned. It is remembered because the VM's
-    /// desired state reflects it only after a journal write. It also helps to recognize the control
-    /// plane's confirmation of the override.
+    /// The externally set power state that [`Self::poll_override`] last returned for saving. It has
+    /// two uses:
+    ///
+    /// - It stands in for the VM's desired power state until the journal write finishes.
+    /// - It helps to recognize a control-plane update that merely confirms this state.
     submitted: Option<TargetState>,
 }
 
@@ -60,9 +64,9 @@ impl DriftTracker {
     /// NovaCron.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
         if before.revision == next.revision {
-            // Only a local override (a power state requested on this host) changes the desired
-            // state without a new revision. Stop tracking the external change if the override
-            // matches it.
+            // The revision is unchanged, so any new target power state was set on this host, not by
+            // the control plane. If the target now equals the state that was set outside NovaCron,
+            // that state has been accepted and needs no more tracking.
             self.found.take_if(|(found, _)| *found == next.target);
             return;
         }
@@ -81,9 +85,12 @@ impl DriftTracker {
         self.found.is_some()
     }
 
-    /// Returns a power state that was set outside NovaCron, once the debounce time has passed. The
-    /// caller records it as a local override. An update from the control plane can cancel that
-    /// override, so the state is returned periodically until it takes effect.
+    /// Returns a power state that was set outside NovaCron, once it has lasted for
+    /// [`SETTLED_AFTER`]. The caller saves it as an override of the control plane's requested
+    /// state.
+    ///
+    /// An update from the control plane can cancel the override before it takes effect. This method
+    /// therefore returns the state again periodically, until it is the VM's desired state.
     pub(super) fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         let (target, due) = self.found.as_mut().filter(|(_, due)| *due <= now)?;
         *due = now + SETTLED_AFTER;

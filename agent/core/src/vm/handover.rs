@@ -1,22 +1,22 @@
-//! Tracks which host owns a VM during a migration.
+//! Tracks which host owns a VM during a migration. Only the owner may run the VM.
 //!
-//! | role | this host | owner |
+//! | role of this host | work of this host | owner of the VM |
 //! |---|---|---|
-//! | `Source` | runs and sends the VM | this host, until it journals the completion |
-//! | `Cancelling` | determines the outcome | this host, until it journals the completion |
-//! | `Destination` | prepares and receives the paused guest | the source, until it confirms |
+//! | `Source` | runs and sends the VM | this host, until its journal records the migration as complete |
+//! | `Cancelling` | finds out whether the migration completed | same as for `Source` |
+//! | `Destination` | prepares disks and receives the paused guest | the source, until it transfers ownership |
 //! | `Received` | resumes the paused guest | this host |
-//! | `HandedOver` | confirms to the destination and keeps its disks | the destination |
+//! | `HandedOver` | tells the destination to take over; keeps the old disks | the destination |
 //!
-//! The outcome is journaled before the control plane or the destination learns it, so a power loss
-//! cannot reverse it.
+//! The source writes the migration's outcome to its journal before it tells the control plane or
+//! the destination. A power loss therefore cannot reverse an announced outcome.
 
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::StopMode;
 
 use super::transition::{VmGoal, VmPhase};
 
-/// Ownership state of one VM during a migration.
+/// Tracks whether the source or the destination owns a migrating VM, and may therefore run it.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
     /// Journaled outcome of the last migration from this host.
@@ -27,7 +27,7 @@ pub(super) struct Handover {
     inbound: InboundState,
 }
 
-/// Progress of journaling a migration outcome.
+/// State of the journal write that records whether a migration completed or aborted.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 enum JournalWrite {
     #[default]
@@ -57,9 +57,9 @@ pub enum DestinationReadiness {
     Ready,
     /// The destination is still creating the disks.
     Preparing,
-    /// Preparation failed with this error and will be retried.
+    /// The destination failed with this error while preparing to receive the VM. It will try again.
     Failed(String),
-    /// The desired set lists no such inbound migration.
+    /// The control plane has not told the destination to expect this migration.
     Unexpected,
 }
 

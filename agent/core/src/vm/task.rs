@@ -5,7 +5,7 @@ use std::sync::Arc;
 use novacron_protocol::Generation;
 use novacron_protocol::vm::{DesiredVm, OneShotKind};
 
-/// Work for the agent to perform on one VM. All tasks except one-shot actions are idempotent.
+/// Work for the agent to perform on one VM. Every variant except [`Self::Action`] is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmTask {
@@ -30,7 +30,7 @@ pub enum VmTask {
     Resume,
     /// Suspend the guest's vCPUs.
     Pause,
-    /// Run a one-shot action.
+    /// Run a one-time action, such as a reset or snapshot.
     Action(OneShotKind, Arc<DesiredVm>),
 }
 

@@ -47,7 +47,8 @@ impl VmHarness {
         self.reconciler.handle_outcome(self.now, outcome);
     }
 
-    /// Completes the pending journal write and returns the counters written.
+    /// Simulates writing the VM's changed [`VmProgress`] to the journal. Returns the value written,
+    /// or `None` if it had not changed.
     fn journal(&mut self) -> Option<VmProgress> {
         let counts = self.reconciler.poll_progress();
         counts.inspect(|counts| self.reconciler.handle_progress_journaled(*counts))

@@ -1,11 +1,12 @@
-//! The transition table of one VM.
+//! The state machine of one VM's reconciler. Its states are called phases.
 //!
-//! [`VmPhase::after`] applies an event from the hypervisor, a finished task or a timer.
-//! [`VmPhase::towards`] chooses the next step to a goal, and chooses none while a task is in
-//! flight. Both are pure, and a snapshot test prints them as tables.
+//! [`VmPhase::after`] returns the phase that follows an event, such as a hypervisor poll, a
+//! finished task or a timeout. [`VmPhase::towards`] chooses the next task that leads to a goal,
+//! such as running the VM. It chooses no task while another one is running. Both functions are
+//! pure, and a golden-file test prints them as tables.
 //!
-//! The phase is not persisted. After an agent restart it begins at [`VmPhase::Unknown`] and is
-//! learned from the hypervisor, so every step must be idempotent.
+//! The phase is not saved to disk. After an agent restart it is [`VmPhase::Unknown`] until the
+//! hypervisor is polled. A task may then run a second time, so these tasks must be idempotent.
 
 use novacron_protocol::vm::StopMode;
 
@@ -91,7 +92,8 @@ pub enum VmGoal {
     MigrateCold,
     /// Prepare disks for an inbound migration, without touching an existing domain.
     Receive,
-    /// Like `Run`, for a guest that was received paused from a migration.
+    /// Run a guest that migrated to this host and arrived paused. Unlike `Run`, this goal never
+    /// recreates a missing domain.
     Resume,
     /// Tell the migration destination that it now owns the VM.
     Confirm,
@@ -101,7 +103,7 @@ pub enum VmGoal {
     Pause,
 }
 
-/// The kind of task that a transition starts.
+/// A kind of task that the VM's state machine can ask the agent to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VmStep {
     /// Create the VM's missing files.
@@ -259,8 +261,9 @@ impl VmPhase {
         }
     }
 
-    /// Returns the VM's next phase and task for an outgoing migration. Almost any idle phase can
-    /// start the migration task, because that task checks the domain's state itself.
+    /// Returns the VM's next phase on the way to migrating it away, and the task to start, if any.
+    /// The migration task checks the domain's state itself, so it may start in almost any phase in
+    /// which no other task is running.
     const fn towards_migration(self) -> (Self, Option<VmStep>) {
         match self {
             Self::Unknown | Self::Migrated | Self::Stopping => (self, None),
@@ -443,8 +446,8 @@ mod tests {
                 | (_, VmGoal::Idle) => {
                     return true;
                 }
-                // A VM whose domain disappeared after it migrated here is deliberately not
-                // recreated.
+                // The VM migrated to this host and its domain then disappeared. The reconciler must
+                // not recreate the domain, so `Absent` is the correct final state.
                 (VmPhase::Absent, VmGoal::Resume) => return true,
                 (_, VmGoal::Receive) if has_inbound_data(state) => return true,
                 (VmPhase::Off | VmPhase::Defined, VmGoal::Stop(_)) => return true,

@@ -14,8 +14,9 @@ use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 /// time to restart a hung fencer. It is also short enough for the reset to happen before the host's
 /// lease expires.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// How much earlier the fencer kills guests when a hardware watchdog is in use. The watchdog resets
-/// the host unless the guests exit in time, and exiting can be slow on a busy host.
+/// With a hardware watchdog, guests whose lease is running out are killed this much earlier than
+/// usual. A killed QEMU process can be slow to exit on a busy host. The extra time lets it exit
+/// before the watchdog resets the whole host.
 pub(super) const KILL_SOONER: Duration = Duration::from_secs(2);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
 /// Written before close, this byte disarms the watchdog. Any other byte feeds it.

@@ -170,8 +170,9 @@ fn await_detached(domain: &Domain, paths: &[&str]) -> CallResult<bool> {
     Ok(true)
 }
 
-/// Describes how the live disks in `xml` differ from `wanted`. A migration would lose any disk that
-/// is not in both.
+/// Compares the running guest's writable disks (in `xml`) with the disks in the VM's spec
+/// (`wanted`). Returns a description of the mismatch, if any. A migration would lose a disk that
+/// appears in only one of the two.
 pub(super) fn difference(xml: &str, wanted: &[DomainDisk]) -> Option<&'static str> {
     let writable = disks(xml).filter(|disk| !disk.contains("<readonly/>"));
     let live: BTreeSet<_> = writable.filter_map(|disk| attribute(disk, "source", "file")).collect();

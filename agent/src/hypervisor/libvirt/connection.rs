@@ -195,8 +195,9 @@ impl Connection {
         };
         let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
         if defined.contains(&escape(&path.to_string_lossy())) {
-            // Do not import UEFI variables if the domain is already configured to store them at
-            // `path`. A matching file in `dir` would belong to an earlier domain of the same name.
+            // The domain already stores its UEFI variables at `path`, so no copy is needed. If
+            // libvirt's default directory `dir` has a file for this domain name, that file is left
+            // over from an earlier domain.
             return Ok(());
         }
         let held = dir.join(format!("{}_VARS.fd", domain.name()?));

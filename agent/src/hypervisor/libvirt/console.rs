@@ -79,7 +79,8 @@ struct SerialConsole {
     connect: Connect,
 }
 
-/// Destination of a guest's console output. Owned by libvirt's event loop.
+/// The socket to which a guest's serial console output is forwarded. libvirt owns this value and
+/// passes it to the stream's event callback.
 struct ConsoleOutput {
     socket: UnixStream,
     dropped_bytes: usize,
@@ -109,7 +110,8 @@ impl SerialConsole {
         Ok(())
     }
 
-    /// Copies input from `near` to the guest until the socket closes or the guest stops.
+    /// Forwards the user's input from the socket `near` to the guest's serial console, until the
+    /// socket closes or the guest stops.
     fn forward_input(self, mut near: UnixStream) {
         let mut input = [0; INPUT_CHUNK_BYTES];
         loop {

@@ -66,8 +66,8 @@ impl CopyPauses {
         }
         self.0.lock().insert(vm);
         let done = domain.suspend().map_err(CallError::from).and_then(|()| work());
-        // Try twice to resume the guest. If both attempts fail, the reconciler treats the guest as
-        // paused outside NovaCron.
+        // Try twice to resume the guest. If both attempts fail, the guest stays paused. The VM's
+        // reconciler then handles it as if a user had run `virsh suspend`.
         let _ = domain.resume().or_else(|_| domain.resume());
         self.0.lock().remove(&vm);
         done
@@ -134,9 +134,10 @@ fn begin_mirrors_paused(
     copy_pauses: &CopyPauses,
     should_abort: &dyn Fn() -> bool,
 ) -> CallResult<()> {
-    // If a target file has no backing image, its mirror job begins by zeroing it. Most of that time
-    // goes to allocating qcow2 tables. Run a temporary mirror job now to allocate the tables, so
-    // that the guest's pause below is shorter.
+    // The guest is paused below while the mirror jobs start, so they must start quickly. If a
+    // target file has no backing image, QEMU first zeroes the file, and spends most of that time
+    // allocating qcow2 tables. Start and end a throwaway mirror job now, so that the tables already
+    // exist.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
     await_started(domain, &bare, || check_not_cancelled(should_abort))?;

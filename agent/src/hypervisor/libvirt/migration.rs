@@ -229,8 +229,8 @@ impl Connection {
         }
         domain.suspend()?;
         if self.guest_location(vm)? != GuestLocation::Switchover {
-            // The migration ended before the `suspend` call above. Resume the guest here, because
-            // the migration's cleanup may already have run.
+            // The migration had already ended when `suspend` paused the guest. The code that
+            // resumes the guest after a migration may have run already, so undo the pause here.
             domain.resume()?;
             return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
@@ -241,9 +241,9 @@ impl Connection {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
-            // If QEMU's dirty page tracking is unreliable, `send` pauses the guest for the whole
-            // migration. Only `send` knows the downtime in that case, so let `send` report the
-            // completion.
+            // Do not report `Destination` if QEMU's dirty page tracking is unreliable. In that case
+            // the `send` method pauses the guest for the whole migration. Only that method knows
+            // the resulting downtime, so it must be the one to report the completion.
             reason if was_sent(reason) && !self.misses_writes(&domain.xml_desc(0)?)? => {
                 GuestLocation::Destination
             }
@@ -256,8 +256,9 @@ impl Connection {
         })
     }
 
-    /// Whether migrating this guest live would corrupt its memory. TCG misses some writes before
-    /// [`TCG_DIRTY_TRACKING_FIXED`]; KVM is not affected.
+    /// Returns whether a live migration would corrupt this guest's memory. In QEMU versions older
+    /// than [`TCG_DIRTY_TRACKING_FIXED`], software emulation (TCG) fails to mark some written pages
+    /// as dirty. KVM is not affected.
     fn misses_writes(&self, xml: &str) -> CallResult<bool> {
         let is_emulated = adjust::attribute(xml, "domain", "type") == Some("qemu");
         Ok(is_emulated && self.hypervisor_version()? < TCG_DIRTY_TRACKING_FIXED)

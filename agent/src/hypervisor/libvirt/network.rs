@@ -1,4 +1,5 @@
-//! Discovers this host's bridges and libvirt networks, and resolves NIC links to them.
+//! Lists this host's bridges and libvirt networks, and chooses the one to which a VM's NIC
+//! attaches.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,8 +20,10 @@ const INTERFACES: &str = "/sys/class/net";
 /// Paths that indicate Open vSwitch: its kernel datapath interface and its runtime directory.
 const OPEN_VSWITCH: [&str; 2] = ["/sys/class/net/ovs-system", "/run/openvswitch"];
 
-/// Lists all bridges and libvirt networks. Returns `None` for the test driver, and with Open
-/// vSwitch, whose bridges cannot be identified through sysfs.
+/// Lists this host's bridges and libvirt networks.
+///
+/// Returns `None` if the host uses Open vSwitch, because its bridges cannot be identified through
+/// sysfs. Also returns `None` for libvirt's test driver.
 pub(super) fn all(
     connection: &Connection,
     domain_type: DomainType,

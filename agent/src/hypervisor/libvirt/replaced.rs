@@ -16,8 +16,8 @@ use super::{CallError, CallResult};
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
 impl Connection {
-    /// Fails if the domain's live or persistent definition uses another file in place of a disk in
-    /// `spec`.
+    /// Fails if a disk in `spec` was switched to a different file outside NovaCron, for example by
+    /// an external snapshot. Checks both the live and the persistent domain XML.
     pub(super) fn check_disks(&self, spec: &DomainSpec) -> CallResult<()> {
         let domain = match self.domain(spec.vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
@@ -30,7 +30,8 @@ impl Connection {
     }
 }
 
-/// Fails if the domain in `xml` uses another file in place of a disk in `spec`.
+/// Fails if the domain `xml` shows that a disk in `spec` was switched to a different file, for
+/// example by an external snapshot.
 pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
     let document = Document::parse(xml).map_err(|error| error.to_string())?;
     let found = document.descendants().filter(|node| node.has_tag_name("disk"));
@@ -79,11 +80,12 @@ impl<'a> AttachedDisk<'a> {
         })
     }
 
-    /// Whether this attached disk is the spec's `disk`.
+    /// Returns whether this disk from the domain XML corresponds to `disk` from the VM's spec.
     ///
-    /// Data disks are matched by serial number. A data disk of a newly adopted domain may lack one,
-    /// and is then matched by target name, such as `vdb`. The root disk has no serial number, so it
-    /// matches any attached disk without one.
+    /// A data disk is matched by serial number. In a domain that was created outside NovaCron, a
+    /// data disk may have no serial number. It is then matched by target name, such as `vdb`.
+    ///
+    /// The root disk has no serial number, so it matches any disk in the XML that has none.
     fn matches(&self, disk: &DomainDisk) -> bool {
         match (&disk.name, self.serial) {
             (Some(name), Some(serial)) => serial_of(name) == serial,

@@ -54,9 +54,9 @@ impl Connection {
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
-        // Reject the name if a disk file already contains a snapshot with that name. This happens
-        // if the disk was detached when the snapshot was deleted. A later revert would restore the
-        // old snapshot instead of the new one.
+        // A disk file can still contain a deleted snapshot, if the disk was detached at the time of
+        // the deletion. Do not let a new snapshot reuse that name, because a later revert would
+        // restore the old snapshot instead.
         if let Some(file) = files().find(|it| has_snapshot(Path::new(it), name) == Some(true)) {
             let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
@@ -80,7 +80,8 @@ impl Connection {
             let why = "QEMU cannot revert to a snapshot taken with hot-plugged CPUs";
             return Err(CallError::Refused(why.to_owned()));
         }
-        // Check the disks first: libvirt would stop the guest and revert some disks before failing.
+        // Check that every disk still contains the snapshot. libvirt would notice a missing one
+        // only after it has stopped the guest and reverted some of the disks.
         let is_gone = |file: &String| has_snapshot(Path::new(file), name) == Some(false);
         if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
             let why = format!("part of the snapshot is in a disk that was detached since: {file}");
@@ -105,7 +106,7 @@ impl Connection {
 
     /// Updates the VM's spec revision in an active domain's live metadata.
     pub(super) fn record_revision(&self, vm: VmId, revision: Generation) -> CallResult<()> {
-        // libvirt adds the namespace prefix to every element.
+        // Omit the `novacron:` namespace prefix here, because libvirt adds it to every element.
         let mark = format!("<vm><id>{vm}</id><revision>{revision}</revision></vm>");
         let kind = sys::VIR_DOMAIN_METADATA_ELEMENT as i32;
         let (key, uri) = (Some("novacron"), Some(NAMESPACE));

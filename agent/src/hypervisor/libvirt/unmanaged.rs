@@ -68,7 +68,8 @@ fn describe(id: VmId, domain: &Domain, kind: DomainType) -> CallResult<Unmanaged
         domain.has_managed_save(0).unwrap_or(false),
         "the domain has a managed save image; start it",
     );
-    // Autostart would bypass the agent, even on a host that the VM has migrated away from.
+    // Only the agent may start VMs. With autostart, libvirt would start the domain by itself, even
+    // if the VM has since moved to another host.
     let autostart = format!("autostart is enabled: virsh autostart --disable {id}");
     note(domain.autostart()?, &autostart);
     let live = domain.xml_desc(0)?;

@@ -29,8 +29,8 @@ impl BufferPool {
         pool.free.pop().unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES))
     }
 
-    /// Gives `part`, a slice of a pooled buffer, back to the pool. The buffer is reused once all
-    /// its slices are back.
+    /// Releases `part`, a slice of one of the pool's buffers. If it was the last slice in use, the
+    /// buffer becomes available for reuse.
     pub(super) fn give_back(&self, part: Bytes) {
         if let Ok(mut buffer) = part.try_into_mut() {
             buffer.clear();

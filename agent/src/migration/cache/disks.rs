@@ -21,8 +21,8 @@ pub(super) struct DiskPages {
 }
 
 impl DiskPages {
-    /// Opens `paths` to read at most `bytes_max`. Unreadable files are skipped, since a failing
-    /// pool may be the reason for the migration.
+    /// Opens the disk files at `paths`, to read at most `bytes_max` bytes in total. Skips files
+    /// that cannot be opened, because the VM may have been migrated to escape failing storage.
     pub(super) fn open(paths: &[PathBuf], bytes_max: u64) -> Self {
         let files = paths.iter().rev().filter_map(|path| File::open(path).ok()).collect();
         Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }

@@ -20,12 +20,14 @@ use tokio::sync::watch;
 
 use super::{LargeFile, MODE, MigrationCache};
 
-/// The pages added to one cache entry during one migration.
+/// Pages that the migration destination caches as it receives them, so that the source need not
+/// send the same page twice. They supplement the VM's existing cache entry.
 #[derive(Debug)]
 pub(super) struct CacheExtension {
     migration_cache: MigrationCache,
     hasher: ChunkHasher,
-    /// File that stores the added pages. It is unlinked, so that a crash leaves no data behind.
+    /// Temporary file for the pages cached during this migration. It is unlinked right after
+    /// creation, so that an agent crash leaves no file behind.
     file: OnceLock<LargeFile>,
     /// Number of pages that can still be added to the cache entry. The lock also serializes
     /// writers.
@@ -35,8 +37,9 @@ pub(super) struct CacheExtension {
 }
 
 impl CacheExtension {
-    /// Creates storage for pages added to a cache entry that already holds `entry_bytes` bytes.
-    /// `hasher` must be the hasher of the entry's existing pages.
+    /// Creates an empty store for pages received during an incoming migration. The store
+    /// supplements the VM's existing cache entry, whose size is `entry_bytes`. `hasher` must be the
+    /// same hash function that the existing entry uses.
     pub(super) fn new(
         migration_cache: &MigrationCache,
         entry_bytes: u64,
@@ -58,7 +61,9 @@ impl CacheExtension {
         (self.hashes.borrow().len() * PAGE_BYTES) as u64
     }
 
-    /// Subscribes to the page hashes. Pages are stored only while there is a subscriber.
+    /// Returns a receiver for the hashes of the pages cached during this migration. Pages are
+    /// cached only while a receiver exists, because the migration source cannot refer to a page
+    /// without knowing its hash.
     pub(super) fn follow(&self) -> watch::Receiver<Vec<u64>> {
         self.hashes.subscribe()
     }
@@ -102,8 +107,8 @@ impl CacheExtension {
     }
 }
 
-/// Streams the hashes of newly cached pages to the migration source until the [`CacheExtension`] is
-/// dropped.
+/// Tells the migration source which pages this host has newly cached, by writing their hashes to
+/// `channel`. Runs until the [`CacheExtension`] that stores those pages is dropped.
 pub(crate) async fn send_hashes(
     mut hashes: watch::Receiver<Vec<u64>>,
     mut channel: ChannelWriter,

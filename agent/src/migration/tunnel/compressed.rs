@@ -37,38 +37,46 @@ const READS_MAX: usize = 8;
 const READ_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum wait before checking again whether a busy link can take more migration data.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Data blocks up to this many bytes are compressed or deduplicated on the async thread, which is
-/// faster than passing them to a worker thread.
+/// Largest block of migration data that is compressed or deduplicated directly in the async task.
+/// For such small blocks, switching to a worker thread would take longer than the work itself.
 const QUICK_BYTES: usize = 16 << 10;
 /// Base size of a memory stream's flow-control window. The window limits the bytes that were sent
 /// but not yet read by the destination's QEMU. Its size is `AHEAD_BYTES + RTT * AHEAD_BYTES_PER_S`.
 const AHEAD_BYTES: u64 = 4 << 20;
 const AHEAD_BYTES_PER_S: f64 = 256e6;
-/// The source agent queues only as much guest memory as the link can send in this time. A longer
-/// queue would add downtime, because QEMU pauses the guest without knowing about the queued data. A
-/// shorter queue would run empty when the host's CPUs are busy.
+/// Limit on the guest memory queued at the migration source, expressed as the time needed to send
+/// it.
+///
+/// QEMU treats queued data as already sent. The queue therefore drains while the guest is paused,
+/// and a longer queue adds downtime. A shorter queue would run empty when the host's CPUs are busy.
 const BACKLOG: Duration = Duration::from_millis(300);
 /// Minimum capacity in bytes of the queue of outgoing guest memory. A smaller queue would produce
 /// small blocks, which compress poorly.
 const BACKLOG_BYTES_MIN: usize = 256 << 10;
-/// Factor by which the link speed estimate grows each time the link is found idle.
+/// An empty migration send queue suggests that the network is faster than estimated. The bandwidth
+/// estimate is then multiplied by this factor.
 const GROWTH: f64 = 1.25;
 const BYTES_PER_S_MAX: f64 = 1e10;
 
-/// Deduplication and flow-control state of one outgoing stream.
+/// State for sending one memory or disk stream of a migration: page caching, page deduplication and
+/// flow control.
 #[derive(Debug, Default)]
 pub(crate) struct StreamContext {
     /// Index of the pages in the destination's migration cache.
     pub(crate) known: Option<Arc<ChunkIndex>>,
-    /// Records the stream in this host's migration cache.
+    /// Caches the outgoing guest pages on this host, to speed up a later migration of the VM back
+    /// to this host.
     pub(crate) cache_writer: Option<CacheWriter>,
-    /// Bytes consumed by the destination's QEMU, if the stream is flow-controlled.
+    /// Number of bytes of this migration stream that the destination's QEMU has read. `None` if the
+    /// stream needs no flow control.
     pub(crate) consumed: Option<watch::Receiver<u64>>,
 }
 
-/// Tunnels a migration socket to the peer's [`receive`], compressing outbound data and forwarding
-/// replies unchanged. Sending starts immediately; `from_remote` resolves once the peer accepts the
-/// channel.
+/// Compresses the migration data read from `local` and sends it to the destination host, which runs
+/// [`receive`]. Replies are written to `local` unchanged.
+///
+/// Sending starts without waiting for the destination to accept the channel. Once it has accepted,
+/// `from_remote` yields the reader for its replies.
 pub(crate) async fn send(
     local: UnixStream,
     to_remote: ChannelWriter,
@@ -82,8 +90,11 @@ pub(crate) async fn send(
     tokio::try_join!(compress(reader, to_remote, session), inwards).map(drop)
 }
 
-/// The destination end of [`send`]. Counts the bytes written to `local` in `consumed`. Fails with
-/// [`io::ErrorKind::InvalidData`] if a page reference does not match `cache_entry`.
+/// Receives the migration data produced by [`send`], decompresses it and writes it to `local`.
+/// Keeps the number of bytes written in `consumed`.
+///
+/// The source may send a reference in place of a page that this host has cached in `cache_entry`.
+/// Fails with [`io::ErrorKind::InvalidData`] if the cached page does not match the reference.
 pub(crate) async fn receive(
     local: UnixStream,
     remote: Channel,
@@ -162,21 +173,22 @@ impl StreamReader {
     async fn await_consumed(&mut self) {
         let (content_bytes, ahead_max) = (self.content_bytes, self.ahead_max());
         if let Some(consumed) = &mut self.consumed {
-            // Ignore a closed channel: flow-control updates stop only when the memory stream is
-            // about to end.
+            // The wait fails if the task that receives flow-control updates has ended. Ignore that
+            // error, because it occurs only when the transfer of guest memory is about to end.
             let _ = consumed
                 .wait_for(|consumed| content_bytes.saturating_sub(*consumed) <= ahead_max)
                 .await;
         }
     }
 
-    /// Reads available data from QEMU into the encoder `sender`. For memory streams, stops once the
-    /// encoder holds `backlog_bytes`. Waits for data only if the encoder is empty.
+    /// Reads migration data from QEMU and passes it to the compressor (`sender`). When reading
+    /// guest memory, stops once the compressor has `backlog_bytes` queued. Waits for QEMU only if
+    /// the compressor has no data left.
     async fn fill(&mut self, sender: &mut StreamEncoder, backlog_bytes: usize) -> io::Result<()> {
         for _ in 0..READS_MAX {
             let is_backlog = self.consumed.is_some() && sender.pending_bytes() >= backlog_bytes;
-            // Leave space in the encoder for data that the deduplicator still buffers from an
-            // earlier read.
+            // Require room in the compressor for two reads. Page deduplication may have withheld
+            // bytes from the previous read, and outputs them together with the next one.
             if is_backlog || sender.input_capacity() < 2 * PIECE_BYTES {
                 break;
             }
@@ -221,8 +233,11 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Waits for data from QEMU. Times out quickly if the deduplicator has buffered bytes, because
-    /// QEMU may be waiting for the destination's reply to those bytes.
+    /// Waits for more migration data from QEMU.
+    ///
+    /// Page deduplication may be withholding bytes that were read earlier. QEMU might send no more
+    /// until the destination replies to those bytes. The wait then uses a short timeout, so that
+    /// the caller can flush them and avoid a deadlock.
     async fn wait(&self) -> io::Result<WaitResult> {
         let readable = self.local.readable();
         let ready = match self.deduplicator.as_ref().is_some_and(Deduplicator::has_buffered) {
@@ -232,7 +247,9 @@ impl StreamReader {
         ready.map_or(Ok(WaitResult::TimedOut), |ready| ready.map(|()| WaitResult::Readable))
     }
 
-    /// Records `content` in the migration cache and deduplicates it.
+    /// Replaces the pages in `content` that the migration destination already has with short
+    /// references. Also saves `content` in this host's cache of migrated pages, if caching is
+    /// enabled.
     async fn deduplicate(&mut self, content: Bytes) -> Bytes {
         self.content_bytes += content.len() as u64;
         if let Some(cache_writer) = &mut self.cache_writer {
@@ -247,7 +264,8 @@ impl StreamReader {
         deduplicated
     }
 
-    /// Passes the deduplicator's buffered bytes to the encoder `sender`.
+    /// Flushes the migration data that page deduplication is still withholding, and passes it to
+    /// the compressor (`sender`).
     fn release(&mut self, sender: &mut StreamEncoder) -> io::Result<()> {
         let withheld = self.deduplicator.as_mut().map(Deduplicator::flush).unwrap_or_default();
         sender.push(withheld).map_err(io::Error::other)
@@ -283,8 +301,9 @@ impl RateEstimate {
         BACKLOG_BYTES_MIN.max((self.bytes_per_s * BACKLOG.as_secs_f64()) as usize)
     }
 
-    /// Updates and returns the link speed estimate. If the send queue is empty, the link is assumed
-    /// to be faster than measured.
+    /// Updates and returns the estimated bandwidth to the migration destination. An empty send
+    /// queue suggests spare bandwidth, so the estimate is then raised. Otherwise the transport's
+    /// measured rate is used.
     fn link(&mut self, session: &Session, remote: &ChannelWriter) -> LinkEstimate {
         let stats = session.stats();
         let measured = stats.path_bytes_per_s();
@@ -292,9 +311,9 @@ impl RateEstimate {
             0 => (self.bytes_per_s * GROWTH).clamp(measured, BYTES_PER_S_MAX.max(measured)),
             _ => measured,
         };
-        // Report only this channel's queued bytes to the encoder, which holds data back while the
-        // queue is long. Including other migration streams would delay small messages such as an
-        // NBD handshake.
+        // The compressor delays its output while `queued_bytes` is high. Count only this stream's
+        // queue, not those of other migration streams. Otherwise their bulk data would delay small
+        // messages on this stream, such as an NBD handshake.
         LinkEstimate { bytes_per_s: self.bytes_per_s, queued_bytes: remote.queued_bytes() }
     }
 }
@@ -386,8 +405,8 @@ mod tests {
             (opened.unwrap().1, agreed)
         }
 
-        /// Sends `stream` and returns the received data, the bytes on the wire and the receiver's
-        /// result.
+        /// Sends `stream` through a compressed migration tunnel. Returns the data that arrived, the
+        /// number of bytes sent over the network, and whether the receiving end succeeded.
         async fn carry(
             &self,
             stream: &[u8],
@@ -432,7 +451,8 @@ mod tests {
             )
         };
         let talk = async {
-            // Echo a short message, send the memory, then close both directions.
+            // Act as QEMU at both ends of the tunnel: echo a short message, transfer fake guest
+            // memory, then close both sockets.
             let mut echoed = [0; 5];
             guest.write_all(b"hello").await.unwrap();
             arrived.read_exact(&mut echoed).await.unwrap();
@@ -527,8 +547,8 @@ mod tests {
         stream
     }
 
-    /// Sends `stream` as an outgoing migration, and returns the resulting migration cache entry and
-    /// the index of its page hashes.
+    /// Simulates a VM migrating away, with `stream` as its memory. Returns the pages that the
+    /// source host cached, and an index of their hashes.
     async fn leave(
         hosts: &Hosts,
         migration_cache: &MigrationCache,
@@ -586,8 +606,8 @@ mod tests {
             sent as f64 / changed.len() as f64
         };
         assert!(bring().await > 0.5);
-        // Copy the page hashes into an already closed channel, so that `send_hashes` returns after
-        // sending them.
+        // `send_hashes` runs until its watch channel closes. Give it a channel that holds the page
+        // hashes but has no sender, so that it sends them once and returns.
         let (_, hashes) = watch::channel(hashes.borrow().clone());
         let (opened, agreed) = hosts.open_channel().await;
         let ((receiving, _), (_, sending)) = (opened.split(), agreed.split());

@@ -20,7 +20,8 @@ use crate::migration::cache::CacheEntry;
 pub(super) struct SocketSink {
     local: OwnedWriteHalf,
     gathered: Rope,
-    /// Replaces page references with pages from the migration cache.
+    /// The migration source sends short references in place of pages that this host has cached.
+    /// This decoder replaces each reference with the cached page.
     restorer: Option<DedupDecoder<CacheEntry>>,
     /// Bytes written to the socket so far.
     consumed: watch::Sender<u64>,
@@ -115,7 +116,8 @@ impl SocketSink {
     }
 }
 
-/// Wraps `error` as [`io::ErrorKind::InvalidData`], which marks the cache entry as corrupt.
+/// Wraps `error` as [`io::ErrorKind::InvalidData`]. Callers take this error kind to mean that the
+/// pages cached for the migrating VM are corrupt.
 fn invalid_data(error: novacron_hde::delta::DeltaError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -1,4 +1,4 @@
-//! Tests of receiving, committing, promoting and removing replicas.
+//! Tests of disk replicas: receiving, committing and removing them, and using them in a failover.
 
 use novacron_hde::delta::BaseSignature;
 use novacron_protocol::storage::replica::DesiredReplica;
@@ -32,7 +32,8 @@ impl StoreFixture {
         vm_files(self.dir.path())
     }
 
-    /// Opens the store as a restarted agent would.
+    /// Opens a new disk replica store on the fixture's existing files, which simulates an agent
+    /// restart.
     fn store(&self) -> ReplicaStore {
         let store = ReplicaStore::open(self.files(), Clock::start());
         store.state.lock().wanted = BTreeMap::from([(self.vm.id, Some(HOST))]);
@@ -43,7 +44,7 @@ impl StoreFixture {
         *store.watch().borrow().get(&self.vm.id).expect("the manifest was loaded")
     }
 
-    /// Promotes the replica to the VM's disks.
+    /// Simulates a failover, in which the replicated files become the VM's disks.
     fn promote(&self, store: &ReplicaStore) -> StorageResult<()> {
         let images = ImageStore::open(self.dir.path().join("images")).unwrap();
         store.promote(&self.vm, &images)
@@ -58,8 +59,8 @@ impl StoreFixture {
         self.send_and(store, name, content, || {})
     }
 
-    /// Sends `content` to the replica store as the disk `name`. Calls `meanwhile` before the store
-    /// decodes the data.
+    /// Replicates a disk called `name`, which holds `content`, to `store`. The callback `meanwhile`
+    /// runs in mid-transfer, just before the store decodes the data.
     fn send_and(
         &self,
         store: &ReplicaStore,
@@ -111,8 +112,8 @@ fn replica_is_replaced_atomically_across_restarts() {
     assert_eq!(fixture.timestamp(&store), None, "the replica is not committed yet");
     store.publish(vm, Timestamp(1), &both).unwrap();
     fixture.send(&store, "a", "second").unwrap();
-    // Simulate an agent restart before the update of disk `a` is committed. The next transfer omits
-    // `a`, so that disk must keep its last committed content.
+    // Restart the agent while the second version of disk `a` is received but not committed. The
+    // next transfer sends only disk `b`, so `a` must still hold its first version.
     store = fixture.store();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
     store.begin(vm).unwrap();

@@ -73,7 +73,8 @@ fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
         escapes[..3].copy_from_slice(b"%/E");
     }
     bytes.extend(escapes);
-    // Volume set size, volume sequence number and logical block size.
+    // Three ISO 9660 fields: the number of volumes in the set (1), this volume's number (1) and the
+    // logical block size.
     bytes.extend([both_u16(1), both_u16(1), both_u16(SECTOR as u16)].concat());
     bytes.extend(both_u32(PATH_TABLE_LEN as usize));
     bytes.extend((paths as u32).to_le_bytes());

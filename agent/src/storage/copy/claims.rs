@@ -1,8 +1,8 @@
 //! Per-VM disk locks, called claims.
 //!
-//! A VM's disks are copied for replication and for cloning. A copy for replication is cancelled
-//! when another operation needs the VM. A copy for cloning continues, and conflicting operations
-//! must wait for it.
+//! Both disk replication and cloning copy a VM's disks. Another operation, such as starting the VM,
+//! can conflict with the copying. Replication is then cancelled. Cloning is not cancelled, so the
+//! other operation must wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +28,8 @@ struct ClaimTable {
     cloned: BTreeSet<VmId>,
     /// Cancellation token of each VM whose disks are being copied for replication.
     copied: BTreeMap<VmId, CancellationToken>,
-    /// Per VM, the number of running operations that block replication, such as a start or
-    /// migration.
+    /// For each VM, the number of operations in progress, such as a start or migration, during
+    /// which its disks must not be copied for replication.
     held: BTreeMap<VmId, u32>,
 }
 
@@ -68,8 +68,9 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Clone))
     }
 
-    /// Locks the disks of `vm` to copy them for replication; other operations interrupt the copy
-    /// through `cancellation`. Returns `None` if the disks are already locked.
+    /// Locks the disks of `vm` so that disk replication can copy them. Returns `None` if they are
+    /// already locked. If another operation later needs the disks, it fires `cancellation` to stop
+    /// the copying.
     pub(crate) fn copy(&self, vm: VmId, cancellation: &CancellationToken) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
         if all.cloned.contains(&vm) || all.held.contains_key(&vm) || all.copied.contains_key(&vm) {

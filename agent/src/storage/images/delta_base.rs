@@ -18,7 +18,8 @@ pub(super) struct DeltaBase {
 }
 
 impl DeltaBase {
-    /// Selects the file in `dir` closest in size to `wanted`, preferring the newest.
+    /// Selects a cached image file in `dir` that probably resembles `wanted`, so that only the
+    /// differences need downloading. Picks the file closest in size, and the newest one in a tie.
     pub(super) fn closest(dir: &Path, wanted: &ManifestFile) -> io::Result<Option<Self>> {
         let mut best = None;
         for entry in fs::read_dir(dir)? {
@@ -38,8 +39,9 @@ impl DeltaBase {
         Ok(best.map(|(_, path)| Self { path }))
     }
 
-    /// Reads the part of this cached file that serves as the delta base for chunk `index`. Returns
-    /// an empty buffer on a read error, so that the chunk is downloaded in full.
+    /// Reads this cached image file at the offset of chunk `index`. The new image's chunk is then
+    /// downloaded as a delta against these bytes. A read error yields an empty buffer, so the chunk
+    /// is downloaded in full.
     pub(super) fn chunk(&self, index: usize, chunk: ImageChunk) -> Bytes {
         let read = || -> io::Result<Vec<u8>> {
             let file = File::open(&self.path)?;

@@ -1,5 +1,8 @@
-//! Metadata files in a VM's directory: backing images, pools in use, markers of unfinished clones
-//! and migrations, and the domain definition digest used to detect external changes.
+//! Metadata files in a VM's directory. They record:
+//!
+//! - the backing images and storage pools that the VM uses
+//! - whether a clone or incoming migration is unfinished
+//! - a digest of the domain XML, used to detect changes made outside NovaCron
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -101,8 +104,9 @@ impl VmFiles {
         Ok(bases)
     }
 
-    /// Adds the digests of the VM's image files to its `bases` file. Old digests stay, because an
-    /// existing disk keeps its original backing image.
+    /// Adds the digests of the VM's image files to its `bases` file, which protects those images
+    /// from garbage collection. Entries are never removed, because an existing disk may still use
+    /// an earlier image as its backing file.
     pub(super) fn add_bases(&self, vm: &DesiredVm) -> io::Result<()> {
         let dir = self.of(vm.id);
         make_dir(&dir)?;
@@ -121,8 +125,8 @@ impl VmFiles {
         files::replace(&path, text.as_bytes(), files::Fsync::Yes)
     }
 
-    /// Returns the pools in which `vm` may have files. Other pools are never touched for this VM,
-    /// because they might hang.
+    /// Returns the storage pools in which `vm` may have files. Operations on the VM access only
+    /// these pools, so a hung file system in another pool cannot block them.
     pub(super) fn pools_of(&self, vm: VmId) -> io::Result<BTreeSet<Name>> {
         let dir = self.of(vm);
         match fs::read_to_string(dir.join(POOLS)) {
@@ -157,7 +161,8 @@ impl VmFiles {
 
     fn record_pools(&self, vm: VmId, pools: BTreeSet<&Name>) -> io::Result<()> {
         let text: String = pools.iter().map(|pool| format!("{pool}\n")).collect();
-        // An empty pool list needs no fsync: if the file is lost, the agent searches all pools.
+        // Skip the fsync if the VM uses no storage pools. Losing this list in a crash is safe,
+        // because the agent then searches every pool for the VM's files.
         let sync = if pools.is_empty() { files::Fsync::No } else { files::Fsync::Yes };
         files::replace(&self.of(vm).join(POOLS), text.as_bytes(), sync)
     }

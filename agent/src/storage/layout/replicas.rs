@@ -52,9 +52,9 @@ impl VmFiles {
         vm: &DesiredVm,
         images: &ImageStore,
     ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
-        // After a restart, the agent lists `outgoing/` to find VMs with leftover disk mirror jobs.
-        // A storage pool may be unmounted at that time, so always create `outgoing/<vm>` in the
-        // default storage directory too.
+        // Always create `outgoing/<vm>` in the default storage directory, even if all disks are in
+        // storage pools. A restarted agent looks for this directory to find VMs whose disk mirror
+        // jobs it must abort. It would miss a directory in a pool that is not mounted yet.
         let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();

@@ -28,7 +28,8 @@ fn a_console_tail_is_the_newest_part_and_bounded() {
 
 #[test]
 fn flushed_disk_leaves_the_page_cache() {
-    // The default temporary directory may be a tmpfs, whose pages cannot be evicted.
+    // Use `/var/tmp` because `/tmp` may be a tmpfs. Files on a tmpfs cannot be dropped from the
+    // page cache.
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
     vms.add_bases(&vm).unwrap();

@@ -118,7 +118,8 @@ fn a_run_grows_only_by_the_next_packet_of_its_frame() {
 #[test]
 fn nat_preserves_valid_checksums() {
     let alias = Ipv4Addr::new(10, 78, 0, 77);
-    // Cover both a partial (offloaded) checksum and a complete one.
+    // Test with and without checksum offload. With offload, the UDP checksum covers only the pseudo
+    // header. Without it, the checksum covers the whole datagram.
     for whole in [false, true] {
         let mut bytes = udp(301, 0);
         if whole {

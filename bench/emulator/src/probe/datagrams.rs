@@ -33,8 +33,8 @@ pub struct DatagramStream {
 pub struct ProbeResult {
     pub sent: u64,
     pub received: u64,
-    /// Bytes received during `span`, including IP headers. Excludes the first packet, whose arrival
-    /// starts `span`.
+    /// Bytes received, including IP headers. The first packet is not counted, because the measured
+    /// time (`span`) starts only once that packet has arrived.
     pub bytes: u64,
     pub span: Duration,
     /// One-way delays of the first 100,000 datagrams.

@@ -15,8 +15,8 @@ use crate::priority::{self, ThreadPriority};
 /// Size in bytes of an RTT probe packet, including the IP and UDP headers.
 pub const PACKET_BYTES: usize = 16 + super::UDP_HEADER_BYTES;
 
-/// Sends `count` probes, one every `pause`, and returns the RTTs of those that were not lost.
-/// `from` and `to` may be the same end.
+/// Measures the RTT by sending `count` UDP pings at the interval `pause`. Returns the RTT of each
+/// ping that got a reply. To measure loopback, pass the same link end as `from` and `to`.
 ///
 /// # Errors
 /// If a socket operation fails.

@@ -108,8 +108,9 @@ proptest! {
         let mut link = Link::new(config, seed);
         link.handle_packet(MS(3), 100, ());
         let arrival = link.poll_timeout().expect("packet is in flight");
-        // Check that the packet is not delivered 1 ns early. Skip this if the delay is zero: that
-        // instant would precede the send, and the link's clock must not go backwards.
+        // Polling 1 ns before the arrival time must yield no packet. Skip this check on a link
+        // without delay. The poll would then be earlier than the packet's send time, and simulated
+        // time must not go backwards.
         if arrival > MS(3) {
             prop_assert!(link.poll_delivery(arrival - Duration::from_nanos(1)).is_none());
         }

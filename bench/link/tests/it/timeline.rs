@@ -81,7 +81,8 @@ fn jitter_comes_in_turns_and_keeps_the_order() {
 #[test]
 fn codel_drops_from_a_standing_queue() {
     let config = LinkConfig { queue: Queue::codel(1_000_000), ..slow() };
-    // Offer 1.25 times the link rate for 300 ms.
+    // For 300 ms, send packets 25 % faster than the link can transmit them, so that a queue builds
+    // up.
     let log = timeline(config, (0..375).map(|n| US(800 * n)));
     insta::assert_snapshot!(log.lines().last().expect("it has an end"));
 }

@@ -27,7 +27,7 @@ use crate::output::{self, age};
 /// Arguments shared by `backup` and `verify`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// Use this backup file, or `-` for standard output or input
+    /// Path of the backup file; `-` writes to standard output or reads from standard input
     file: PathBuf,
     /// Read the encryption key from a file (age identity, age public keys or random text) instead
     /// of prompting for a passphrase or using NOVACRON_BACKUP_PASSPHRASE
@@ -147,7 +147,7 @@ fn advance(progress: &Progress, manifest: &BackupManifest, part: ArchiveEntry) {
     progress.set("reading", detail);
 }
 
-/// Reader that copies all bytes read to a backup writer.
+/// Reads from `archive` and also writes every byte to `writer`, like `tee`.
 struct TeeReader<R, W: Write> {
     archive: R,
     writer: BackupWriter<W>,
@@ -241,7 +241,7 @@ mod tests {
         .unwrap()
     }
 
-    /// Archive stream that raises SIGINT and then stalls.
+    /// Simulates Ctrl-C during a backup: reading raises SIGINT and then blocks forever.
     struct InterruptingReader;
 
     impl Read for InterruptingReader {

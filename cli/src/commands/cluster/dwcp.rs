@@ -12,8 +12,8 @@ use crate::output::table::{Cell, Table, Tone};
 pub(crate) enum DwcpCommand {
     /// Show a control-plane member's connections to hosts and other members
     ///
-    /// Rates and counters describe traffic sent by the member that serves the request. Given a
-    /// peer, also shows each traffic class and its scheduling state.
+    /// The member that receives this request reports on its own outgoing traffic. Name a host or
+    /// member to see the traffic on that connection broken down by traffic class.
     Status {
         /// Show details of the connection to the host or member with this name or ID
         peer: Option<String>,

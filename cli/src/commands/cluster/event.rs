@@ -79,7 +79,8 @@ fn newest(client: &Client, filter: &str, count: u32) -> CliResult<JsonResponse<E
     Ok(page)
 }
 
-/// Fetches all retained events after `index`.
+/// Fetches all events that are newer than the Raft log index `index` and that the cluster still
+/// stores.
 fn all_after(client: &Client, filter: &str, index: LogIndex) -> CliResult<JsonResponse<EventPage>> {
     let page = |after: LogIndex| {
         let path = format!("/events?after={after}&limit={PAGE_LIMIT_MAX}{filter}");

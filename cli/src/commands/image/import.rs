@@ -1,9 +1,11 @@
-//! Image import: splits files into content-addressed chunks and uploads those that the member
-//! lacks.
+//! Uploads a VM image to the control plane in chunks, each identified by its digest.
 //!
-//! The first pass hashes every chunk. The second reads only the missing chunks, verifies their
-//! digests, and compresses and uploads them, so a repeated import resumes. Memory use is two chunks
-//! plus the digest list (36 MB per TiB).
+//! The first pass over the files hashes every chunk. The server then reports which chunks it lacks.
+//! The second pass reads, verifies, compresses and uploads only those chunks. Repeating an
+//! interrupted import therefore continues where it stopped.
+//!
+//! Only two chunks and the list of digests are held in memory. The list takes 36 MB per TiB of
+//! image data.
 
 mod format;
 mod upload;
@@ -28,7 +30,7 @@ pub(crate) struct SourceFile {
     pub(crate) role: SourceRole,
 }
 
-/// Role of a file in an image. The disk format is detected from the header.
+/// The purpose of a file in a VM image. `Disk` covers both raw and qcow2 files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceRole {
     Disk,
@@ -41,9 +43,9 @@ pub(crate) enum SourceRole {
 pub(crate) struct PreparedImage {
     pub(crate) id: ImageId,
     pub(crate) manifest: ImageManifest,
-    /// The encoded manifest, whose digest is `id`.
+    /// The serialized form of `manifest`. The image's ID is the digest of these bytes.
     pub(crate) encoded: Vec<u8>,
-    /// Source files, in manifest order.
+    /// The local files to upload, in the same order as `manifest.files`.
     pub(crate) sources: Vec<SourceFile>,
 }
 
@@ -108,7 +110,7 @@ fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> CliResul
     Ok(ManifestFile { file: ImageFile { role, digest, size, virtual_size }, chunks })
 }
 
-/// Reads up to [`CHUNK_BYTES`].
+/// Reads the next [`CHUNK_BYTES`] bytes of an image file, or fewer at the end of the file.
 fn next_chunk(reader: &mut impl Read) -> std::io::Result<Vec<u8>> {
     let mut chunk = Vec::with_capacity(usize::try_from(CHUNK_BYTES).expect("1 MiB fits"));
     reader.take(CHUNK_BYTES).read_to_end(&mut chunk)?;

@@ -56,8 +56,8 @@ pub(super) fn on_unreachable_voter(members: &[MemberView]) -> Option<String> {
     ))
 }
 
-/// Recommends an action for voters that the CLI cannot reach, depending on whether a quorum
-/// remains.
+/// Returns advice for the operator if the CLI cannot reach some Raft voters. The advice depends on
+/// whether the other voters still form a quorum.
 pub(super) fn on_failed_probes(unreachable: &[&str], voters: usize) -> Option<String> {
     let first = unreachable.first()?;
     let names = unreachable.join(", ");

@@ -132,8 +132,9 @@ pub(super) fn vnc(invocation: &Invocation, vm: &str, port: u16) -> CliResult {
     Ok(())
 }
 
-/// Returns an error if the server closed the console connection. `reason` is the server's close
-/// reason, or `None` if the user disconnected.
+/// Converts the end of a console session into the command's result. `reason` is `None` if the user
+/// disconnected, which is a success. Otherwise the server closed the connection, and `reason` goes
+/// into the error message.
 fn end(vm: &VmView, reason: Option<String>) -> CliResult {
     let Some(reason) = reason else { return Ok(()) };
     let why = if reason.is_empty() { "closed by the member" } else { &reason };
@@ -149,7 +150,8 @@ fn splice(
     socket: &mut ConsoleSocket,
 ) -> CliResult<Option<String>> {
     let mut typed = [0; 16 << 10];
-    // Read the socket first: `poll` does not report data that was buffered during the handshake.
+    // Read the WebSocket once before calling `poll`. Console data that arrived with the handshake
+    // may already be in a user-space buffer, where `poll` cannot see it.
     let (mut local_ready, mut remote_ready) = (false, true);
     loop {
         if local_ready {

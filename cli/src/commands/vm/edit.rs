@@ -49,7 +49,7 @@ pub(crate) struct ResizeArgs {
     /// Set the memory size, such as 512MiB or 2GiB
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteCount>,
-    /// Set the limit for memory hotplug; takes effect at the next start
+    /// Set the size to which memory can grow while the VM runs; takes effect at the VM's next start
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
     /// Grow the root disk to this size
@@ -171,8 +171,10 @@ pub(super) fn replace(
     })
 }
 
-/// Updates a VM's spec, conditional on the VM's ETag. Status reports also change the ETag, so a
-/// mismatch is retried if the stored spec is unchanged.
+/// Replaces a VM's spec, using the VM's ETag to detect concurrent edits.
+///
+/// The ETag also changes when only the VM's status changes. After an ETag mismatch, the update is
+/// therefore retried, provided that the stored spec still equals the spec in `read`.
 fn put(
     client: &Client,
     read: &JsonResponse<VmView>,
@@ -203,10 +205,10 @@ fn put(
 /// the VM's ETag first. The limit is high enough to outlast the status reports of a starting VM.
 const TRIES_MAX: u32 = 8;
 
-/// Formats the spec `changes` that need a VM restart.
+/// Lists the `changes` to a VM's spec that take effect only after a restart.
 ///
-/// `reason` explains why the host could not apply changes live, in the form `cpus: ..; disks: ..`.
-/// It may also mention fields from earlier edits.
+/// `reason` is the host's explanation, per field, of why it could not change the running VM. Its
+/// format is `cpus: ..; disks: ..`. Fields that are not in `changes` are ignored.
 fn pending_restart(changes: &[SpecChange], reason: Option<&str>) -> String {
     let reasons: Vec<&str> = reason.map(|all| all.split("; ").collect()).unwrap_or_default();
     let why = |field: &str| {

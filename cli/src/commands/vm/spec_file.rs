@@ -1,7 +1,8 @@
-//! VM spec files, as read by `-f vm.toml` and written by `vm edit`.
+//! Files that describe a VM, as read by `-f vm.toml` and written by `vm edit`.
 //!
-//! A file has `name` and the fields of `VmSpec`. Images may be given by name and sizes with units.
-//! Validation is left to the API, so fields of newer releases pass through.
+//! A file contains the VM's `name` and the fields of `VmSpec`. It may refer to an image by name
+//! instead of by ID. Sizes may have units, such as `2GiB`. Only the server validates the fields, so
+//! an older CLI can send fields that it does not know.
 
 use std::path::Path;
 

@@ -146,7 +146,8 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     invocation.output.fields(&fields)
 }
 
-/// Describes the replica's host and age, or why there is no replica.
+/// Describes which host stores a VM's disk replica and when it was last synced. If the VM has no
+/// replica, gives the reason.
 fn replica_summary(invocation: &Invocation, replica: &ReplicaView) -> String {
     let reason = replica.reason.as_deref();
     match (&replica.host, replica.at) {
@@ -265,8 +266,8 @@ fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> S
     format!("{}{counts}{more}\n", invocation.output.table_or(&table, "no hosts have joined"))
 }
 
-/// Lists a candidate host's placement score components and rejection reasons, omitting any that its
-/// summary line already mentions.
+/// Explains how the scheduler rated one host for a VM. Returns one line per component of the score,
+/// and one per reason to reject the host. Skips text that is already in `candidate.summary`.
 fn reasons(candidate: &HostEvaluation) -> Vec<String> {
     let is_new = |text: &str| !candidate.summary.contains(text);
     let parts = candidate.parts.iter().filter(|part| is_new(&part.text));

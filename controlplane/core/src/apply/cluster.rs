@@ -34,10 +34,11 @@ impl Transaction<'_> {
         UserSpec::create(self, admin)
     }
 
-    /// Revokes all certificates of `peer`.
+    /// Revokes all certificates of a host or control-plane member.
     ///
-    /// A host stays on the revocation list until its certificates have expired. A member stays
-    /// forever, because it holds the CA key and can issue itself new ones.
+    /// A host stays on the revocation list until its certificates have expired. A member stays on
+    /// the list forever, because it has the CA's private key and could issue itself new
+    /// certificates.
     pub(crate) fn revoke(&mut self, peer: Peer) {
         let now = self.clock;
         let is_needed = |(peer, at): &(Peer, Timestamp)| {

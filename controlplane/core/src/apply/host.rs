@@ -47,8 +47,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(id))
     }
 
-    /// Records host connectivity. Unknown or unchanged hosts are skipped, because the report may be
-    /// stale.
+    /// Records whether each listed host is connected to the control plane. Skips hosts that were
+    /// removed after the command was proposed, and hosts whose status is unchanged.
     pub(crate) fn set_connectivity(&mut self, hosts: &[(HostId, Connectivity)]) -> ApplyResult {
         #[cfg(feature = "planted")]
         let hosts = &in_hash_order(hosts);
@@ -72,7 +72,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Cordons a host for `reason`, or uncordons it, which also cancels its drain.
+    /// Cordons a host, so that it receives no new VMs. If `reason` is `None`, uncordons the host
+    /// instead and cancels any drain in progress.
     pub(crate) fn set_cordon(&mut self, id: HostId, reason: Option<&str>) -> ApplyResult {
         let host = self.require_host(id)?;
         if host.spec.cordon.as_deref() == reason {

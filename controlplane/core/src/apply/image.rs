@@ -35,11 +35,10 @@ impl Lifecycle for ImageSpec {
 }
 
 impl Transaction<'_> {
-    /// Imports an image.
+    /// Registers a VM image whose data was uploaded to the control-plane member `new.holder`.
     ///
-    /// If the image already exists under this name, records that the member that received the
-    /// upload now stores the data. A user can thus replace lost image data by importing the image
-    /// again.
+    /// The same image may be imported again under the same name. That member is then added to the
+    /// list of members that store the data. Users can restore lost image data in this way.
     pub(crate) fn import_image(&mut self, new: &NewImage) -> ApplyResult {
         let (id, operation) = (new.boot.image, new.operation);
         let spec = ImageSpec { boot: new.boot.clone(), size: new.size };
@@ -68,7 +67,7 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Ends the import once a majority of the voters hold the image.
+    /// Marks an image import as complete if a majority of the Raft voters store the image's data.
     pub(crate) fn finish_import_if_safe(&mut self, id: ImageId) {
         if self.image(id).is_some_and(|image| self.is_image_safe(image)) {
             self.end_operation_on(OperationSubject::Image(id), OperationStatus::Done);

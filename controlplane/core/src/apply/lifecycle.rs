@@ -8,10 +8,11 @@ use crate::resources::event::EventKind;
 use crate::resources::{AnyManifest, Kind, ResourceId, registry};
 use crate::store::{Manifest, Metadata, Object};
 
-/// Defines how a resource kind is created, updated and deleted. The default methods only change the
-/// stored object and emit an event.
+/// Defines how resources of one kind, such as users, are created, updated and deleted. The default
+/// methods only change the stored resource and emit an event.
 ///
-/// `update` and `delete` run only if the object exists and has the expected generation.
+/// Before `update` or `delete` is called, the caller checks that the resource exists and has the
+/// version that the command expects.
 pub(crate) trait Lifecycle: Kind {
     /// If set, `Create`, `Update` and `Delete` commands for this resource kind are rejected with
     /// this message.

@@ -1,7 +1,8 @@
-//! Member commands and Raft configuration entries.
+//! Applies Raft log entries that concern control-plane members.
 //!
-//! The membership controller changes the Raft configuration. Applying a configuration entry updates
-//! the member roles to match.
+//! This module does not initiate Raft membership changes; a controller on the leader does. When
+//! such a change is committed, this module updates each member's recorded role, such as voter or
+//! learner.
 
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::hello::Peer;
@@ -110,8 +111,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Records which members are reachable. The command may be outdated, so entries for removed
-    /// members and changes that are already recorded are ignored.
+    /// Records which control-plane members are reachable. Skips members that were removed after the
+    /// command was proposed, and members whose reachability is unchanged.
     pub(crate) fn set_reachability(
         &mut self,
         members: &[(MemberId, Option<Timestamp>)],
@@ -182,7 +183,8 @@ impl Transaction<'_> {
     fn set_role(&mut self, id: MemberId, role: Option<MemberRole>) {
         let Some(member) = self.member(id) else { return };
         match (member.status.role, role) {
-            // The configuration change that adds or removes this member is still pending.
+            // Raft has not yet added this joining member or removed this leaving member. Keep the
+            // member's role until then.
             (MemberRole::Joining, None) | (MemberRole::Leaving, Some(_)) => {}
             (_, None) => {
                 let message = format!("{member} left");

@@ -1,4 +1,5 @@
-//! Lifecycle of operations: each starts with a command and ends exactly once.
+//! Starts and ends operations. An operation tracks a long-running request, such as creating or
+//! migrating a VM. Each operation ends exactly once.
 
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
@@ -74,8 +75,11 @@ impl Transaction<'_> {
         self.prune_operations();
     }
 
-    /// Withdraws a VM's pending action, such as a reset, so that a reconnecting host does not run
-    /// it after the user was told that it failed. A pending spec edit is not withdrawn.
+    /// Cancels an action, such as a reset, that the VM's host has not yet reported as done.
+    /// Otherwise a disconnected host could run the action later, after the user was told that it
+    /// failed.
+    ///
+    /// An action that applies a spec change (`LiveUpdate`) is not cancelled.
     fn drop_action(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let is_over = vm.status.seen.as_ref().is_some_and(|seen| seen.actions >= vm.status.actions);
@@ -147,8 +151,9 @@ impl Transaction<'_> {
                 }
                 self.end_operation(*id, OperationStatus::Failed { reason });
                 match (kind, subject) {
-                    // Delete the new VM if cloning timed out. Keep the VM if its host is
-                    // unreachable, because cloning may have succeeded without being reported.
+                    // Cloning timed out, so delete the incomplete clone. Do so only if its host is
+                    // reachable: an unreachable host may have finished the clone without being able
+                    // to report it.
                     (OperationKind::CloneVm, OperationSubject::Vm(vm)) if self.is_reachable(vm) => {
                         self.retarget(vm, TargetState::Absent, StopMode::Force);
                     }
@@ -159,7 +164,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Whether a VM is unplaced or on a connected host.
+    /// Returns false only if the VM is assigned to a host that is not connected to the control
+    /// plane.
     fn is_reachable(&self, vm: VmId) -> bool {
         self.vm(vm).and_then(|vm| vm.status.host).is_none_or(|host| self.is_connected(host))
     }

@@ -32,8 +32,9 @@ impl Lifecycle for TokenSpec {
             }
             (None, None) => format!("{} use(s)", spec.uses),
         };
-        // Keep expired and used-up join tokens until the token limit is reached, so that a join
-        // with one gets a more precise error than "no such token".
+        // Delete expired and used-up join tokens only when the maximum number of tokens is reached.
+        // Until then, a node that presents such a token gets a precise error instead of "no such
+        // token".
         if tx.resources.tokens.len() >= TOKENS_MAX {
             let now = tx.clock;
             tx.resources.tokens.remove_where(|it| it.is_expired(now) || it.uses_left() == 0);

@@ -1,4 +1,4 @@
-//! Write access to the state while one log entry is applied.
+//! Mutable access to the cluster state while one Raft log entry is applied.
 
 use std::ops::{Deref, DerefMut};
 
@@ -14,10 +14,11 @@ use crate::resources::{Kind, ResourceId};
 use crate::state::State;
 use crate::store::{Manifest, Metadata, Object};
 
-/// Mutable access to the cluster state while one Raft log entry is applied, with the user or node
-/// that issued the command.
+/// Mutable access to the cluster state while one Raft log entry is applied. `actor` is the user or
+/// node that issued the entry's command.
 ///
-/// There is no rollback: a command must finish its checks before its first change.
+/// Changes cannot be rolled back. A command must therefore finish all validation before it changes
+/// the state.
 pub(crate) struct Transaction<'a> {
     state: &'a mut State,
     pub(crate) actor: &'a Actor,
@@ -47,7 +48,8 @@ impl<'a> Transaction<'a> {
         self.ordinal += 1;
     }
 
-    /// Builds an object with the default status, without storing it.
+    /// Builds a resource from `manifest` and gives it the default status. Does not add the resource
+    /// to the cluster state.
     pub(crate) fn new_object<S: Kind>(&self, manifest: Manifest<S>) -> Object<S> {
         let Manifest { id, project, name, labels, spec } = manifest;
         let owner = match self.actor {

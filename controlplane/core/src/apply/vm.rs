@@ -49,7 +49,8 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: new.id, operation: new.operation })
     }
 
-    /// Builds an unplaced VM, after checking that its id and name are free.
+    /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
+    /// use.
     fn new_vm(&self, new: &NewVm, (boot, iso): BootMedia) -> Result<Vm, Rejection> {
         let manifest = vm_manifest(new.id, &new.name, &new.spec);
         self.resources.vms.check_new(&manifest)?;
@@ -61,7 +62,7 @@ impl Transaction<'_> {
         Ok(Vm { status, ..self.new_object(manifest) }.measured())
     }
 
-    /// Stores a new, unplaced VM.
+    /// Adds a new VM to the cluster state, without assigning it to a host.
     pub(crate) fn insert_vm(&mut self, vm: Vm) {
         let (id, message) = (vm.meta.id, format!("{vm} accepted"));
         self.put(vm);
@@ -137,8 +138,11 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Assigns an unplaced VM to a host that the caller has checked. If the VM starts from a disk
-    /// replica on that host, returns the replica's sync time.
+    /// Assigns a host to a VM that has none. The caller must have checked that the host can run the
+    /// VM.
+    ///
+    /// If the host has a complete replica of the VM's disks, the VM will start from that replica.
+    /// In that case, returns the time of the replica's last sync.
     pub(crate) fn assign_host(&mut self, id: VmId, host_id: HostId) -> Option<String> {
         let copied_at = self.promote_replica(id, host_id);
         self.update_vm(id, |status| {
@@ -152,11 +156,11 @@ impl Transaction<'_> {
         copied_at
     }
 
-    /// Records a start or stop that an operator requested on the host with `--local`.
+    /// Records that an operator started or stopped a VM directly on its host, with `novacron
+    /// --local`.
     ///
-    /// The request becomes the VM's desired power state, unless the control plane has a newer
-    /// change to the VM. Emits an event if the request is accepted or conflicts with that newer
-    /// change.
+    /// The operator's choice becomes the VM's desired power state, unless the control plane has a
+    /// newer change to the VM. An event reports whether the choice was accepted or overruled.
     pub(crate) fn adopt_override(
         &mut self,
         host_id: HostId,

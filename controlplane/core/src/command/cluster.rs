@@ -72,10 +72,10 @@ impl ClusterCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redemption {
     pub token: TokenId,
-    /// BLAKE3 hash of the secret that the joiner presented.
+    /// BLAKE3 hash of the join token's secret, as presented by the joining node.
     pub secret: Digest,
     pub role: JoinRole,
-    /// BLAKE3 hash of the joiner's public key.
+    /// BLAKE3 hash of the joining node's public key.
     pub key: Digest,
     pub name: Name,
     /// The id for a new host. Ignored if the host is already known.

@@ -27,7 +27,8 @@ pub struct Envelope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RequestKey {
     pub id: RequestId,
-    /// Hash of the request, which detects the reuse of an id for a different request.
+    /// Hash of the request's content. If two requests have the same `id` but different hashes, the
+    /// second is not a retry and is rejected.
     pub fingerprint: Digest,
 }
 
@@ -57,7 +58,7 @@ impl Envelope {
         Self { request: Some(key), ..self }
     }
 
-    /// Encodes the envelope for the log.
+    /// Encodes the command and its metadata as the content of a Raft log entry.
     ///
     /// # Errors
     /// [`CodecError::TooLong`] if the result exceeds [`COMMAND_BYTES_MAX`].
@@ -69,7 +70,8 @@ impl Envelope {
         Ok(bytes)
     }
 
-    /// Reads only the version of an encoded envelope. It is the first field in every release.
+    /// Reads the protocol version of an encoded Raft command without decoding the rest. This also
+    /// works for commands from newer releases, because the version is always the first field.
     ///
     /// # Errors
     /// If `bytes` is too long or does not start with a version.

@@ -29,8 +29,11 @@ pub enum HostCommand {
     Observe { host: HostId, generation: Generation, vms: Vec<ObservedVm> },
     /// Records the disk replica status changes that an agent reported.
     ObserveReplicas { host: HostId, replicas: Vec<ObservedReplica> },
-    /// Moves VMs off a lost host, unless the host's desired state has changed since `generation`.
-    /// In `moves`, a VM that is being deleted has no destination host.
+    /// Reassigns the VMs of a failed host. `moves` gives each VM's new host, or `None` for a VM
+    /// that is being deleted.
+    ///
+    /// `generation` is the version of the host's desired state when the failover was planned. If
+    /// that version has changed, the plan is outdated and no VM moves.
     FailOver { host: HostId, generation: Generation, moves: Vec<(VmId, Option<HostId>)> },
     /// Records an operator's confirmation that a host is off, which allows immediate failover.
     ConfirmDown { host: HostId, vms: FailoverScope },
@@ -42,11 +45,12 @@ pub enum HostCommand {
     ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
     /// After a control-plane restore, records which VMs have a disk replica on `host`.
     ResyncReplicas { host: HostId, vms: Vec<VmId> },
-    /// Finishes importing a host's VMs after a restore. `generation` and `vms` describe the
-    /// complete desired state that the agent has on disk.
+    /// Finishes importing a host's VMs after the control plane was restored from a backup. `vms`
+    /// lists all VMs in the desired state saved on that host, and `generation` is the version of
+    /// that state.
     FinishResync { host: HostId, generation: Generation, vms: Vec<VmId> },
-    /// Records a volume change in the audit log. If `deleted` names a volume, VMs can no longer
-    /// attach that volume.
+    /// Adds an audit event for a request to create, grow or delete a volume. For a deletion,
+    /// `deleted` is the volume's id, and VMs can no longer attach the volume.
     RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
 }
 

@@ -13,7 +13,7 @@ use crate::store::Spec as _;
 pub enum VmCommand {
     /// Creates an unplaced VM.
     Create(NewVm),
-    /// Creates a copy of `source` on the same host.
+    /// Clones the VM `source`. The clone is created on the host of `source`.
     Clone { source: VmId, new: NewClone, expected: Option<LogIndex> },
     /// Turns an unmanaged libvirt domain into a VM without touching the domain.
     Adopt { host: HostId, vm: NewVm },
@@ -36,7 +36,7 @@ pub enum VmCommand {
     /// Updates a VM's desired power state after an operator started or stopped the VM on its host
     /// with `--local`.
     AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
-    /// Audits the opening of a VM's console.
+    /// Records in the audit log that a user opened a VM's console.
     RecordConsole { vm: VmId, port: ConsoleKind },
 }
 
@@ -86,7 +86,7 @@ pub struct NewClone {
     pub operation: OperationId,
 }
 
-/// Whether a new VM is started.
+/// Whether to start a VM after creating it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartPolicy {
     Start,

@@ -1,8 +1,9 @@
-//! Tracks unreachable members and, if the operator enables it, removes them.
+//! Tracks unreachable Raft members and, if the operator enables it, removes them from the cluster.
 //!
-//! The start of an outage is stored in the state, so it survives leader changes. A new leader waits
-//! one timeout before it marks a member unreachable, and ten minutes before it removes a member
-//! that it has never seen. Removal always leaves at least three voters and a reachable quorum.
+//! The time at which a member became unreachable is replicated, so it survives leader changes. A
+//! new leader gives each member the full failure detection timeout before marking it unreachable.
+//! If the leader has never received a message from a member, it waits at least ten minutes before
+//! removing that member. Removal always leaves at least three voters and a reachable quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::state::State;
 /// Automatic removal must leave at least this many voters. A smaller Raft group cannot survive the
 /// failure of a voter.
 const VOTERS_MIN: usize = 3;
-/// Minimum time before a new leader automatically removes a member that it has never heard from.
-/// After a cluster-wide outage, machines may boot minutes apart.
+/// Minimum time that a new Raft leader waits before automatically removing a member from which it
+/// has received no message. After a cluster-wide outage, machines may boot minutes apart.
 const STARTUP_GRACE: Duration = Duration::from_secs(600);
 
 /// The leader's view of member reachability. `now` is monotonic time.

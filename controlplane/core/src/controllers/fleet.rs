@@ -44,19 +44,21 @@ pub struct FleetController {
     leases: LeaseIssuer,
     /// Time of the last message from any host.
     last_contact: Duration,
-    /// Start of the current period of contact with at least one host. Initially the time at which
-    /// this member became leader. Reset when a message arrives after all hosts were silent.
+    /// The time at which this member became the Raft leader, or last received a message from a host
+    /// after losing contact with all hosts. The wait before a failover starts no earlier than this
+    /// time.
     contact_since: Duration,
     /// Monotonic time of the latest call to [`Self::reconcile`].
     reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
     reports: BTreeMap<HostId, HostReport>,
-    /// The `--local` start and stop requests that this leader has already proposed to Raft. Each is
-    /// identified by its VM and the version of that VM's desired state.
+    /// Operators can start or stop a VM directly on its host (`--local`). This set holds the
+    /// requests of that kind that this leader has already proposed to Raft. Each entry is a VM and
+    /// the version of its desired state at the time of the request.
     adopted: BTreeSet<(VmId, Generation)>,
     /// Hosts whose latest VM report may not be recorded in the replicated state yet.
     unsettled: BTreeSet<HostId>,
-    /// The latest replica report of each host.
+    /// The status of VM disk replicas, as last reported by each host.
     replicas: BTreeMap<HostId, Vec<ObservedReplica>>,
     /// Hosts that have reported on their disk replicas since the last call to `reconcile`.
     new_replica_reports: BTreeSet<HostId>,
@@ -160,22 +162,24 @@ impl FleetController {
         [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
     }
 
-    /// Returns the time at which the VMs of `host` may fail over, because its HA lease has
-    /// certainly expired.
+    /// Returns the earliest time at which the VMs of `host` may fail over. By then the host's
+    /// lease, its time-limited permission to run HA VMs, has certainly expired.
     ///
-    /// If the leader loses contact with all hosts, every host's timer restarts when the first host
-    /// reconnects. This gives the other hosts time to reconnect before their VMs fail over.
+    /// The wait normally starts at the host's last message. If the leader lost contact with all
+    /// hosts, the wait restarts when the first host reconnects. This gives the other hosts time to
+    /// reconnect too.
     fn lost_at(&self, host: HostId) -> Duration {
         self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
     }
 
-    /// Proposes failovers for lost hosts, and reserves the chosen capacity in `plan`.
+    /// Returns commands that move VMs from failed hosts to healthy ones. Reserves capacity for
+    /// those VMs in `plan`, a scratch copy of the cluster state.
     fn failovers(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
         self.leases.settle(plan);
         let is_armed = plan.disarmed().is_none();
         let is_lost = |host: &Host| match host.status.connectivity {
-            // Do not fail over from a host that has not reported its VMs since a restore. The
-            // backup's list of its VMs may be outdated.
+            // The control plane was restored from a backup, and this host has not reported its VMs
+            // since. The recorded list of its VMs may be outdated, so do not fail them over.
             _ if host.status.needs_resync => false,
             Connectivity::Down => true,
             Connectivity::Disconnected => is_armed && now >= self.lost_at(host.meta.id),
@@ -205,11 +209,11 @@ impl FleetController {
         self.replicas.retain(|id, _| known(id));
     }
 
-    /// Returns commands that record changes in the reported status of disk replicas.
+    /// Returns commands that record the disk replica status that hosts have reported.
     ///
-    /// Also rechecks old reports periodically. A replica loses its recorded status if it is dropped
-    /// and then assigned to the same host again. That host may see no change, and then sends no new
-    /// report.
+    /// Reports that were already processed are checked again periodically, for the following case.
+    /// A replica is removed from a host and then assigned to the same host again, which clears its
+    /// recorded status. The host may notice neither change, so it sends no new report.
     fn new_replicas(&mut self, now: Duration, state: &State) -> Vec<Command> {
         let mut hosts = std::mem::take(&mut self.new_replica_reports);
         if self.replica_placer.is_scan_due(now) {
@@ -247,8 +251,9 @@ impl FleetController {
                 let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;
                 };
-                // Keep proposing a `--local` start or stop until Raft applies it. An outdated
-                // request cannot change the VM, but is still proposed once for the audit log.
+                // An operator started or stopped this VM directly on its host. Propose each such
+                // request at least once, so that it reaches the audit log. Propose it again for as
+                // long as it would still change the VM.
                 if self.adopted.insert((id, request.revision)) || vm.accepts_override(&request) {
                     commands.push(VmCommand::AdoptOverride { host, vm: id, request }.into());
                 }
@@ -261,8 +266,9 @@ impl FleetController {
     fn new_observations(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         self.unsettled.retain(|id| {
-            // Skip hosts whose VMs have not been imported since a restore. Their reports may name
-            // unknown VMs. Such a report cannot be recorded, so the leader would keep proposing it.
+            // After a restore from backup, skip each host until its VMs have been imported. Before
+            // that, the host may report VMs that are missing from the backup. The state machine
+            // would ignore those reports, and the leader would propose them again and again.
             let host = state.host(*id).filter(|host| !host.status.needs_resync);
             let (Some(report), Some(host)) = (self.reports.get(id), host) else { return true };
             let updates: Vec<ObservedVm> =
@@ -291,9 +297,9 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     if vm.migration_event(host, report).is_some() {
         return true;
     }
-    // Skip reports that the state machine would ignore, or the leader would keep proposing them. A
-    // report is ignored if the host does not own the VM, or if its revision is higher than the
-    // VM's.
+    // The state machine ignores a report from a host that does not own the VM. It also ignores a
+    // report about a newer version of the VM than it knows. Skip both here, or the leader would
+    // propose them again and again.
     if vm.status.host != Some(host) || report.revision > vm.status.revision {
         return false;
     }
@@ -302,14 +308,15 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     })
 }
 
-/// Places unplaced VMs by priority, then by age, and reserves the chosen capacity in `plan`.
+/// Chooses hosts for the VMs that have none: highest priority first, then oldest first. Reserves
+/// capacity for them in `plan`, a scratch copy of the cluster state.
 fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
-    // Free host capacity only shrinks during this pass, so once a VM fits on no host, skip all VMs
-    // that need at least as much.
+    // VMs that did not fit on any host. This function never frees capacity, so it can skip any
+    // later VM that needs at least as many resources as one of these.
     let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
-        // Never skip a VM that has a complete replica. Its disk space is already reserved, so it
-        // may fit even though a smaller VM did not.
+        // Always try to place a VM that has a fully synced disk replica. The VM reuses the
+        // replica's disk space, so it may fit even though a smaller VM did not.
         let has_no_replica = vm.status.replicas.complete().is_none();
         if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
             return None;
@@ -328,8 +335,8 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
     waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
 }
 
-/// Whether `vm` is at least as hard to place as `known`. If so, a host that cannot take `known`
-/// cannot take `vm` either.
+/// Whether `vm` has the same placement constraints as the VM `known` and needs at least as much of
+/// every resource. If so, a host that cannot run `known` cannot run `vm` either.
 fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
     fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
         vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
@@ -342,8 +349,8 @@ fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
         && (more.disk >= less.disk && more.desired_set_bytes >= less.desired_set_bytes)
 }
 
-/// Whether placing `vm` can fail for a reason unique to this VM, such as the location of its
-/// volumes. Similar VMs may then still fit.
+/// Whether `vm` has placement constraints of its own, such as volumes that exist on only one host.
+/// If such a VM fits on no host, another VM of the same size may still fit.
 fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
     state.may_run_already(vm)
         || vm.status.origin == DiskOrigin::Replica

@@ -22,14 +22,17 @@ use novacron_protocol::{Generation, HostId, Millis};
 use crate::resources::host::Host;
 use crate::state::State;
 
-/// Grants HA leases in response to host heartbeats. The caller must confirm its Raft leadership
-/// with a quorum whenever [`LeaseIssuer::poll_confirmation`] returns true.
+/// Answers host heartbeats with leases. A lease allows a host to run its HA VMs for a limited time.
+///
+/// Only the current Raft leader may grant leases. Whenever [`LeaseIssuer::poll_confirmation`]
+/// returns true, the caller must ask a quorum to confirm that this member is still the leader.
 #[derive(Debug, Default)]
 pub struct LeaseIssuer {
-    /// The newest heartbeat of each host, queued for the next Raft leadership check.
+    /// The newest unanswered heartbeat of each host. These heartbeats wait for the next check that
+    /// this member is still the Raft leader.
     waiting: BTreeMap<HostId, PendingHeartbeat>,
-    /// The heartbeats to answer if the running Raft leadership check succeeds. All arrived before
-    /// the check started.
+    /// Host heartbeats that wait while a quorum confirms that this member is still the Raft leader.
+    /// All of them arrived before that check began. `None` if no check is in progress.
     confirming: Option<BTreeMap<HostId, PendingHeartbeat>>,
     /// Hosts that get no HA lease because their failover is pending. The value is the version of
     /// the host's desired state on which the failover is based.
@@ -43,12 +46,14 @@ struct PendingHeartbeat {
     generation: Generation,
 }
 
-/// A lease for `host`, in response to its heartbeat with timestamp `sent`.
+/// A lease that allows `host` to run its HA VMs for a limited time. It answers the heartbeat that
+/// the host sent at time `sent`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseGrant {
     pub host: HostId,
-    /// The agent connection on which the heartbeat arrived. The lease must not be sent on any other
-    /// connection.
+    /// The connection on which the host's heartbeat arrived. Send the lease only on this
+    /// connection. A new connection may mean that the host has rebooted and reset the clock that
+    /// times the lease.
     pub session: u64,
     pub sent: Millis,
 }
@@ -61,8 +66,9 @@ impl LeaseIssuer {
         self.waiting.insert(host, beat);
     }
 
-    /// Returns true if the caller must start a leadership confirmation. Report the result with
-    /// [`Self::handle_confirmed`] or [`Self::handle_unconfirmed`].
+    /// Returns true if the caller must now ask a quorum to confirm that this member is still the
+    /// Raft leader. The caller then reports the result with [`Self::handle_confirmed`] or
+    /// [`Self::handle_unconfirmed`].
     pub fn poll_confirmation(&mut self) -> bool {
         let wanted = self.confirming.is_none() && !self.waiting.is_empty();
         if wanted {
@@ -99,8 +105,9 @@ impl LeaseIssuer {
         self.confirming = None;
     }
 
-    /// Withholds HA leases from `host` while its failover is pending, which lasts until the host's
-    /// desired state advances past `generation`.
+    /// Stops granting HA leases to `host`, because its VMs are about to fail over. `generation` is
+    /// the current version of the host's desired state. The suspension ends once that version
+    /// increases.
     pub(crate) fn suspend(&mut self, host: HostId, generation: Generation) {
         self.suspended.insert(host, generation);
     }
@@ -110,8 +117,9 @@ impl LeaseIssuer {
         self.suspended.contains_key(&host)
     }
 
-    /// Allows HA leases again for hosts whose failover command has been applied or has become
-    /// outdated.
+    /// Resumes granting HA leases to hosts whose failover is no longer pending. This is the case
+    /// once the host's desired state has changed: the failover command has then either been applied
+    /// or can no longer take effect.
     pub(crate) fn settle(&mut self, state: &State) {
         self.suspended.retain(|id, generation| {
             state.host(*id).is_some_and(|host| host.status.generation <= *generation)

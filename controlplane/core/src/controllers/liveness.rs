@@ -1,7 +1,8 @@
-//! Host failure detection on the leader.
+//! Host failure detection on the Raft leader.
 //!
-//! A timeout marks a host `Disconnected`, never `Down`, because its VMs may still run. A new leader
-//! waits one timeout before it marks any host.
+//! A host that sends no message within the timeout is marked `Disconnected`. It is not marked
+//! `Down` (confirmed to be off), because its VMs may still be running. After an election, the
+//! timeout starts again for every host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -32,7 +32,8 @@ pub enum MembershipStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberProgress {
     pub member: MemberId,
-    /// Highest log index known to match the leader's log.
+    /// Index of the last Raft log entry known to be replicated on this member (Raft's
+    /// `matchIndex`).
     pub matched: LogIndex,
     pub votes: bool,
     /// Whether the member responded within the last election timeout.
@@ -74,9 +75,9 @@ impl RaftGroup<'_> {
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
             }
-            // Finish a replacement by removing the old member. Normally, one step promotes the new
-            // member and removes the old one. Two steps are needed if the old member was the leader
-            // and had no other voter to hand over to.
+            // If this voter joined to replace an old member that is still in the Raft group, remove
+            // the old member now. Normally the promotion to voter also removes the old member. That
+            // is impossible if the old member is the leader and no other voter can take over.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
             (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,
@@ -124,8 +125,9 @@ impl RaftGroup<'_> {
         }
     }
 
-    /// Whether member `id` is reachable and removing it would lose the last copy of an image.
-    /// Copies on other leaving members do not count.
+    /// Whether member `id` is reachable and stores a VM image that would be lost if the member were
+    /// removed. An image counts as lost unless a member that is staying in the cluster also stores
+    /// it.
     fn is_sole_image_holder(&self, state: &State, id: MemberId) -> bool {
         let stays = |other: &MemberId| {
             *other != id

@@ -24,16 +24,19 @@ pub(crate) struct ReplicaPlacer {
     tried: Option<VmId>,
 }
 
-/// How long a host may be unreachable or cordoned before its replicas are placed elsewhere.
+/// How long a host may be unreachable or cordoned before the VM disk replicas that it stores are
+/// assigned to other hosts.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Interval between scans of all replicated VMs, of which there may be 50,000.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of replica placements attempted in one scan of the replicated VMs.
+/// Maximum number of VMs for which one call to [`ReplicaPlacer::placements`] tries to find a disk
+/// replica host.
 const PER_ROUND: usize = 64;
 
 impl ReplicaPlacer {
-    /// Chooses hosts for missing replicas and for replicas on long-unavailable hosts. Reserves the
-    /// chosen space in `plan`.
+    /// Chooses a host for each VM disk replica that is missing, or whose current host has been
+    /// unavailable for `GRACE_PERIOD`. Reserves the disk space in `plan`, a scratch copy of the
+    /// cluster state.
     pub(crate) fn placements(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
         if !self.is_scan_due(now) {
             return Vec::new();
@@ -48,8 +51,8 @@ impl ReplicaPlacer {
             .replicated()
             .filter(|vm| self.is_due(now, plan, vm))
             .partition(|vm| Some(vm.meta.id) <= self.tried);
-        // Limit placement attempts rather than successes, because a failed search for a host costs
-        // as much as a successful one.
+        // Search for hosts for at most `PER_ROUND` VMs. A search that finds no host counts too,
+        // because it takes just as long.
         let due: Vec<Vm> = after.into_iter().chain(before).take(PER_ROUND).cloned().collect();
         self.tried = due.last().map(|vm| vm.meta.id);
         let place = |vm: Vm| {

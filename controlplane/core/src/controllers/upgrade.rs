@@ -1,9 +1,11 @@
-//! Raises the cluster version to the newest one that all members support.
+//! Raises the cluster version, the protocol version that all control-plane members use.
 //!
-//! Members are upgraded one at a time, and any of them may be leader. New commands and changed
-//! rules are therefore gated on [`State::version`]: the leader rejects a newer command before it
-//! reaches the log. The version changes through a log entry, so all members switch at the same
-//! index, also on replay. It never decreases.
+//! During a rolling upgrade, members run different releases but must apply the Raft log
+//! identically. New commands and new behaviour therefore stay disabled until [`State::version`] is
+//! high enough. Until then, the leader rejects such commands without appending them to the log.
+//!
+//! Once all members support a newer version, a log entry raises the cluster version. All members
+//! thus switch at the same log index, even when they replay the log. The version never decreases.
 
 use novacron_protocol::MemberId;
 use novacron_protocol::version::Version;
@@ -11,9 +13,11 @@ use novacron_protocol::version::Version;
 use crate::command::{ClusterCommand, Command};
 use crate::state::State;
 
-/// Returns a command that raises the cluster version, once all members support a newer one.
-/// `negotiated` returns the protocol version in use with a member, or `None` for an unreachable
-/// member.
+/// Returns a command that raises the cluster's protocol version, if all members support a newer
+/// one.
+///
+/// The `negotiated` callback returns the version agreed with a given member, or `None` if that
+/// member is unreachable.
 pub fn reconcile(
     state: &State,
     negotiated: impl Fn(MemberId) -> Option<Version>,

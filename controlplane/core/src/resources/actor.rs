@@ -1,4 +1,4 @@
-//! The originator of a command, as recorded in events and operations.
+//! Identifies the user or node that issued a command, for example for the audit log.
 
 use std::fmt;
 

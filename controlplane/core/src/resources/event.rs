@@ -1,7 +1,7 @@
-//! The event log, which is also the audit log.
+//! The cluster's event log, which also serves as the audit log.
 //!
-//! User actions have their own ring buffer, so that system events and rejected requests cannot
-//! evict them.
+//! Events are kept in two ring buffers: one for user actions and one for all other events. A flood
+//! of system events or denied requests therefore cannot evict the record of user actions.
 
 use std::cmp::Reverse;
 
@@ -16,8 +16,9 @@ use crate::store::queue::Queue;
 /// A logged change to the cluster, with the affected resource and the user or node that caused it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Index of the Raft log entry that caused the event. One entry can cause several events, so a
-    /// client resumes after the last index for which it received all events.
+    /// Index of the Raft log entry that caused the event. Several events can have the same index.
+    /// To resume reading events, a client passes the last index whose events it has received in
+    /// full.
     pub index: LogIndex,
     /// Position among the events of the same log entry, from 0.
     pub ordinal: u32,
@@ -215,10 +216,11 @@ impl EventLog {
         Ok(merged(self.rings(scope), index.next()))
     }
 
-    /// Returns the log index to pass to [`Self::after`] to read the latest `count` events.
+    /// Returns the Raft log index just before the newest `count` events. Pass it to [`Self::after`]
+    /// to read those events.
     ///
-    /// `after` may return extra events, because it always returns all events of a Raft log entry.
-    /// It returns fewer if fewer are retained.
+    /// That read may yield more than `count` events, because events with the same log index are
+    /// always returned together. It yields fewer if the event log holds fewer.
     pub fn before_newest(&self, scope: EventScope, count: usize) -> LogIndex {
         let indexes = |ring: &EventRing| -> Vec<LogIndex> {
             ring.events.iter().rev().take(count).map(|event| event.index).collect()
@@ -263,12 +265,13 @@ impl EventRing {
 }
 
 impl Event {
-    /// Whether the event belongs in the audit log. Rejected requests do not.
+    /// Whether the event records a user's action, and so belongs in the audit log. A request that
+    /// was denied access does not count as a user action.
     fn is_user_action(&self) -> bool {
         match self.kind {
             EventKind::AccessRefused => false,
-            // An operator triggers these events directly on a member or host. They are user
-            // actions, even though they bypass the API.
+            // These events come from commands that an operator runs locally on a server. They count
+            // as user actions, even though no API user is involved.
             EventKind::ClusterInitialised
             | EventKind::ClusterRecovered
             | EventKind::ClusterRestored
@@ -282,7 +285,8 @@ impl Event {
     }
 }
 
-/// Merges the events of the ring buffers in Raft log order, starting at log index `first`.
+/// Iterates over the events of all `rings`, ordered by Raft log index. Skips events before index
+/// `first`.
 fn merged(rings: &[EventRing], first: LogIndex) -> impl Iterator<Item = &Event> {
     let mut rings: Vec<_> = rings.iter().map(|ring| ring.from(first).peekable()).collect();
     std::iter::from_fn(move || {

@@ -46,18 +46,20 @@ pub struct HostStatus {
     pub generation: Generation,
     /// The newest generation of the host's desired state that its agent has persisted.
     pub accepted: Generation,
-    /// The agent gets an HA lease only if it has at least this version of its desired state. Older
-    /// versions may list VMs that now run elsewhere.
+    /// Minimum version of the desired state that this host must have received before it is granted
+    /// a lease to run HA VMs. An older version may tell the host to run VMs that have since failed
+    /// over to other hosts.
     pub fence: Generation,
     /// Whether an operator confirmed that the host is off and asked to fail over all its VMs,
     /// including non-HA VMs.
     pub given_up: bool,
-    /// Old copies of VMs that failed over, which the agent must stop or remove.
+    /// VMs that failed over from this host to another. Their outdated copies are still on this
+    /// host, and its agent must stop or remove them.
     pub leftovers: Vec<DesiredVm>,
     /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
     /// from a backup that predates the join.
     pub key: Option<Digest>,
-    /// Resources reserved for the host's VMs and replicas.
+    /// CPUs, memory and disk space reserved for the VMs and disk replicas on this host.
     pub allocated: ResourceUsage,
     /// Whether the host has yet to report its VMs after a control-plane restore. It receives no
     /// desired state until then.
@@ -109,8 +111,8 @@ pub struct ResourceUsage {
     pub disk: ByteCount,
     /// Disk space by storage pool.
     pub pools: BTreeMap<Name, ByteCount>,
-    /// Encoded size of the VMs in the host's desired-state message. That message must fit in one
-    /// protocol frame.
+    /// Number of bytes that the VMs' definitions occupy in the message that tells the host which
+    /// VMs to run. This is a limited resource, because the message must fit in one protocol frame.
     pub desired_set_bytes: ByteCount,
 }
 
@@ -150,11 +152,12 @@ impl Host {
         (!names.is_empty()).then(|| format!("{} volume(s): {}", volumes.len(), names.join(", ")))
     }
 
-    /// Returns the free space in `pool`, or zero if the host has no such pool. `None` selects the
-    /// default disk directory.
+    /// Returns the free space in storage pool `pool`, or in the default disk directory if `pool` is
+    /// `None`. Returns zero if the host has no such pool.
     ///
-    /// Free space is the capacity minus `used` and the sizes of detached volumes. Volumes that
-    /// `spec` attaches are not subtracted, because they count as disks of that VM.
+    /// Free space is the capacity, minus the disk space in `used`, minus the sizes of detached
+    /// volumes. If `spec` describes a VM that will attach some of those volumes, they are not
+    /// subtracted. The caller already counts them in the space that the VM needs.
     pub fn free_disk(
         &self,
         pool: Option<&Name>,

@@ -23,7 +23,8 @@ pub struct MemberSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub role: MemberRole,
-    /// The old voter to remove once this member has caught up with the Raft log.
+    /// The member that this member joined to replace. The old member is removed once this one has
+    /// caught up with the Raft log.
     pub replaces: Option<MemberId>,
     /// The time at which the leader lost contact. `None` while the member is reachable.
     pub unreachable_since: Option<Timestamp>,
@@ -42,7 +43,7 @@ impl Spec for MemberSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum MemberRole {
-    /// Admitted, but not yet added to the Raft group.
+    /// The member's join request was accepted, but the member is not yet in the Raft configuration.
     #[default]
     Joining,
     /// Receives the log but does not vote.

@@ -13,16 +13,17 @@ use crate::store::{Object, Spec};
 /// Mbit/s. A timeout does not revert the requested change to the desired state.
 pub const OPERATION_TIMEOUT: Millis = Millis(15 * 60 * 1000);
 
-/// Time after which a migration or clone is aborted. Long enough for 1 TiB at 100 Mbit/s.
+/// Timeout for migrating or cloning a VM. Long enough to copy 1 TiB at 100 Mbit/s.
 pub const MIGRATION_TIMEOUT: Millis = Millis(24 * 3600 * 1000);
 
-/// Time after which a drain, which is a series of migrations, fails.
+/// Timeout for draining a host, that is, for migrating all its VMs to other hosts.
 pub const DRAIN_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
 
 /// A long-running request.
 pub type Operation = Object<OperationSpec>;
 
-/// The request that an operation tracks.
+/// Describes a long-running request, such as a VM migration: its action, target, requester and
+/// deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationSpec {
     pub kind: OperationKind,

@@ -10,16 +10,18 @@ pub struct RestoreInfo {
     pub at: Timestamp,
     /// Index of the last log entry that was restored.
     pub from: LogIndex,
-    /// Lowest valid member id. Members with lower ids belong to the cluster from before the restore
-    /// and are rejected.
+    /// Lowest valid member id after the restore. Lower ids were issued before the restore, and
+    /// members that use them are rejected.
     pub first_member: MemberId,
 }
 
 impl RestoreInfo {
-    /// Returns the sequence number from which VM migrations and actions continue after the restore.
-    /// It is the restore time in seconds since 1970.
+    /// Returns the starting value for each VM's migration and action counters after a restore from
+    /// backup.
     ///
-    /// Agents remember results by sequence number, so a reused number could match an old result.
+    /// The counters in the backup may be outdated. If a number were used twice, a host's agent
+    /// could mistake a new request for one that it has already completed. The counters therefore
+    /// jump to the restore time in seconds since 1970.
     pub(crate) fn attempts(&self) -> u32 {
         u32::try_from(self.at.0 / 1000).unwrap_or(u32::MAX)
     }

@@ -22,7 +22,8 @@ pub struct TokenSpec {
     pub uses: u32,
     /// The existing member to replace when a new member joins with this token.
     pub replaces: Option<MemberId>,
-    /// The existing host that rejoins with this token.
+    /// If set, the token lets this already registered host join again, instead of admitting a new
+    /// host.
     pub host: Option<HostId>,
 }
 

@@ -35,8 +35,9 @@ impl Spec for UserSpec {
 pub enum Role {
     /// May read all data except secrets.
     Viewer,
-    /// May also manage VMs and images, and cordon hosts.
+    /// Has a viewer's permissions, and may also manage VMs and images and cordon hosts.
     Operator,
-    /// May also manage users, tokens and members, and remove hosts.
+    /// Has an operator's permissions, and may also remove hosts and manage users, join tokens and
+    /// control-plane members.
     Admin,
 }

@@ -97,9 +97,9 @@ pub struct StoredVmStatus {
     /// Version of this VM's desired state. Each change to the VM increments its host's `generation`
     /// counter and copies the new value here.
     pub revision: Generation,
-    /// The version of the desired state that the host must acknowledge before this VM may fail over
-    /// automatically. With an older version, the host might keep running the VM without an HA
-    /// lease.
+    /// The version of the host's desired state that tells the host to stop this VM when the host's
+    /// HA lease expires. The VM may fail over automatically only after the host has acknowledged
+    /// this version. Otherwise the VM could run on two hosts at once.
     pub lease_generation: Generation,
     /// The agent's latest report, if any.
     pub seen: Option<VmReport>,
@@ -112,8 +112,9 @@ pub struct StoredVmStatus {
     pub attempts: u32,
     /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
-    /// Source of the VM's initial disk contents: its image, another VM or a replica. Reset to
-    /// `Image` once the disks exist.
+    /// Where the host gets the data for creating the VM's disks: from an image, from another VM (a
+    /// clone) or from a disk replica (a failover). Once the disks exist, this field returns to its
+    /// default, `Image`.
     pub origin: DiskOrigin,
     /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
@@ -240,8 +241,9 @@ impl Vm {
         }
     }
 
-    /// Whether a start or stop requested with `--local` is still valid. The request becomes invalid
-    /// when the control plane changes or deletes the VM.
+    /// Whether to accept a start or stop that an operator requested directly on the VM's host
+    /// (`--local`). Returns false if the control plane has changed or deleted the VM in the
+    /// meantime.
     pub(crate) fn accepts_override(&self, request: &LocalOverride) -> bool {
         request.revision == self.status.revision && self.status.target != TargetState::Absent
     }
@@ -261,12 +263,13 @@ impl Vm {
             .is_some_and(|seen| seen.defined < self.status.hardware_revision)
     }
 
-    /// Whether a reduction of the VM's memory has taken effect. It has if the libvirt domain uses
-    /// the new spec, or if the VM is stopped and not about to start.
+    /// Whether a reduction of the VM's memory size has taken effect. Returns true if the libvirt
+    /// domain uses the new size, or if the VM is stopped and not about to start.
     pub(crate) fn has_released_memory(&self) -> bool {
         let Some(seen) = &self.status.seen else { return false };
         let is_off = matches!(seen.state, VmState::Stopped | VmState::Absent);
-        // A stopped VM that is about to start may still boot with its previous, larger memory size.
+        // A VM that is reported as stopped may already be booting with its old, larger memory size.
+        // Count the memory as released only if the VM will stay stopped.
         let stays_off = is_off
             && self.status.target != TargetState::Running
             && seen.revision >= self.status.hardware_revision;
@@ -286,8 +289,9 @@ impl Vm {
         matches!(self.status.action, Some(OneShotKind::LiveUpdate { .. }))
     }
 
-    /// Returns the VM's key in the power state index, normally its last reported state. The key is
-    /// `Absent` while the VM is being deleted, and `None` until the host has created the VM.
+    /// Returns the power state under which the VM is indexed for filtered VM lists. This is
+    /// normally the state that its host last reported. It is `Absent` while the VM is being
+    /// deleted, and `None` until the host has created the VM.
     pub fn indexed_state(&self) -> Option<VmState> {
         match self.status.target {
             TargetState::Absent => Some(VmState::Absent),
@@ -316,8 +320,9 @@ impl Vm {
             .chain(self.status.migration.as_ref().map(|migration| migration.peer))
     }
 
-    /// The host resources reserved for the VM. Disks count at their full virtual size, and memory
-    /// counts until the guest releases it.
+    /// Returns the host resources reserved for the VM. Each disk reserves its full virtual size. If
+    /// the VM's memory size was reduced, the old size stays reserved until the reduction takes
+    /// effect.
     pub fn usage(&self) -> ResourceUsage {
         let spec = &self.spec;
 
@@ -330,7 +335,8 @@ impl Vm {
         }
     }
 
-    /// Recomputes [`StoredVmStatus::entry_bytes`] after the spec or the images were set.
+    /// Recomputes [`StoredVmStatus::entry_bytes`], the cached maximum size of the VM's encoded
+    /// definition. Call this after changing the VM's spec or images.
     #[must_use]
     pub(crate) fn measured(mut self) -> Self {
         let images = self.status.boot.iter().chain(&self.status.iso);

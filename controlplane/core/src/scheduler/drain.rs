@@ -42,15 +42,18 @@ pub enum DrainStep {
     Stuck(String),
 }
 
-/// Value of [`Drain::parallel`] that adapts concurrency to the duration of recent migrations.
+/// Special value of [`Drain::parallel`]: choose the number of concurrent migrations automatically,
+/// based on how long recent migrations took.
 pub const ADAPTIVE_PARALLELISM: u32 = 0;
-/// Number of recent migrations whose durations determine how many VMs a host drain migrates at
-/// once.
+/// A host drain chooses how many VMs to migrate at once from the durations of its recent
+/// migrations. This is the number of migrations that it considers.
 const DURATION_SAMPLES: usize = 3;
-/// Maximum number of finished operations searched to find a host drain's most recent migrations.
+/// A host drain finds its recent migrations in the history of finished operations. It examines at
+/// most this many history entries.
 const OPERATIONS_SCANNED: usize = 256;
-/// Length of the host tag. A drain ends each migration's operation id with this tag, so that it can
-/// recognize its own migrations.
+/// Length of the id suffix that identifies a host being drained. The operation id of each migration
+/// that the drain starts ends with this suffix. The drain uses it to tell those migrations from
+/// others.
 const TAG_BYTES: usize = 4;
 /// Maximum number of VMs listed in the message of a blocked drain.
 const NAMED_MAX: usize = 5;

@@ -1,8 +1,10 @@
-//! Chooses destinations for the VMs of lost hosts.
+//! Chooses new hosts for the VMs of failed hosts.
 //!
-//! A VM that fits on no other host stays assigned to the lost host, so its disks survive if that
-//! host reconnects. A VM with disk replication fails over only to the host that has its complete
-//! replica. If no replica is complete, an operator must approve a restart with new disks.
+//! A VM that fits on no other host stays assigned to the failed host, so its disks survive if that
+//! host comes back.
+//!
+//! A VM with disk replication fails over only to the host that has a fully synced replica of its
+//! disks. Without such a replica, a failover loses the VM's data, so an operator must approve it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -63,10 +65,11 @@ fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostI
     }
 }
 
-/// Whether `vm` has certainly stopped on its lost `host`. Either condition is sufficient:
+/// Whether `vm` has certainly stopped running on the failed `host`.
 ///
-/// - An operator confirmed that the host is off.
-/// - The host had agreed to stop the VM when the host's HA lease expires.
+/// This is true if an operator confirmed that the host is off. It is also true if the host had
+/// acknowledged that it must stop the VM when its HA lease expires. The caller must already have
+/// waited for that expiry.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
     host.status.connectivity == Connectivity::Down
         || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)

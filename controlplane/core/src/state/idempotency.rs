@@ -1,4 +1,5 @@
-//! Cached results by idempotency key, so that a retried request is not executed twice.
+//! Caches the result of each request under its idempotency key, so that a retried request is not
+//! executed twice.
 
 use imbl::OrdMap;
 use novacron_protocol::limits::REQUESTS_RETAINED;
@@ -16,14 +17,15 @@ pub(crate) struct RequestLog {
     responses: Queue<(RequestId, Digest, ApplyResult)>,
     /// Total number of cached results evicted from the front of `responses`.
     evicted: usize,
-    /// Maps each request id to its position, which evictions do not change. The index in
-    /// `responses` is `position - evicted`. Ids are stored as integers, which compare faster than
-    /// UUIDs.
+    /// Maps each request id to a sequence number, counted from 0 in insertion order. Subtract
+    /// `evicted` from that number to get the request's index in `responses`. The ids are stored as
+    /// `u128`, which compares faster than a UUID.
     positions: OrdMap<u128, usize>,
 }
 
 impl RequestLog {
-    /// The cached result for `key`, or a rejection if its id was used for a different request.
+    /// Returns the cached result of the earlier request with this idempotency key, if any. Returns
+    /// an error result if the earlier request had different content.
     pub(crate) fn replay(&self, key: &RequestKey) -> Option<ApplyResult> {
         let position = self.positions.get(&key.id.as_uuid().as_u128())?;
         let (_, fingerprint, result) = self.responses.get(position - self.evicted)?;

@@ -69,7 +69,8 @@ impl State {
     }
 }
 
-/// Counts the bytes written, and calls `pause` after each write.
+/// A writer that counts the bytes written. After each write it calls the `pause` callback, which
+/// can yield the CPU to other threads.
 struct CountingWriter<W> {
     inner: W,
     len: usize,

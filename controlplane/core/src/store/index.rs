@@ -21,7 +21,7 @@ impl<K: Ord + Clone, Id: Ord + Copy> Index<K, Id> {
         self.0.range(keys).flat_map(|(_, ids)| ids)
     }
 
-    /// Moves `id` from the `old` keys to the `new` ones. Keys in both lists are not touched.
+    /// Updates the index after the keys of resource `id` have changed from `old` to `new`.
     pub(super) fn update(&mut self, id: Id, old: &[K], new: &[K]) {
         for key in old.iter().filter(|key| !new.contains(key)) {
             let Some(ids) = self.0.get_mut(key) else { continue };

@@ -1,4 +1,4 @@
-//! The shape that all resources share: metadata, spec and status.
+//! The structure common to all resources, such as VMs and hosts: metadata, spec and status.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 /// Name of the only project (resource namespace). All resources belong to it.
 pub const DEFAULT_PROJECT: &str = "default";
 
-/// [`DEFAULT_PROJECT`] as a [`Name`].
+/// Returns the name of the default project, [`DEFAULT_PROJECT`].
 pub fn default_project() -> Name {
     DEFAULT_PROJECT.parse().expect("the default project has a valid name")
 }
 
-/// The traits that all stored data implements.
+/// Shorthand for the trait bounds that a type needs in order to be stored in the cluster state.
 pub trait StoredData:
     fmt::Debug + Clone + Eq + Serialize + DeserializeOwned + Send + Sync + 'static
 {
@@ -103,7 +103,7 @@ pub struct Manifest<S: Spec> {
 }
 
 impl<S: Spec> Manifest<S> {
-    /// A manifest in the default project, without labels.
+    /// Creates the definition of a resource that is in the default project and has no labels.
     pub fn new(id: S::Id, name: Name, spec: S) -> Self {
         Self { id, project: default_project(), name, labels: Labels::default(), spec }
     }

@@ -294,8 +294,8 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().clone();
-    // Simulates an agent's report that the running domain was defined from VM revision `defined`.
-    // Returns whether the VM needs a restart.
+    // Simulates the host reporting that the guest runs with version `defined` of the VM's spec.
+    // Returns whether the VM needs a restart to apply the latest spec.
     let seen = |lab: &mut Fixture, defined| {
         let revision = lab.state.vm(vm(1)).unwrap().status.revision;
         let seen = ObservedVm { defined, ..ObservedVm::new(vm(1), revision, VmState::Running) };
@@ -328,8 +328,8 @@ fn memory_stays_reserved_until_the_guest_releases_it() {
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().status.revision;
     let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().status.allocated.memory;
-    // Simulates an agent's report that the domain was defined from VM revision `defined`. Returns
-    // the memory reserved on the host.
+    // Simulates the host reporting that the libvirt domain uses version `defined` of the VM's spec.
+    // Returns the memory reserved on the host.
     let observe = |lab: &mut Fixture, state, defined| {
         let generation = lab.state.vm(vm(1)).unwrap().status.revision;
         let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), generation, state) }];

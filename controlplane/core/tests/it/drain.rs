@@ -182,7 +182,8 @@ fn blocked_vms_are_listed_after_all_others_have_migrated() {
     lab.apply(HostCommand::SetInventory { host: host(1), inventory: first }).unwrap();
     lab.apply(VmCommand::Create(picky)).unwrap();
     put(&mut lab, 4, VmState::Running);
-    // Let the paused VM's create operation expire, or the drain would wait for it.
+    // The operation that created the paused VM is still unfinished, and the host drain would wait
+    // for it. Advance the clock so that the operation times out.
     lab.now += 3600;
     drain(&mut lab, DRAIN).unwrap();
     send(&mut lab);

@@ -1,4 +1,5 @@
-//! Property tests: invariants that hold after every command of a random history.
+//! Property tests that apply random command sequences to the cluster state and check its invariants
+//! after each command.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ enum TestStep {
     Edit(u128, u32, u64),
     Place(u128, u128),
     Report(u128, usize),
-    /// Reports that the guest still runs with its original hardware.
+    /// Simulates the host reporting that the guest still runs with the VM's original spec, without
+    /// any later edits.
     Lag(u128),
     Connectivity(u128, bool),
     Cordon(u128, bool),
@@ -61,8 +63,8 @@ fn test_step() -> impl Strategy<Value = TestStep> {
     ]
 }
 
-/// If `n` is odd, adds a data disk of `size` * 100 GiB to `spec`. Such a VM also gets disk
-/// replication if `size` is below 4.
+/// Varies the specs of the test VMs. If the VM number `n` is odd, gives the VM a data disk of
+/// `size` * 100 GiB. If that disk is smaller than 400 GiB, also enables disk replication.
 fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
     if n.is_multiple_of(2) {
         return;
@@ -185,8 +187,9 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
         let set = codec::encode(&SignedDesiredSet::unsigned(&set)).unwrap().len() as u64;
-        // Skip the size check if the host has old copies of failed-over VMs, because
-        // `desired_set_bytes` does not count them.
+        // Check that the encoded desired state fits in its size estimate, `desired_set_bytes`. The
+        // estimate omits VMs that failed over from this host and still need cleanup, so skip hosts
+        // that have such VMs.
         assert!(
             !host.status.leftovers.is_empty() || set <= used.desired_set_bytes.0 + 64,
             "{set} bytes were counted as {}",

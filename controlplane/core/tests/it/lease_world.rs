@@ -1,5 +1,9 @@
-//! A seeded, fixed-step simulation of leases: one replicated log, changing leaders, and hosts with
-//! agents, fencers and guests.
+//! A deterministic simulation of HA leases, which allow a host to run its HA VMs for a limited
+//! time.
+//!
+//! Time advances in fixed steps. The simulation models a Raft log, changing leaders and several
+//! hosts. Each host has an agent, guests, and a fencer process that kills HA guests before the
+//! lease expires.
 
 mod machine;
 
@@ -79,7 +83,8 @@ struct Leader {
     /// Two simulation times in milliseconds: when this leader lost its leadership, and when it
     /// learns of the loss.
     deposed: Option<(u64, u64)>,
-    /// Start and end time of the leadership confirmation in progress.
+    /// Start and end time of the ongoing check in which a quorum confirms that this member is still
+    /// the Raft leader.
     confirming: Option<(u64, u64)>,
     /// Simulation time before which the leader does not reconcile. This models the wait for a Raft
     /// commit.
@@ -275,8 +280,8 @@ impl World {
 
     fn apply(&mut self, command: Command) {
         let at = Timestamp(1_000_000 + self.now);
-        // A rejection is normal here: the cluster state may have changed since the command was
-        // proposed.
+        // The state machine may reject the command if the cluster state has changed since the
+        // command was proposed. That is expected, so ignore the result.
         let _ = self.lab.apply_envelope(Envelope::system(at, command));
     }
 

@@ -1,8 +1,11 @@
-//! Randomised tests of leases, with the real fleet controller and agent core.
+//! Randomised tests of HA leases, which allow a host to run its HA VMs for a limited time. The
+//! tests run the real decision logic of the control plane and the agents.
 //!
-//! Faults include clock drift, late and lost messages, stale leaders, agent hangs and crashes, slow
-//! libvirt calls and power cuts. A VM that needs a lease must never run twice, and must run again
-//! once the faults end. Set `LEASE_SEEDS=10000` for more histories, or `LEASE_SEED=17` for one.
+//! Injected faults include clock drift, late and lost messages, stale leaders, agent hangs and
+//! crashes, slow libvirt calls and power cuts. An HA VM must never run on two hosts at once, and
+//! must run again once the faults end.
+//!
+//! Set `LEASE_SEEDS=10000` to run more random seeds, or `LEASE_SEED=17` to run a single seed.
 
 use crate::lease_world::World;
 

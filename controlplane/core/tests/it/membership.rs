@@ -377,8 +377,8 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
         lab.state.members().map(|member| (member.meta.id, member.status.role)).collect();
     assert_eq!(members, [(two, MemberRole::Voter)]);
     assert!(lab.state.token(open).is_none(), "a lost entry may have used the token up");
-    // Recovery also revokes member ids that look unused, such as 5. A lost Raft log entry may have
-    // assigned them.
+    // Recovery from quorum loss also revokes ids that no known member has, such as 5. The surviving
+    // member may lack the Raft log entries that gave those ids to new members.
     let revoked: Vec<_> = lab.state.revoked().copied().collect();
     assert!(
         [1, 3, 4, 5, 100]

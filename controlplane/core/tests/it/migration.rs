@@ -1,7 +1,9 @@
-//! Migration under random faults, with the real state machine and both agent cores.
+//! Tests of VM migration under random faults. They run the real decision logic of the control plane
+//! and of the source and destination agents.
 //!
-//! After every step, at most one copy of the guest runs, and a copy that starts has all of the
-//! guest's writes. Once the faults end, exactly one copy remains.
+//! The guest must never run on both hosts at once. Whenever it starts on a host, that host must
+//! have all of the guest's earlier disk writes. Once the faults end, the VM must exist on exactly
+//! one host.
 
 use std::time::Duration;
 
@@ -35,11 +37,12 @@ struct GuestCopy {
     complete: bool,
     /// Whether the hypervisor has recorded the guest as migrated away.
     sent: bool,
-    /// Whether this is a stopped VM that was started with paused vCPUs only to be migrated.
+    /// Whether the domain was started only for an offline migration. To migrate a stopped VM, the
+    /// agent starts it with its vCPUs paused.
     frozen: bool,
 }
 
-/// One host: its agent core, its journal and its work in progress.
+/// A simulated host: the agent's state machine, its on-disk state and its unfinished tasks.
 struct Machine {
     agent: HostReconciler,
     journal: JournalState,
@@ -507,7 +510,8 @@ fn a_vm_migrates_to_the_best_host_and_back() {
     }
 }
 
-/// The destination is partitioned from the control plane, so the source keeps its old copy.
+/// The migration destination cannot reach the control plane, so it never confirms that it has the
+/// VM. The source therefore keeps its outdated copy of the VM, but must never start it.
 #[test]
 fn source_never_restarts_a_migrated_vm_even_without_its_journal() {
     let mut world = World::new();

@@ -1,4 +1,5 @@
-//! Tests of replica placement and of failover to a replica.
+//! Tests of choosing hosts for VM disk replicas, and of restarting a VM from its replica after a
+//! host failure.
 
 use std::time::Duration;
 

@@ -42,7 +42,8 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
-/// Pairs each VM in `set` with the power state that corresponds to its target state.
+/// Pairs each VM in `set` with the power state that it would report after reaching its desired
+/// state.
 fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     let state = |vm: &DesiredVm| match vm.target {
         TargetState::Running => VmState::Running,
@@ -52,8 +53,8 @@ fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     set.vms.iter().map(|vm| (vm.clone(), state(vm))).collect()
 }
 
-/// Simulates host `n` reporting its VMs after a restore. `held` is the desired state that its agent
-/// has on disk.
+/// Simulates host `n` reporting its VMs after the control plane was restored from a backup. `held`
+/// is the desired state that the host had saved before the restore.
 fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
     lab.apply(HostCommand::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
     let vms = held.vms.iter().map(|vm| vm.id).collect();
@@ -378,8 +379,9 @@ fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
     );
 }
 
-/// Restores a backup taken at a random point, and checks that each host keeps the VMs it had before
-/// the control plane was lost, in whichever order the hosts report.
+/// Applies random commands, takes a control-plane backup partway through, and restores that backup
+/// at the end. The hosts then report their VMs in random order. Checks that each host keeps the VMs
+/// that it had just before the restore.
 fn check_random_histories(cases: u32) {
     proptest!(ProptestConfig::with_cases(cases), |(
         moves in prop::collection::vec(test_step(), 1..60),

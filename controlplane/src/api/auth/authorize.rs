@@ -7,14 +7,15 @@ use novacron_protocol::api::ProblemCode;
 use crate::api::find;
 use crate::api::http::ApiError;
 
-/// The class of action that a route performs.
+/// The kind of access that an API request needs, such as read or delete. It is used to look up the
+/// minimum role that the user must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccessVerb {
     Read,
     /// Create or update an object, or perform an action such as `start`.
     Write,
     Delete,
-    /// Access a guest's console, which may show passwords.
+    /// Open a VM's console. This is separate from `Read`, because a console may show passwords.
     Connect,
 }
 

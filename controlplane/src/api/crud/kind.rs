@@ -35,7 +35,7 @@ pub(crate) trait Updatable: ApiKind {
     /// Returns the part of the stored spec that clients control.
     fn to_input(&self) -> Self::Input;
 
-    /// Validates `input` and copies it into the stored spec.
+    /// Validates the settings that a client sent in `input`, and applies them to this spec.
     fn update(&mut self, input: Self::Input) -> Result<(), ApiError>;
 }
 
@@ -44,7 +44,8 @@ pub(crate) trait Creatable: Updatable {
     /// Returns a valid spec, for the OpenAPI document and the conformance test.
     fn example() -> Self::Input;
 
-    /// Validates `input` and builds an object from it and a fresh `id`.
+    /// Validates the settings that a client sent in `input`, and builds a new resource with the
+    /// given `id`.
     fn create(id: Uuid, input: Self::Input) -> Result<NewObject<Self>, ApiError>;
 }
 
@@ -52,6 +53,7 @@ pub(crate) trait Creatable: Updatable {
 pub(crate) struct NewObject<S: ApiKind> {
     pub(crate) id: S::Id,
     pub(crate) spec: S,
-    /// A credential that is returned once and not stored.
+    /// The secret generated for the resource, such as a new user's bearer token. The client
+    /// receives it only in the creation response, because the cluster does not store the plaintext.
     pub(crate) token: Option<String>,
 }

@@ -25,7 +25,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_BYTES_MAX: usize = novacron_protocol::limits::BLOB_BYTES_MAX;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request body that sends its unread part to [`UnreadBody`] when dropped.
+/// Wraps an HTTP request body. When the handler drops the wrapper, any unread data passes to
+/// [`UnreadBody`], so that the server can finish reading the request before it responds.
 struct ReclaimableBody {
     body: Body,
     rest_tx: Option<oneshot::Sender<Body>>,
@@ -34,7 +35,8 @@ struct ReclaimableBody {
 /// Receives the part of a request body that the handler did not read.
 pub(crate) struct UnreadBody(Option<oneshot::Receiver<Body>>);
 
-/// Wraps a body so that its unread part can be drained after the handler drops it.
+/// Wraps an HTTP request body for a handler. If the handler drops the body before its end, the
+/// returned [`UnreadBody`] can read and discard the rest.
 pub(crate) fn reclaimable(body: Body) -> (Body, UnreadBody) {
     if body.is_end_stream() {
         return (body, UnreadBody(None));

@@ -17,12 +17,12 @@ use tokio::io::{
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
-/// Size of the write buffer: two TLS records.
+/// Size of the write buffer, enough to fill two TLS records of the maximum size (16 KiB).
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// The connection is closed if the peer does not read for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The stream `S` with coalesced writes.
+/// Wraps the stream `S` so that small writes are buffered and sent together. Reads are unaffected.
 pub type Corked<S> = Join<ReadHalf<S>, DuplexStream>;
 
 /// Runs `serve` on `stream` with small writes coalesced, then flushes and shuts down the stream.

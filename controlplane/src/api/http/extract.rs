@@ -248,8 +248,9 @@ fn bad_json(pointer: &str, error: &serde_json::Error) -> ApiError {
     // Drop the line and column from serde's message. Request bodies are usually machine-generated,
     // so the JSON pointer locates the error better.
     let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(text, _)| text);
-    // For a missing or unknown field, serde's error path may end at the enclosing object, so append
-    // the field name from its message to the JSON pointer.
+    // Make the JSON pointer name the missing or unknown field. The path that serde reports may name
+    // only the parent object. In that case, take the field name from serde's error message and
+    // append it.
     let named = ["unknown field `", "missing field `"]
         .iter()
         .find_map(|prefix| message.strip_prefix(prefix))
@@ -279,7 +280,8 @@ fn escape(key: &str) -> String {
     truncate(key).replace('~', "~0").replace('/', "~1")
 }
 
-/// Truncates a serde error, which quotes client input of any length.
+/// Truncates a serde error message. Such messages quote the client's input, so they can be
+/// arbitrarily long.
 fn truncate_message(message: &str) -> String {
     const LEN_MAX: usize = 240;
     match message.char_indices().nth(LEN_MAX) {

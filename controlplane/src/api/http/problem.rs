@@ -1,7 +1,7 @@
-//! The API's error type, and its mapping from internal errors to problem codes.
+//! The API's error type, and the mapping from internal errors to the error codes that clients see.
 //!
-//! An error is attached to an empty response as an extension. The middleware then renders it with
-//! the request id.
+//! A handler that fails returns a response with no body, and stores the error in the response's
+//! `http::Extensions`. The middleware then builds the JSON body from that error and the request id.
 
 use std::time::Duration;
 

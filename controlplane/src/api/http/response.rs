@@ -1,4 +1,5 @@
-//! Successful API responses, with headers that identify the state they were read from.
+//! Builds successful API responses. Their headers tell the client how current the data is, for
+//! example by giving its Raft log index.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};

@@ -38,9 +38,10 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Maximum concurrent streams per HTTP/2 connection. RFC 9113 section 6.5.2 recommends at least
 /// 100.
 const STREAMS_MAX: u32 = 128;
-/// Maximum number of HTTP/2 connections with the high stream limit, [`STREAMS_MAX`]. Further
-/// connections are limited to [`STREAMS_MIN`] streams, as many requests as a browser runs in
-/// parallel over HTTP/1.1. The server thus has at most about 14,000 streams.
+/// Maximum number of HTTP/2 connections that may each have [`STREAMS_MAX`] concurrent streams.
+/// Every further connection gets only [`STREAMS_MIN`] streams, which matches a browser's limit on
+/// parallel HTTP/1.1 requests. Together with the connection limit, this caps the server at about
+/// 14,000 streams.
 const HIGH_CONCURRENCY_CONNECTIONS_MAX: usize = 64;
 const STREAMS_MIN: u32 = 6;
 /// HTTP/2 flow control window per stream, which allows uploads at 20 Mbit/s over an RTT of 100 ms.
@@ -169,7 +170,8 @@ async fn next(
 struct HttpServer {
     router: Router,
     stopping: ShutdownSignal,
-    /// Permits for connections that may use [`STREAMS_MAX`] streams.
+    /// Limits how many HTTP/2 connections may have [`STREAMS_MAX`] concurrent streams. A connection
+    /// without a permit gets only [`STREAMS_MIN`].
     high_concurrency: Semaphore,
 }
 

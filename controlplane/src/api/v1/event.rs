@@ -58,7 +58,8 @@ async fn read(
     let read = ctx.read().await?;
     if wants_stream(&headers) {
         let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
-        // Check for expired events now: once the stream starts, the status code cannot change.
+        // Fail now if some of the requested events have already been evicted from the event log.
+        // Once streaming starts, it is too late to send an HTTP error status.
         drop(read.state.events().after(scope, after).map_err(events_expired)?);
         let follower = EventStream {
             states: ctx.api.cluster.watch(),
@@ -99,9 +100,9 @@ fn page(
     limit: usize,
 ) -> Result<EventPage, ApiError> {
     let log = state.events();
-    // Without `after`, return the newest `limit` events. The page may be longer, because the events
-    // of one Raft log entry are never split. Lift the limit, so that the page still ends with the
-    // newest event.
+    // If the client gave no start position (`after`), start `limit` events before the end of the
+    // event log. The start is rounded down to a whole Raft log entry, so more than `limit` events
+    // may follow. Return all of them, or the newest events could be cut off.
     let (after, limit) = match after {
         Some(after) => (after, limit),
         None => (log.before_newest(scope, limit), usize::MAX),

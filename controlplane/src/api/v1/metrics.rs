@@ -76,7 +76,8 @@ fn point_of(vm: VmId, batch: &SampleBatch) -> Option<VmPoint> {
 }
 
 impl Api {
-    /// Collects a host's samples from all reachable members, deduplicated and oldest first.
+    /// Collects a host's resource usage samples from all reachable control-plane members. Returns
+    /// them oldest first, without duplicates.
     async fn gather(&self, host: HostId, since: Timestamp) -> Vec<SampleBatch> {
         let request = &CallRequest::Metrics { host, since };
         let members = self.peers.sessions().into_iter().map(|session| session.peer());

@@ -198,8 +198,11 @@ fn subject(state: &State, subject: OperationSubject) -> SubjectView {
     SubjectView { kind: kind.to_owned(), id, name: name.map(ToString::to_string) }
 }
 
-/// Converts an event to its API representation. The message of an operation's event is prefixed
-/// with the name of the affected VM, image or host, if that object still exists.
+/// Converts an event to its API representation.
+///
+/// If the event is about a long-running operation, the name of the affected VM, image or host is
+/// put before the message, as in `db-1: ...`. The name is omitted if that resource no longer
+/// exists.
 pub(crate) fn event(state: &State, event: &Event) -> EventView {
     let name = match event.object {
         Some(ResourceId::Operation(id)) => {

@@ -128,8 +128,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
     Ok(ApiResponse::ok(&VmDryRun { host: best.map(|best| best.host.clone()), explanation }))
 }
 
-/// Merges a manifest's top-level labels into the VM spec, because a VM's labels are stored in its
-/// spec.
+/// Adds `labels` to the labels in `spec`. API clients may send a VM's labels outside the spec, but
+/// the cluster stores them in the spec.
 fn with_labels(spec: VmSpec, labels: &Labels) -> Result<VmSpec, ApiError> {
     let all = spec.labels.iter().chain(labels.iter());
     let all = all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();

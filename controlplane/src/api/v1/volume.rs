@@ -199,8 +199,9 @@ fn check_capacity(host: &Host, pool: Option<&Name>, additional: ByteCount) -> Re
     Ok(())
 }
 
-/// Sends a create, grow or delete request to the volume's host, then waits up to
-/// `INVENTORY_TIMEOUT` until the volume in the replicated inventory satisfies `is_applied`.
+/// Asks `host` to create, grow or delete a volume. Then waits up to `INVENTORY_TIMEOUT` for the
+/// change to appear in the cluster state. The `is_applied` callback checks whether the recorded
+/// volume reflects the change.
 async fn change_volume(
     ctx: &RequestContext,
     host: HostId,

@@ -1,18 +1,19 @@
-//! Batches proposals or reads so that they share a Raft round, one round trip to a quorum (group
-//! commit).
+//! Groups Raft proposals or reads into batches (group commit).
 //!
-//! A round costs dozens of times more than adding one request to it. Requests that arrive during a
-//! round are therefore queued without waking the driver, and share the next round. A request on an
-//! idle member starts immediately. The next round also starts early if the current one is slow or
-//! many requests are queued.
+//! Each batch needs one round trip to a quorum. That round trip costs dozens of times more than
+//! adding a request to a batch.
+//!
+//! If no batch is in flight, a new request starts immediately. Otherwise the request is queued for
+//! the next batch, without waking the Raft driver. The next batch normally starts when the current
+//! one finishes. It starts earlier if the current one is slow or many requests are queued.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::Receiver;
 
-/// Maximum time that queued requests wait for the previous batch to reach a quorum: several LAN
-/// round trips.
+/// Maximum time that new Raft requests are held back while the previous batch awaits a quorum's
+/// acknowledgement. The value allows for several LAN round trips.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
 /// Maximum number of proposals or reads passed to Raft as one batch.
 const BATCH_MAX: usize = 1_024;
@@ -20,10 +21,11 @@ const BATCH_MAX: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct BatchQueue<T> {
     queue: Receiver<T>,
-    /// The first request of the next batch, if `poll_ready` has already taken it from `queue`.
+    /// A request that `poll_ready` has already removed from `queue`. It becomes the first request
+    /// of the next batch.
     first: Option<T>,
-    /// Deadline for waiting on the previous batch. The next batch starts at this time even if the
-    /// previous one has not reached a quorum.
+    /// While a batch of Raft requests is in flight, new requests are held back until this time at
+    /// the latest. `None` if the next batch may start immediately.
     closed_until: Option<Instant>,
 }
 
@@ -32,7 +34,8 @@ impl<T> BatchQueue<T> {
         Self { queue, first: None, closed_until: None }
     }
 
-    /// Allows the next batch of requests to start immediately.
+    /// Stops holding back the queued Raft requests, so that the next call of [`Self::take`] returns
+    /// them.
     pub(super) fn open(&mut self) {
         self.closed_until = None;
     }
@@ -49,7 +52,8 @@ impl<T> BatchQueue<T> {
         batch
     }
 
-    /// Polls for a new request. Stays pending while new requests must wait for the previous batch.
+    /// Returns `Ready` when a Raft request is available for the next batch. While requests are held
+    /// back for the previous batch to finish, returns `Pending` even if some are queued.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.closed_until.is_none()
             && self.first.is_none()

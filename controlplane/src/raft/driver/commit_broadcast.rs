@@ -36,8 +36,9 @@ impl CommitBroadcast {
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {
-            // Normally `sent` is updated when a message goes out, but a leader without followers
-            // sends none. Update it here, or that leader would reschedule the broadcast forever.
+            // Mark the commit index as sent. This normally happens when a message goes out, but a
+            // leader without followers sends no messages. Such a leader would otherwise schedule
+            // the same broadcast forever.
             self.sent = self.committed;
         }
         is_due

@@ -1,4 +1,5 @@
-//! Tracks WAL writes that are not yet durable and the messages held back for them.
+//! Tracks WAL writes that are waiting for fsync, and the Raft messages that must not be sent until
+//! those writes are durable.
 
 use std::collections::VecDeque;
 use std::time::Instant;

@@ -33,8 +33,8 @@ pub(crate) struct LogWriter {
 
 #[derive(Debug)]
 struct WriterShared {
-    /// The WAL, locked while writes run. `None` after a write has failed or the [`LogWriter`] is
-    /// dropped.
+    /// The WAL. The mutex is held while writing to disk. The value becomes `None` when a write
+    /// fails or the [`LogWriter`] is dropped.
     store: Mutex<Option<Box<dyn LogStore>>>,
     queue: Mutex<WriteQueue>,
     metrics: Arc<RaftMetrics>,

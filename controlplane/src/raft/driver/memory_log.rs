@@ -126,8 +126,8 @@ impl MemoryLog {
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
         self.evicted_bytes = 0;
-        // The log will grow back to its current length. Allocate that capacity now to avoid
-        // reallocations.
+        // New entries will soon refill the compacted Raft log to about its current length. Reserve
+        // that capacity now to avoid reallocations.
         let mut retained = VecDeque::with_capacity(self.entries.len());
         retained.extend(self.entries.drain(self.count_up_to(index)..));
         let cut = std::mem::replace(&mut self.entries, retained);

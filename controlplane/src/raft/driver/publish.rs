@@ -16,7 +16,7 @@ use crate::raft::status::RaftStatus;
 #[derive(Debug)]
 pub(super) struct StatusLog {
     role: StateRole,
-    /// Last time the cluster was known to have a working leader.
+    /// The most recent time at which this member knew that the cluster had a working Raft leader.
     led_until: Instant,
 }
 
@@ -52,7 +52,9 @@ impl<O: Outbound> Driver<O> {
         progress
     }
 
-    /// Updates the watch channels, and fails pending requests if leadership was lost.
+    /// Publishes the cluster state, the Raft status and the followers' replication progress to
+    /// other tasks. If this member has just lost leadership, also fails all pending proposals and
+    /// reads.
     pub(super) fn publish(&mut self) {
         let (raft, leads) = (&self.node.raft, self.is_leader());
         let status = RaftStatus {
@@ -61,7 +63,8 @@ impl<O: Outbound> Driver<O> {
             leader: self.leader(),
             applied: self.state.applied(),
             committed: LogIndex(raft.raft_log.committed),
-            // A leader is ready only once it has applied all entries of earlier terms.
+            // A new leader's cluster state may be outdated until it has applied all log entries of
+            // earlier terms. It is not reported as ready before then.
             ready: leads && raft.apply_to_current_term(),
             leader_last_seen: self.leader_last_seen,
         };
@@ -121,8 +124,9 @@ impl<O: Outbound> Driver<O> {
     }
 }
 
-/// Extracts the fields of each member's progress that can trigger a membership change. The match
-/// index matters only for a learner, where it determines when the learner is promoted.
+/// Returns the fields that the leader uses to decide on Raft membership changes: each member's ID,
+/// whether it votes, and whether it is active. For a learner, the match index is included too,
+/// because a learner is promoted once it has caught up.
 fn membership_fields(
     group: &[MemberProgress],
 ) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {

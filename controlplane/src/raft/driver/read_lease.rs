@@ -13,36 +13,47 @@ use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
-/// A follower refuses to vote for the whole read lease duration, but promises the leader only this
-/// percentage of it. The margin allows for 10 % clock drift.
+/// Safety margin of the Raft read lease. After a heartbeat, a follower refuses to vote for a fixed
+/// time. The leader relies on only this percentage of that time, which allows for 10 % drift
+/// between their clocks.
 const ADVERTISED_PERCENT: u32 = 90;
 
-/// One member's read lease state: its own promise not to vote and, on the leader, the same promises
-/// from the followers.
+/// One member's state for the Raft read lease.
+///
+/// After each heartbeat, a follower promises not to vote in an election for a short time. On a
+/// follower, this type enforces that promise. On the leader, it records when each follower's
+/// promise expires.
 #[derive(Debug)]
 pub(super) struct ReadLease {
     /// How long after a heartbeat this member refuses to vote. Zero disables lease reads.
     length: Duration,
     started: Instant,
     now: Instant,
-    /// Time of the last heartbeat, after which this member refuses to vote for `length`.
+    /// When the leader's latest heartbeat arrived. This member refuses to vote until
+    /// `heartbeat_at + length`.
     ///
-    /// It is `None` from a heartbeat's arrival until the next driver iteration reads the clock. The
-    /// cached `now` cannot be used, because it is stale if the process was suspended.
+    /// A new heartbeat sets this field to `None`, and the next Raft driver iteration fills in the
+    /// current time. Using `self.now` on arrival would be unsafe: if the process was suspended,
+    /// that time is too old, and the member would vote too early.
     heartbeat_at: Option<Instant>,
-    /// Term and leader's timestamp (microseconds) of the latest heartbeat received.
+    /// The latest Raft heartbeat received, as (term, send time). The send time is in microseconds
+    /// on the leader's clock.
     last_heartbeat: (u64, u64),
-    /// For each follower, the term and expiry of its promise not to vote. The expiry is in
+    /// The read leases that followers have granted to this leader, as follower ID to (term,
+    /// expiry). The follower will not vote in an election before the expiry, which is in
     /// microseconds on the leader's clock.
     promises: BTreeMap<u64, (u64, u64)>,
-    /// The term in which a leadership transfer was started. The read lease is void for that term,
-    /// because followers vote for the transfer target even if they have promised not to vote.
+    /// The latest term in which this member started a leadership transfer.
+    ///
+    /// The read lease must not be used for the rest of that term. The lease relies on followers
+    /// refusing to vote, but they do not refuse the target of a transfer.
     transfer_term: u64,
 }
 
 impl ReadLease {
-    /// Creates the read lease state. A member forgets its promise not to vote when it restarts. To
-    /// be safe, it refuses to vote until `now + length`.
+    /// Creates the read lease state. The member initially refuses to vote until `now + length`. It
+    /// may have granted the leader a read lease just before restarting, and such grants are not
+    /// saved to disk.
     pub(super) fn new(now: Instant, length: Duration) -> Self {
         Self {
             length,
@@ -75,8 +86,9 @@ impl ReadLease {
                 self.promises.insert(message.from, (term, message.index));
             }
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {}
-            // Block pre-vote responses too. They could make this member a candidate, and voting for
-            // itself would break its promise to the leader not to vote.
+            // This member must not vote while the leader holds a read lease from it, not even for
+            // itself. Pre-vote responses are therefore blocked too, because they could make this
+            // member a candidate.
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse => {
@@ -87,8 +99,9 @@ impl ReadLease {
         true
     }
 
-    /// Adds read lease data to an outgoing message. A heartbeat gets the leader's current time. A
-    /// heartbeat response gets the time at which the lease expires.
+    /// Writes the read lease timestamp into an outgoing Raft message. In a heartbeat, the leader
+    /// writes its current time. In a heartbeat response, the follower writes the time at which the
+    /// lease expires.
     pub(super) fn stamp(&mut self, message: &mut Message) {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
@@ -142,7 +155,9 @@ mod tests {
         assert!(to.admit(TERM, &message));
     }
 
-    /// Returns a leader, a follower with lease `length`, and the time of their heartbeat exchange.
+    /// Simulates one Raft heartbeat and its response. Returns the leader's lease state, the
+    /// follower's lease state and the time of the heartbeat. `length` is the lease duration
+    /// configured on the follower.
     fn pair(length: Duration) -> (ReadLease, ReadLease, Instant) {
         let now = Instant::now();
         let (mut leader, mut follower) =

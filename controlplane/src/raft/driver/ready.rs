@@ -41,8 +41,8 @@ impl<O: Outbound> Driver<O> {
             }
             self.apply(committed)?;
             self.node.advance_apply();
-            // Check for finished `Ready` batches now. A batch with no data to fsync can finish
-            // immediately.
+            // This raft-rs `Ready` may have had no data to write, in which case no fsync will
+            // complete it later. Check now whether it is already complete.
             self.handle_persisted()?;
         }
         if self.is_leader() {
@@ -96,7 +96,8 @@ impl<O: Outbound> Driver<O> {
         }
         let number = ready.number();
         let messages = ready.take_persisted_messages();
-        // A commit index alone needs no sync: it is learned again from the leader.
+        // No fsync is needed if only the commit index changed. After a crash, this member learns
+        // the commit index again from the leader.
         let needs_disk = ready.must_sync();
         let hard_state = ready.hs().cloned();
         let changes_vote = hard_state.as_ref().is_some_and(|state| self.changes_vote(state));
@@ -147,8 +148,9 @@ impl<O: Outbound> Driver<O> {
         };
         let hard_state = ready.hs().unwrap_or(self.node.store().hard_state());
         let mut hard_state = convert::hard_state_to_wire(hard_state);
-        // The stored commit index must not exceed the durable log. Entries after the snapshot are
-        // not fsynced yet, so store the snapshot's index.
+        // Save the snapshot's index as the commit index. The real commit index may be higher, but
+        // the entries after the snapshot are not fsynced yet. The commit index on disk must never
+        // refer to an entry that a crash could lose.
         hard_state.commit = snapshot.meta.index;
         self.log.wait_for(WriteJob::Install { snapshot: snapshot.clone(), hard_state })?;
         let arrived =
@@ -262,9 +264,9 @@ impl<O: Outbound> Driver<O> {
         let to = message.to.0;
         match self.deliveries.begin(self.now, message, state) {
             Some(delivery) => self.outbound.send_snapshot(delivery),
-            // No transfer was started, because the previous one to this follower is still running
-            // or ended too recently. Report a failure, so that raft-rs tries again after the
-            // follower's next response.
+            // The previous snapshot transfer to this follower is still running or has only just
+            // ended, so this snapshot is not sent. Report it to raft-rs as failed. raft-rs then
+            // retries after the follower's next response.
             None => self.node.report_snapshot(to, SnapshotStatus::Failure),
         }
     }

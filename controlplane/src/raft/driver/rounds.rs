@@ -148,8 +148,9 @@ impl<O: Outbound> Driver<O> {
             version if self.node.raft.apply_to_current_term() => {
                 Err(ProposeRejection::TooNew(version))
             }
-            // This new leader has not applied all earlier entries yet, and one of them may raise
-            // the cluster version. Return a retryable error.
+            // The command needs a newer protocol version than the cluster appears to use. However,
+            // this leader is new and has not applied all earlier log entries, and one of them may
+            // upgrade the version. Return an error that makes the caller retry.
             _ => Err(ProposeRejection::NotLeader { leader: None }),
         }
     }

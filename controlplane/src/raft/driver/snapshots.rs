@@ -19,9 +19,9 @@ use crate::raft::convert;
 use crate::raft::handle::{DriverInput, LogCopy, SnapshotJobError};
 use crate::raft::store::{LoadedLog, SnapshotStore, StoredSnapshot};
 
-/// A new snapshot waits until the log is this many times as large as the previous compressed
-/// snapshot. A larger state is thus snapshotted less often, which keeps snapshots cheap relative to
-/// log writes.
+/// A Raft snapshot is postponed until the log's size in bytes reaches this multiple of the previous
+/// snapshot's compressed size. A large cluster state is expensive to snapshot, and this rule makes
+/// its snapshots less frequent.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 5;
 /// Once the log has this many bytes, [`LOG_TO_SNAPSHOT_RATIO`] no longer postpones a snapshot. This
 /// bounds memory use.
@@ -40,11 +40,11 @@ type SnapshotJob = Box<dyn FnOnce() + Send>;
 pub(super) struct SnapshotMaker {
     store: Arc<dyn SnapshotStore>,
     mode: ExecutionMode,
-    /// Pending snapshot creation, which the simulator runs explicitly instead of on a background
-    /// thread.
+    /// A job that creates a Raft snapshot and has not run yet. Used only in the simulator, which
+    /// has no background threads and runs the job itself.
     waiting: Option<SnapshotJob>,
     is_running: bool,
-    /// Log index of the latest snapshot attempt.
+    /// Log index at which this member last started a Raft snapshot, whether or not it succeeded.
     last_attempted: LogIndex,
     /// Size of the last Raft snapshot in bytes.
     last_bytes: u64,
@@ -106,19 +106,21 @@ impl<O: Outbound> Driver<O> {
         if memory.take_snapshot_wanted() || (is_due && !is_deferred) {
             self.begin_snapshot(self.snapshot_meta());
         } else if is_due {
-            // A snapshot is due, but the previous one is too recent. Free memory by evicting old
-            // log entries instead. Keep `snapshot_every / 2` entries for lagging followers, as many
-            // as the log normally holds on average.
+            // A Raft snapshot is due, but it must wait because the previous one was taken too
+            // recently. Meanwhile, drop old log entries from memory; they remain in the WAL. Keep
+            // the last `snapshot_every / 2` applied entries, so that lagging followers can still
+            // catch up.
             let cut = self.compaction_index(LogIndex(applied.0 - self.options.snapshot_every / 2));
             self.node.mut_store().evict(cut);
         }
     }
 
-    /// Starts a snapshot if log entries that no snapshot covers were evicted from memory.
+    /// Starts a Raft snapshot if there is a gap between the latest snapshot and the log entries in
+    /// memory. A gap arises when old entries are dropped to save memory. A follower that lacks
+    /// those entries can catch up only from a new snapshot.
     ///
-    /// Call this before a membership change. The change may need an acknowledgement from a follower
-    /// that lacks the evicted entries. That follower needs a new snapshot, and none can be taken
-    /// during joint consensus.
+    /// Call this before a membership change. The change may need that follower's acknowledgement,
+    /// and snapshots cannot be taken once joint consensus has begun.
     pub(super) fn make_deferred_snapshot(&mut self) {
         if !self.node.store().follows_snapshot() && !self.snapshots.is_running {
             self.begin_snapshot(self.snapshot_meta());
@@ -142,8 +144,9 @@ impl<O: Outbound> Driver<O> {
         let (store, metrics) = (Arc::clone(&self.snapshots.store), Arc::clone(&self.metrics));
         let make = move || {
             let started_at = Instant::now();
-            // Yield the CPU regularly while encoding the snapshot. Otherwise, on a machine with few
-            // CPUs, each stage of a client's write would wait for this thread's time slice to end.
+            // Yield the CPU regularly while encoding the snapshot. On a machine with few CPUs, the
+            // threads that serve client writes would otherwise wait repeatedly for this thread's
+            // time slice to end.
             let encoded = state.to_snapshot_with_pauses(std::thread::yield_now);
             let made = encoded.map_err(SnapshotJobError::State).and_then(|state| {
                 let snapshot = StoredSnapshot { meta, state: state.into() };
@@ -160,8 +163,10 @@ impl<O: Outbound> Driver<O> {
         self.metrics.snapshot_pauses.observe(started_at.elapsed());
     }
 
-    /// Sends `reply` the latest snapshot and the applied entries after it, for a backup. If some of
-    /// those entries were evicted from memory, sends a new snapshot instead. The expensive work
+    /// Copies the Raft log for a backup and sends the copy on the `reply` channel.
+    ///
+    /// The copy consists of the latest snapshot and the applied entries after it. If some of those
+    /// entries are no longer in memory, it consists of a new snapshot instead. The expensive work
     /// runs in the background.
     pub(super) fn copy_log(&self, reply: oneshot::Sender<Result<LogCopy, CodecError>>) {
         let (state, meta) = (self.state.clone(), self.snapshot_meta());

@@ -19,7 +19,9 @@ use super::APPEND_BYTES_MAX;
 /// stalls, commits take at most this much longer.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Delays and merges the leader's messages to followers outside the fastest quorum.
+/// Reduces the number of messages that the Raft leader sends. The fastest followers, just enough
+/// for a quorum, get each message immediately. Messages to the other followers are delayed briefly
+/// and merged.
 #[derive(Debug, Default)]
 pub(super) struct ThriftySender {
     /// Follower IDs, fastest first. A follower moves to the front when its response helps to reach
@@ -40,8 +42,8 @@ struct HeldMessages {
 }
 
 impl ThriftySender {
-    /// Moves the sender of `response` to the front of the ranking of fast followers. Call this only
-    /// for responses that the leader still needed to reach a quorum.
+    /// Ranks the follower that sent `response` as the fastest one. Call this only if the leader was
+    /// still waiting for a quorum when the response arrived.
     pub(super) fn handle_timely_response(&mut self, response: &Message) {
         let fastest = match response.get_msg_type() {
             MessageType::MsgAppendResponse => &mut self.append_ranking,
@@ -67,8 +69,11 @@ impl ThriftySender {
         is_quorum(&fastest[..rank.unwrap_or(fastest.len())])
     }
 
-    /// Queues `message` and returns the messages to send to its recipient now, in order. The result
-    /// is empty if `message` is delayed for merging.
+    /// Accepts an outgoing Raft message for a follower. Returns the messages to send to that
+    /// follower now, in order, including any that were delayed earlier.
+    ///
+    /// `is_spare` means that the follower is not needed for a quorum. In that case `message` may be
+    /// delayed so that it can be merged with later ones, and the result is then empty.
     pub(super) fn submit(
         &mut self,
         now: Instant,
@@ -106,8 +111,9 @@ impl HeldMessages {
         self.append.is_some() || self.heartbeat.is_some()
     }
 
-    /// Merges `message` into this follower's delayed messages. Returns `Some(message)` if merging
-    /// is not possible.
+    /// Adds `message` to the Raft messages waiting to be sent to this follower. A heartbeat
+    /// replaces the waiting heartbeat, and an append extends the waiting append. Returns the
+    /// message unchanged if it cannot be merged.
     fn merge(&mut self, mut message: Message) -> Option<Message> {
         match (message.get_msg_type(), &mut self.append) {
             // The response to the latest heartbeat also acknowledges all earlier ones.
@@ -122,7 +128,8 @@ impl HeldMessages {
         None
     }
 
-    /// Takes the follower's delayed messages for sending and restarts its [`SEND_INTERVAL`] timer.
+    /// Removes and returns the Raft messages waiting to be sent to this follower. Later messages
+    /// may be delayed until [`SEND_INTERVAL`] after `now`.
     fn flush(&mut self, now: Instant) -> impl Iterator<Item = Message> + use<> {
         let Self { append, heartbeat, .. } =
             std::mem::replace(self, Self::until(now + SEND_INTERVAL));
@@ -165,8 +172,8 @@ mod tests {
         Message { context: context.into(), ..message(MessageType::MsgHeartbeat) }
     }
 
-    /// Returns a `ThriftySender` that has just sent log entry 1 to a follower outside the fastest
-    /// quorum, and so delays further appends to that follower.
+    /// Returns a `ThriftySender` that has just sent log entry 1 to a follower. The follower is not
+    /// needed for a quorum, so the sender will delay the next messages to it.
     fn busy(now: Instant) -> ThriftySender {
         let mut sender = ThriftySender::default();
         assert_eq!(sender.submit(now, append(1, 9), true).count(), 1, "first message is not held");

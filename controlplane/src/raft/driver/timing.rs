@@ -20,8 +20,11 @@ const TICKS_PER_ROUND_TRIP: u32 = 3;
 /// Upper limit of the adaptive tick interval.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum rank of a voter, where the rank is the number of voters with a lower ID. It is twice the
-/// member limit, because replacing members temporarily adds voters.
+/// Upper limit of a voter's rank, which is the number of voters with a lower ID. A higher rank
+/// gives a longer election timeout.
+///
+/// The limit is twice the maximum number of members, because the Raft group has extra voters while
+/// members are being replaced.
 const RANK_MAX: usize = 2 * MEMBERS_MAX;
 
 /// A range of election timeouts, `min_ticks..max_ticks`.
@@ -42,7 +45,8 @@ impl ElectionTimeout {
         Self { min_ticks, max_ticks: min_ticks + width }
     }
 
-    /// Returns the range that covers the election timeouts of all members.
+    /// Returns the range from the shortest to the longest election timeout that any member can
+    /// have.
     pub(crate) fn full_range(election_ticks: usize) -> Self {
         let before_all = vec![0; RANK_MAX];
         let last = Self::of(MemberId(1), &before_all, election_ticks);

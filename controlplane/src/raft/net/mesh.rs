@@ -1,9 +1,9 @@
-//! Sends Raft messages to other members. They share a transport traffic class with host leases.
-//! Snapshots use separate bulk transfers.
+//! Sends Raft messages to other members. Raft messages have the same transport priority as the
+//! lease renewals of hosts. Snapshots are sent separately, as bulk transfers.
 //!
-//! Each pair of members has two QUIC sessions, one dialled by each side. Both members prefer the
-//! session dialled by the lower id. Using one session for both directions lets QUIC ACKs piggyback
-//! on Raft responses.
+//! Each pair of members has two QUIC sessions, one opened by each side. Both members prefer the
+//! session opened by the member with the lower id. When both directions use one session, QUIC ACKs
+//! can travel in the same packets as Raft responses.
 
 use std::time::Duration;
 

@@ -117,7 +117,8 @@ async fn send_rest(
 const PARTIAL_TTL: Duration = Duration::from_secs(600);
 
 impl SnapshotReceiver {
-    /// Returns the number of bytes already received of the snapshot with `digest`.
+    /// Returns the byte offset at which an interrupted Raft snapshot transfer can resume. `digest`
+    /// identifies the snapshot. Returns 0 if no part of that snapshot is stored.
     pub fn len_of(&self, digest: Digest) -> u64 {
         let part = self.part();
         let part = part.as_ref().filter(|part| part.digest == digest);

@@ -25,7 +25,8 @@ pub(crate) const NAME: &str = "mark";
 #[derive(Debug)]
 pub(crate) struct HardStateBackup {
     disk: Arc<dyn Disk>,
-    /// Cached contents of the file. Holds the default value until the first read or write.
+    /// The Raft hard state last read from or written to the file. Before that,
+    /// `HardState::default()`.
     saved: HardState,
 }
 
@@ -53,7 +54,8 @@ impl HardStateBackup {
         (hard_state.term, hard_state.vote) != (self.saved.term, self.saved.vote)
     }
 
-    /// Durably records that the WAL holds `hard_state` and every entry up to its commit index.
+    /// Writes `hard_state` to the backup file and fsyncs it. The WAL must already contain this hard
+    /// state and all log entries up to its commit index.
     pub(crate) fn save(&mut self, hard_state: HardState) -> io::Result<()> {
         let bytes = record::encode(FORMAT, &hard_state).map_err(io::Error::other)?;
         disk::replace(&*self.disk, NAME, &[&bytes])?;
@@ -61,8 +63,8 @@ impl HardStateBackup {
         Ok(())
     }
 
-    /// Raises the commit index in the backup file to `commit`. The WAL must already hold all
-    /// entries up to that index.
+    /// Updates the commit index in the backup copy of the Raft hard state, if `commit` is higher.
+    /// The WAL must already contain all log entries up to `commit`.
     pub(crate) fn save_commit(&mut self, commit: LogIndex) -> io::Result<()> {
         self.save(HardState { commit: commit.max(self.saved.commit), ..self.saved })
     }

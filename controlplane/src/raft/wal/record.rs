@@ -31,13 +31,15 @@ const SNAPSHOT_INSTALLED: u8 = 6;
 pub(super) enum WalRecord {
     Entry(RaftEntry),
     Vote(Vote),
-    /// The commit index. Always written after the entries that it covers.
+    /// The Raft commit index. This record is always written after all log entries up to that index.
     Commit(LogIndex),
     /// Discards the entries from this index on.
     Truncate(LogIndex),
-    /// A local snapshot is durable. Existing entries remain valid.
+    /// Records that this member took a Raft snapshot and saved it to disk. The log entries written
+    /// before this record remain valid.
     SnapshotSaved(LogPosition),
-    /// A snapshot from the leader is durable and replaces all entries.
+    /// Records that this member received a Raft snapshot from the leader and saved it to disk. All
+    /// log entries written before this record are discarded.
     SnapshotInstalled(LogPosition),
 }
 

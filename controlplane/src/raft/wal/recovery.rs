@@ -36,7 +36,8 @@ struct WalTail {
     last_batch: u32,
     next_sector: u32,
     next_batch: u32,
-    /// Sectors of an incomplete final write.
+    /// The sectors left by the WAL's last write, if a crash interrupted that write. Empty
+    /// otherwise.
     torn: Range<u32>,
 }
 
@@ -282,7 +283,7 @@ struct CompleteBatch {
     sectors: u32,
 }
 
-/// Result of reading a sector that should belong to the next batch of WAL records.
+/// The contents of a sector at which WAL recovery expects to find the next records.
 enum BatchSector<'a> {
     /// The sector belongs to the expected batch of WAL records and has this payload.
     Part(&'a [u8]),
@@ -340,8 +341,11 @@ impl<'a> SegmentReader<'a> {
         Ok(Some(CompleteBatch { records, sectors }))
     }
 
-    /// Returns the range of sectors that a torn write left after the WAL segment's last complete
-    /// write. Fails if the rest of the segment has damaged sectors or sectors of a different write.
+    /// Returns the sectors left by a write that a crash interrupted. They follow the WAL segment's
+    /// last complete write.
+    ///
+    /// Fails if any remaining sector is damaged or belongs to a write other than the interrupted
+    /// one, because a crash cannot cause that.
     fn torn(&self) -> Result<Range<u32>, SegmentError> {
         let mut end = self.at;
         for at in self.at..self.end() {

@@ -44,7 +44,8 @@ impl SnapshotFiles {
         Self { disk }
     }
 
-    /// Loads the snapshot at `position`. Position 0 yields the empty snapshot.
+    /// Loads the Raft snapshot with the log index and term in `position`. If both are 0, no
+    /// snapshot exists yet, and an empty one is returned.
     pub(super) fn load(&self, position: LogPosition) -> Result<StoredSnapshot, SnapshotFileError> {
         if position == LogPosition::default() {
             return Ok(StoredSnapshot::default());

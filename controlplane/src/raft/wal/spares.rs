@@ -36,7 +36,7 @@ pub(super) struct SparePool {
 enum SpareJob {
     Prepare,
     Retire(FullSegment),
-    /// Removes the snapshots older than this position.
+    /// Removes the Raft snapshot files that are older than the given log position.
     RemoveSnapshots(LogPosition),
 }
 
@@ -69,7 +69,8 @@ impl SparePool {
                 worker.work(job);
             }
         });
-        // Fall back to inline work if the thread cannot be started.
+        // If the background thread cannot be started, `jobs` is `None` and each job runs on the
+        // calling thread.
         Self { allocator, jobs: started.ok().map(|thread| (jobs, thread)) }
     }
 
@@ -163,8 +164,10 @@ impl SpareAllocator {
         Ok(name)
     }
 
-    /// Recycles or removes a segment. Fsyncs the directory each time, so that a crash leaves no gap
-    /// between segments.
+    /// Deletes an obsolete WAL segment file, or renames it for reuse.
+    ///
+    /// The directory is fsynced after each segment. Otherwise a crash could keep an older segment
+    /// but not a newer one, and recovery would treat that gap as corruption.
     fn retire(&self, segment: FullSegment) -> io::Result<()> {
         let name = segment_name(segment.sequence);
         if segment.sectors == self.sectors && self.ready().names.len() < SPARES_MAX {

@@ -128,8 +128,8 @@ impl SegmentWriter {
         self.cut = self.cut.max(Some(cut));
     }
 
-    /// Buffers a WAL record that replaces all log entries with an already saved snapshot from the
-    /// leader.
+    /// Buffers the WAL record for a Raft snapshot received from the leader. The record discards all
+    /// existing log entries. The snapshot file must already be saved.
     pub(super) fn stage_installed(&mut self, position: LogPosition, hard_state: HardState) {
         self.stage_vote(hard_state);
         self.summary.last = position.index;

@@ -67,7 +67,8 @@ fn failed_logins_are_rate_limited_but_valid_tokens_are_not() {
     assert!(recorded <= started_at.elapsed().as_secs() + 1, "at most one audit event per second");
 }
 
-/// Calls every documented operation anonymously and with each role.
+/// Calls every route in the OpenAPI document, both without credentials and as users with different
+/// roles.
 #[test]
 fn every_route_enforces_its_role() {
     let member = TestMember::start();

@@ -55,8 +55,9 @@ impl KindCheck<'_> {
         page.json["items"].as_array().unwrap().clone()
     }
 
-    /// Creates two resources of the kind under test, except for members and operations. `example`
-    /// is the spec for kinds that need no special setup.
+    /// Creates two API resources of the kind under test, such as two VMs. The kinds `member` and
+    /// `operation` are skipped. A kind without its own match arm below is created with the spec
+    /// `example`.
     fn populate(&self, example: &Value) {
         let member = self.member;
         for name in ["one", "two"] {

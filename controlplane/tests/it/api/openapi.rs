@@ -10,7 +10,7 @@ use super::fixture::{TestMember, TestResponse};
 static DOCUMENT: LazyLock<TestResponse> =
     LazyLock::new(|| TestMember::start().get("/openapi.json").expect(200));
 
-/// Yields the method, path and description of each operation.
+/// Yields the HTTP method, path and JSON definition of each route in the OpenAPI document.
 fn operations() -> impl Iterator<Item = (String, &'static String, &'static Value)> {
     DOCUMENT.json["paths"].as_object().unwrap().iter().flat_map(|(path, methods)| {
         let methods = methods.as_object().unwrap().iter();

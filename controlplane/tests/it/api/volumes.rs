@@ -76,7 +76,8 @@ fn volume_requests_are_idempotent() {
     let size = 60 << 30;
     create(size).expect(503);
     // Simulate a lost response: the client got an error, but the host did create the volume. The
-    // host has no space for a second one, so the retry must find the first.
+    // client's retry must return that existing volume. Creating another would fail, because the
+    // host has no space for it.
     let admin = member.state().users().next().unwrap().meta.id;
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();

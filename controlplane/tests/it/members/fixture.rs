@@ -395,19 +395,20 @@ pub(crate) struct WriteLoad {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AckedWrite {
     pub(crate) number: u64,
-    /// Applied Raft index reported in the write's response: an upper bound for the write's own log
-    /// index.
+    /// The Raft log index that the server had applied when it answered this write. The write's own
+    /// log entry is at or before this index.
     pub(crate) index: u64,
-    /// Applied Raft index in the same client's previous response: an exclusive lower bound for this
-    /// write's log index.
+    /// The `index` of the same client's previous write, or 0 if there was none. This write's Raft
+    /// log entry comes after that index.
     pub(crate) after: u64,
     pub(crate) at: Instant,
 }
 
 /// Number of client threads, enough to sustain the write rate while some wait for a new leader.
 const WRITERS: u64 = 4;
-/// Base value, in seconds, for the test writes. Write `n` sets the timeout for removing dead
-/// members to this value plus `n`. The value is so large that no member is ever removed.
+/// The test generates Raft writes by repeatedly changing one setting: the time after which an
+/// unreachable member is removed. Write number `n` sets it to `FIRST_SPAN_S + n` seconds. That time
+/// is so long that no member is ever removed.
 const FIRST_SPAN_S: u64 = 10_000_000;
 
 impl WriteLoad {
@@ -432,7 +433,8 @@ impl WriteLoad {
         Self { is_on, writers }
     }
 
-    /// Stops the load and returns all writes in acknowledgement order.
+    /// Stops the client threads and returns their writes, in the order in which the cluster
+    /// acknowledged them.
     pub(crate) fn stop(mut self) -> Vec<AckedWrite> {
         self.is_on.store(false, Ordering::Relaxed);
         let writers = std::mem::take(&mut self.writers);
@@ -458,8 +460,10 @@ fn write(client: &RetryingClient, number: u64, after: u64) -> AckedWrite {
     AckedWrite { number, index, after, at: Instant::now() }
 }
 
-/// Counts how often each write appears in the retained events. Also returns the index after which
-/// events are retained.
+/// Reads the cluster's event log and counts how often each numbered test write was applied.
+///
+/// Old events expire, so the counts cover only the writes after a certain Raft log index. That
+/// index is the second return value.
 pub(crate) fn writes_done(client: &RetryingClient) -> (BTreeMap<u64, u32>, u64) {
     let (mut done, mut first, mut after) = (BTreeMap::new(), None, 0);
     loop {

@@ -112,7 +112,8 @@ async fn hostile_messages_are_ignored() {
     }
 }
 
-/// Keeps a driver's inbox full until dropped.
+/// A thread that floods a Raft driver with messages to keep its input queue full. Dropping this
+/// value stops the thread.
 struct InboxFlood {
     on: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -186,8 +187,9 @@ async fn snapshot_is_durable_and_self_consistent_when_acknowledged() {
         entries: vec![entry(LogIndex(21), term, &create_user(2))],
         ..build(RaftMessageKind::Append)
     };
-    // Queue the snapshot and the following append before the driver starts, so that one driver
-    // iteration handles both. `MemoryStore` checks the log's consistency after each sync.
+    // Queue a Raft snapshot and the append message that follows it before starting the Raft driver.
+    // The driver then handles both in one iteration. The test's `MemoryStore` checks after each
+    // sync that the stored log is consistent.
     let body = Bytes::from(state.to_snapshot().unwrap());
     let mut installed = Box::pin(handle.handle_snapshot(snapshot, body));
     assert!(futures_util::poll!(&mut installed).is_pending());
@@ -201,8 +203,9 @@ async fn snapshot_is_durable_and_self_consistent_when_acknowledged() {
     thread.join().unwrap().unwrap();
 }
 
-/// A new leader's commit index may be stale until it commits an entry of its own term. Until then
-/// it could miss committed writes and membership changes.
+/// A new Raft leader's commit index may be outdated until it commits an entry of its own term.
+/// Before that, the leader may not know that some writes and membership changes are already
+/// committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_defers_reads_and_membership_changes_until_it_commits() {
     let (id, voter, other) = (MemberId(1), MemberId(2), MemberId(3));

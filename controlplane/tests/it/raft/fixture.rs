@@ -63,8 +63,8 @@ impl TestNetwork {
         self.inner.lock().unwrap().isolated.insert(id);
     }
 
-    /// Isolates a member and waits until the leader considers it inactive and stops retaining
-    /// entries for it.
+    /// Cuts member `id` off from the network and waits until the Raft leader marks it as inactive.
+    /// From then on, the leader may compact log entries that the member has not received.
     pub(crate) async fn isolate_until_inactive(&self, id: MemberId) {
         self.isolate(id);
         eventually(|| {

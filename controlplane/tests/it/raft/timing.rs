@@ -57,8 +57,8 @@ async fn two_stalled_disks_block_writes_without_causing_an_election() {
     for (n, stalled) in [(2, [1, 2]), (3, [2, 3])] {
         let mut proposal = Box::pin(leader.propose(create_user(n).encode().unwrap()));
         assert!(futures_util::poll!(&mut proposal).is_pending());
-        // Stall the disks for 2.5 s. This is longer than two election timeouts, but too short for
-        // the leader to give up on its stalled disk.
+        // Stall the disks for 2.5 s, which is longer than two election timeouts. The stall must
+        // stay below 3 s, after which a leader with a stalled disk transfers leadership.
         group.run(2_500, &stalled);
         assert!(futures_util::poll!(&mut proposal).is_pending(), "acknowledged before the fsync");
         assert_eq!((group.net.leader(), leader.status().borrow().term), (Some(FIRST), term));

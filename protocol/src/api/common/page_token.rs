@@ -12,14 +12,16 @@ use crate::Digest;
 
 const CHECKSUM_BYTES: usize = 8;
 
-/// Returns the token for the page after `id`. `list` identifies the list and its filters.
+/// Returns the pagination token for the next page of a list. `id` is the id of the last item on the
+/// current page. `list` identifies the list and its filters.
 pub fn encode(list: &str, id: &str) -> String {
     let mut bytes = checksum(list, id).to_vec();
     bytes.extend(id.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Extracts the id from a token, or returns `None` if the token was not issued for `list`.
+/// Decodes a pagination token and returns the id of the last item on the previous page. Returns
+/// `None` if the token is malformed or was issued for a different `list`.
 pub fn decode<I: FromStr>(list: &str, token: &str) -> Option<I> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     let (found, id) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;

@@ -54,7 +54,7 @@ pub struct FieldError {
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $status:literal, $title:literal;)*) => {
-        /// Stable names of problems, each with one HTTP status.
+        /// Stable, machine-readable codes of API errors. Each code has a fixed HTTP status.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ProblemCode {
             $($(#[$doc])* $name,)*

@@ -8,7 +8,7 @@ use novacron_protocol::planted::{self, InjectedBug};
 use novacron_simulator::case::CaseLimits;
 use novacron_simulator::runner::batch::run_seeds;
 
-/// Maximum number of seeds allowed for detecting a bug.
+/// The simulator must detect each injected bug within this many runs, each with its own seed.
 const SEEDS_MAX: u64 = 200;
 /// Number of seeds run in parallel before the results are checked.
 const BATCH: u64 = 4;

@@ -35,8 +35,8 @@ impl FleetChecks {
         self.failovers
     }
 
-    /// Returns the members that are voters in `state` but were not yet voters in the newest cluster
-    /// state seen before.
+    /// Returns the members that were just promoted to Raft voter. Finds them by comparing `state`
+    /// with the newest cluster state that this checker has recorded.
     pub(super) fn new_voters(&self, state: &State) -> Vec<MemberId> {
         let is_newer = state.applied() > self.latest.applied();
         let votes = |member: &Member| member.status.role == MemberRole::Voter;
@@ -69,8 +69,9 @@ impl FleetChecks {
         Ok(())
     }
 
-    /// Checks that all operations have finished by the end of the run. An operation may stay open
-    /// only if its VM fits on no host or is on a lost host.
+    /// Checks that all operations, such as starting a VM, have finished by the end of the
+    /// simulation. An operation may be unfinished only if no host has room for its VM, or if the
+    /// VM's host is disconnected.
     pub(super) fn check_ended(&self, state: &State) -> Result<(), Violation> {
         if let Some(lost) = self.accepted.iter().find(|id| state.operation(**id).is_none()) {
             let detail = format!("operation {lost} was accepted and is not known");

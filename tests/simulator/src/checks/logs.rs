@@ -16,8 +16,8 @@ pub(super) struct LogChecks {
     members: Vec<MemberLog>,
     /// For each Raft log index, every distinct entry that any member has written at that index.
     seen: Vec<Vec<EntryFingerprint>>,
-    /// For each Raft log index, the entry that members applied. `None` if members reached the index
-    /// only through a snapshot.
+    /// The committed entry at each Raft log index, recorded when a member applies it. `None` if no
+    /// member was seen to apply it, for example because a snapshot covered the index.
     committed: Vec<Option<EntryFingerprint>>,
 }
 
@@ -28,8 +28,8 @@ struct MemberLog {
     entries: Vec<EntryFingerprint>,
     /// Index of the last applied Raft entry that is durable on this member's disk.
     applied: u64,
-    /// Index of the last Raft entry that the member's current process has applied. The entry may
-    /// not be on this member's disk yet, but must be after the next fsync.
+    /// Index of the last Raft entry that the member has applied since it last started. The entry
+    /// may not be on the member's disk yet. It must be durable once the next fsync completes.
     ahead: u64,
     hard_state: HardState,
     /// The member's in-memory term, which may be ahead of the disk.
@@ -103,7 +103,8 @@ impl LogChecks {
         }
     }
 
-    /// Checks the hard state and the log after an fsync.
+    /// Checks a member's Raft state after an fsync. The term must not decrease, the vote must not
+    /// change within a term, and the log must reach the last applied entry.
     fn observe_synced(&mut self, node: usize, now: HardState) -> Result<(), Violation> {
         let log = &mut self.members[node];
         let member = node + 1;
@@ -148,9 +149,9 @@ impl LogChecks {
             return Err(Invariant::CommittedStays.violated(detail));
         };
         log.ahead = index.0;
-        // Count the entry as durable only if the member's on-disk term equals its in-memory term.
-        // If the terms differ, WAL writes from older terms may still be queued. They could
-        // temporarily overwrite the entry.
+        // Count this Raft entry as durable only if the member's current term has reached its disk.
+        // Until then, WAL writes from older terms may still be queued. Such a write could
+        // temporarily replace the entry on disk.
         if log.get(index.0) == Some(&fingerprint) && log.hard_state.term == log.term {
             log.applied = log.applied.max(index.0);
         }
@@ -166,7 +167,8 @@ impl LogChecks {
         }
     }
 
-    /// Checks that a member promoted at `index` has caught up.
+    /// Checks that the Raft log of a newly promoted voter is not too far behind. `index` is the log
+    /// index of the promotion.
     pub(super) fn check_voter(&self, voter: MemberId, index: LogIndex) -> Result<(), Violation> {
         let log = voter.0.checked_sub(1).and_then(|node| self.members.get(node as usize));
         let Some(last) = log.map(MemberLog::last) else { return Ok(()) };

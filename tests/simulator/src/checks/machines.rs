@@ -52,7 +52,8 @@ impl HostChecks {
         Ok(())
     }
 
-    /// Records the leases of a host, and checks that none overlaps with another host's.
+    /// Records a host's leases to run VMs, given as (VM, expiry time). Checks that two hosts never
+    /// hold a lease for the same VM at once.
     ///
     /// # Errors
     /// If another host holds an unexpired lease for one of the VMs.

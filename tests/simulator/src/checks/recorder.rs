@@ -1,4 +1,4 @@
-//! A log store wrapper that records all writes for the checks.
+//! Wraps the Raft log store and records all writes for the simulator's invariant checks.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ pub enum LogWrite {
         index: LogIndex,
         fingerprint: EntryFingerprint,
     },
-    /// All earlier writes and this hard state are durable.
+    /// An fsync completed. All earlier log writes and the given Raft hard state are now durable.
     Synced(HardState),
 }
 

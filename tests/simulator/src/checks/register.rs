@@ -16,7 +16,8 @@ use super::{Invariant, Violation};
 pub enum RegisterOp {
     /// Assigns the user name to the given user id, unless the name is already taken.
     Take(UserId),
-    /// Releases the user name if the given user id owns it.
+    /// Deletes the user with the given id, which frees its name. Rejected if that user does not
+    /// have the name.
     Free(UserId),
     Read,
 }
@@ -25,8 +26,8 @@ pub enum RegisterOp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisterResult {
     Done,
-    /// The request was rejected. For `Take`, the user name was already in use. For `Free`, the
-    /// given user did not own the name.
+    /// The request was rejected. Creating a user (`Take`) fails if the name is in use. Deleting a
+    /// user (`Free`) fails if that user does not have the name.
     Rejected,
     Seen(Option<UserId>),
 }
@@ -61,7 +62,8 @@ impl History {
         self.names.values().map(Vec::len).sum()
     }
 
-    /// Checks the requests on each user name for linearizability.
+    /// Checks that the requests to create, delete and look up users are linearizable. Each user
+    /// name is checked separately.
     ///
     /// # Errors
     /// If no sequential order of the requests explains their responses.
@@ -70,8 +72,9 @@ impl History {
     }
 }
 
-/// One candidate linearization: the resulting owner of the user name, and the in-flight requests
-/// assumed to have taken effect already.
+/// One possible state in the linearizability search for a user name. The first field is the user
+/// that has the name. The second field holds the in-flight requests that are assumed to have taken
+/// effect.
 type Linearization = (Option<UserId>, BTreeSet<usize>);
 
 fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
@@ -102,9 +105,11 @@ fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Updates the candidate linearizations when request `ended` gets its response. That request must
-/// have taken effect by now. Other in-flight requests (`open`) may have preceded it, so every valid
-/// order is tried.
+/// Advances the linearizability search when request `ended` gets its response, and returns the
+/// states that remain possible.
+///
+/// Request `ended` must have taken effect by now. Any of the in-flight requests in `open` may have
+/// taken effect before it, so the search tries every valid order.
 fn done_by_now(
     candidates: BTreeSet<Linearization>,
     records: &[RequestRecord],
@@ -132,8 +137,11 @@ fn done_by_now(
     after
 }
 
-/// Applies the request `record` to a user name that currently belongs to `owner`, and returns the
-/// new owner. Returns `None` if the result contradicts the response that the client received.
+/// Replays the request `record` on the linearizability checker's model of one user name. `owner` is
+/// the user that has the name before the request.
+///
+/// Returns the owner after the request. Returns `None` if the model's response differs from the one
+/// that the client received.
 fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId>> {
     let (next, result) = match record.op {
         RegisterOp::Take(user) if owner.is_none() => (Some(user), RegisterResult::Done),

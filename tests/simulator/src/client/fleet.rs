@@ -1,5 +1,7 @@
-//! A workload that creates, starts, stops and deletes VMs, cancels operations, cordons hosts and
-//! disarms failover.
+//! A simulated client workload that manages VMs and hosts.
+//!
+//! It creates, starts, stops and deletes VMs. It also cancels operations, closes hosts to new VMs
+//! (cordon), and switches automatic failover off.
 
 use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, NewVm, OperationCommand, StartPolicy, VmAction, VmCommand,
@@ -100,8 +102,8 @@ impl FleetWorkload {
             spec.ha = HaPolicy::Restart;
         }
         if self.created.is_multiple_of(3) {
-            // Exercise rolling upgrades: the simulator pretends that members of the previous
-            // release cannot decode `OnDrift::Adopt`.
+            // This setting stands in for a new feature, to test rolling upgrades. The simulator
+            // pretends that members running the previous release cannot decode it.
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };

@@ -1,4 +1,7 @@
-//! A workload in which clients contend for a few user names.
+//! A simulated client workload that tests linearizability.
+//!
+//! Clients create, delete and look up API users. They all use the same few user names, so their
+//! requests conflict.
 
 use std::time::Duration;
 
@@ -13,8 +16,9 @@ use super::{ClientIntent, ClientReply};
 use crate::checks::{RegisterOp, RegisterResult};
 use crate::env::rng::SimRng;
 
-/// Number of user names that clients compete for at a time. The names change periodically, which
-/// keeps the history to check for each name short.
+/// Number of user names that the simulated clients share at any one time. The clients switch to new
+/// names periodically. This keeps each name's request history short for the linearizability
+/// checker.
 const NAMES: u64 = 3;
 const NAME_ROTATION: Duration = Duration::from_secs(40);
 

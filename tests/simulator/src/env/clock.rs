@@ -30,7 +30,7 @@ impl Clock {
         self.reading + (now - self.since) * self.rate_permille / 1000
     }
 
-    /// The simulation time at which the clock reaches `reading`.
+    /// Returns the simulation time at which this machine's monotonic clock will show `reading`.
     pub fn when(&self, reading: Duration) -> Duration {
         let left = reading.saturating_sub(self.reading);
         self.since + left * 1000 / self.rate_permille + Duration::from_nanos(1)

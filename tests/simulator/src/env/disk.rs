@@ -11,7 +11,7 @@ use novacron_controlplane::raft::{Disk, DiskFile, SECTOR_BYTES};
 
 use crate::env::rng::SimRng;
 
-/// The unsynced writes that survive a power cut.
+/// Selects which disk writes survive a simulated power cut if they were not yet fsynced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SurvivingWrites {
     Nothing,
@@ -69,7 +69,7 @@ impl SimDisk {
         self.lock().is_full = is_full;
     }
 
-    /// Whether a write has failed for lack of space since the last call.
+    /// Returns whether a write has failed because the disk was full, and resets that flag.
     pub fn take_was_full(&self) -> bool {
         std::mem::take(&mut self.lock().was_full)
     }
@@ -149,7 +149,8 @@ impl Content {
             let end = offset + bytes.len();
             let mut at = offset;
             while at < end {
-                // Each sector survives or is lost independently.
+                // Simulate a torn write: decide separately for each sector whether it survives the
+                // power cut.
                 let until = ((at / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
                 if survives() {
                     write(&mut self.durable, at, &bytes[at - offset..until - offset]);

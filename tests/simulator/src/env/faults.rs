@@ -127,8 +127,8 @@ impl FaultKind {
 const KINDS: u64 = 20;
 /// Range of durations for long host outages. Most are long enough for the host's lease to expire.
 const LONG: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(180);
-/// Permanent host failures and member upgrades are scheduled within this time from the start, so
-/// that short simulation runs include them.
+/// Permanent host failures and member upgrades happen at most this long after the simulation
+/// starts. If they came later, short runs would miss them.
 const ONCE_WITHIN: Duration = Duration::from_secs(300);
 
 /// Generates random faults for the time range `span`. The kinds and frequency of faults vary by

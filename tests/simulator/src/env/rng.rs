@@ -16,7 +16,8 @@ impl SimRng {
         Self(SplitMix64::seed_from_u64(seed))
     }
 
-    /// Creates an independent generator, so that one component's draws do not affect the others.
+    /// Creates an independent random number generator, seeded from this one. A component with its
+    /// own generator does not affect the random numbers that other components get.
     pub fn fork(&mut self) -> Self {
         Self::new(self.next_u64())
     }

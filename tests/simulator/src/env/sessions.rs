@@ -35,7 +35,7 @@ pub struct Channel<T> {
     blocked_since: Option<Duration>,
 }
 
-/// The result of polling a channel.
+/// The result of trying to deliver the queued messages between a simulated agent and a member.
 #[derive(Debug)]
 pub enum Delivery<T> {
     Arrives(Vec<T>),

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of lines kept.
+/// Maximum number of lines in the simulation's event trace. The oldest lines are dropped first.
 const LINES_MAX: usize = 60;
 
 #[derive(Debug, Default)]

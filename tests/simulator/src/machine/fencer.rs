@@ -62,8 +62,9 @@ impl Fencer {
         self.protected.iter().filter(move |(_, vm)| is_over(vm)).map(|(id, _)| *id)
     }
 
-    /// Whether the agent may stop the HA VM `vm` on its own, because its lease is running out or it
-    /// is being removed.
+    /// Returns whether the agent may stop the high-availability VM `vm` without a client request.
+    /// This is allowed if the host's lease is about to expire, or if the VM is being removed from
+    /// this host.
     pub(super) fn may_halt(&self, now: Duration, vm: VmId) -> bool {
         let vm = self.protected.get(&vm);
         vm.is_some_and(|vm| vm.is_leaving || now + FENCE_MARGIN >= self.end_of(vm))

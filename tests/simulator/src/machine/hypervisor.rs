@@ -21,7 +21,8 @@ impl Hypervisor {
         (!self.is_unreachable).then(|| self.domains.iter().map(domain).collect())
     }
 
-    /// The running domains, even while the hypervisor is unreachable.
+    /// Returns the domains that are powered on. Unlike [`Self::domains`], this also works during a
+    /// simulated hypervisor outage.
     pub fn running(&self) -> impl Iterator<Item = VmId> {
         self.domains.iter().filter(|(_, state)| **state != DomainState::Off).map(|(id, _)| *id)
     }
@@ -72,7 +73,7 @@ impl Hypervisor {
             }
             VmTask::Pause => self.switch(vm, DomainState::Paused),
             VmTask::Action(..) => TaskOutcome::Done,
-            // The workloads do not request migrations.
+            // Migration is not simulated, because the simulated clients never request it.
             VmTask::Migrate(_) | VmTask::Confirm(_) => {
                 TaskOutcome::Rejected("no host takes VMs".to_owned())
             }

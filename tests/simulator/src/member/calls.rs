@@ -110,8 +110,8 @@ impl PendingCalls {
         self.waiting.push(PendingCall::Snapshot { delivery: Box::new(delivery), response });
     }
 
-    /// Polls the pending client requests and Raft snapshot installations. Adds the result of each
-    /// completed one to `turn`.
+    /// Polls the member's pending client requests and Raft snapshot installations. Appends the
+    /// results of those that completed to the output parameter `turn`.
     pub(super) fn poll(&mut self, now: Duration, handle: &RaftHandle, turn: &mut MemberTurn) {
         if self.waiting.is_empty() {
             return;

@@ -35,13 +35,13 @@ pub(super) struct LeaderTerm {
     /// For each host, the last desired state that was sent, as (session id, version).
     sent_sets: BTreeMap<HostId, (u64, Generation)>,
     proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
-    /// Time at which the leader stops waiting for its pending Raft proposals and runs the
-    /// controllers again.
+    /// Deadline for the pending Raft proposals. The leader's control loop waits for them before it
+    /// makes new decisions, but only until this time.
     proposal_deadline: Duration,
     /// The pending ReadIndex request and its deadline. The leader uses the request to confirm its
     /// leadership before it renews host leases.
     confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
-    /// Raft log index of the cluster state on which the controllers last ran.
+    /// Applied Raft index of the cluster state that the leader's control loop last processed.
     acted_on: LogIndex,
     reconcile_at: Duration,
 }
@@ -73,8 +73,8 @@ pub struct Peers<'a> {
 }
 
 impl LeaderTerm {
-    /// Creates the controllers for a new term as leader. `now` is the time on the member's
-    /// monotonic clock.
+    /// Creates the control loop state for a member that has just become Raft leader in `term`.
+    /// `now` is the time on the member's monotonic clock.
     pub(super) fn new(term: Term, now: Duration) -> Self {
         Self {
             term,
@@ -105,7 +105,8 @@ impl LeaderTerm {
         self.reconcile_at = self.reconcile_at.min(now);
     }
 
-    /// Grants leases and runs the controllers if they are due.
+    /// Runs one iteration of the leader's control loop. First renews the hosts' leases to run
+    /// high-availability VMs. Then runs the controllers, such as VM placement, if they are due.
     pub(super) fn step(
         &mut self,
         now: Duration,

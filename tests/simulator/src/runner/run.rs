@@ -20,7 +20,8 @@ pub struct Failure {
 }
 
 thread_local! {
-    /// The last panic message of a simulation thread. `None` on other threads.
+    /// The message of the last panic on this thread, or an empty string if there was none. `None`
+    /// while the thread is not running a simulation.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 

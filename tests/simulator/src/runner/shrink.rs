@@ -43,8 +43,9 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // First try a run that ends soon after the failure. Every run starts and ends with a
-        // fault-free period, so allow extra time (`shortest`) for these two periods.
+        // First try to end the simulation soon after the time of the failure. Every run needs a
+        // fault-free period at its start and at its end. `shortest` is their total length, so add
+        // it.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;

@@ -28,8 +28,8 @@ const REACTION: Duration = Duration::from_micros(40);
 /// Restart delay after a process exits, as under systemd.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// Range of clock speeds for members, where 1,000 is the speed of the hosts' clocks. Host leases
-/// tolerate this much drift.
+/// Range of the members' clock rates, in thousandths of the hosts' clock rate. The drift stays
+/// below 1 %, the limit up to which a host's lease to run high-availability VMs is safe.
 const DRIFT: Range<u64> = 991..1_010;
 
 /// Creates all members. The first member's disk holds a newly initialized cluster; the others have
@@ -38,8 +38,9 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
     let tick = Duration::from_millis([20, 50, 100][rng.index(3)]);
     let sizes = LogSizes { segment_sectors: 128 << rng.below(3), batch_bytes: 8 << 10 };
     let (snapshot_every, keep_entries) = (rng.within(20..400), rng.within(0..100));
-    // Give the members different Raft read lease durations. One duration exceeds the election
-    // timeout of 10 ticks. Reads must stay linearizable with every duration.
+    // A read lease lets the Raft leader serve reads without contacting a quorum. Give the members
+    // different lease durations, including one above the election timeout of 10 ticks. Reads must
+    // stay linearizable with every duration.
     let lease_ticks = |node: usize| match case.has_leases && case.seed.is_multiple_of(2) {
         true => [0, 6, 9, 14][(case.seed / 2 + node as u64) as usize % 4],
         false => 0,
@@ -231,9 +232,10 @@ impl World {
         self.finish_background_work(node, incarnation, again, MemberProcess::make_snapshot)
     }
 
-    /// Calls `work` to complete a member's WAL write or snapshot. The work is dropped if the member
-    /// has restarted. If the member is suspended, the work is retried on resume, using the event
-    /// passed as `again`.
+    /// Completes a member's background task, a WAL write or Raft snapshot, by calling `work`.
+    ///
+    /// If the member's process is suspended, schedules the event `again` to retry when it resumes.
+    /// If the process has stopped or restarted since the task began, `work` is not called.
     fn finish_background_work(
         &mut self,
         node: usize,
@@ -307,8 +309,8 @@ impl World {
         self.trace_log.record(self.now, || format!("member {} ends: {error}", node + 1));
         if self.members[node].disk.is_dead() {
             self.crash(node, SurvivingWrites::Some);
-            // No restart is scheduled here: `end_fault` restarts the member when the injected power
-            // cut ends.
+            // The member failed because of an injected power cut. Do not schedule a restart:
+            // `end_fault` restarts the member when the power returns.
             return Ok(());
         }
         self.kill_process(node);

@@ -36,12 +36,13 @@ impl BaseRtt {
         }
     }
 
-    /// Discards all RTT samples. The old minimum stays in use until it is next recomputed.
+    /// Discards all RTT samples. [`Self::value`] still returns the old minimum RTT until a later
+    /// sample causes it to be recomputed.
     pub(super) fn forget(&mut self) {
         self.buckets = [NEVER; BUCKETS];
     }
 
-    /// Records the current minimum RTT again at `now`, so that it does not expire.
+    /// Keeps the current minimum RTT from expiring, by adding it as a new RTT sample at time `now`.
     pub(super) fn refresh(&mut self, now: Duration) {
         if let Some(min) = self.min {
             self.handle_sample(now, min);

@@ -1,9 +1,11 @@
-//! Congestion control while cross traffic keeps the bottleneck queue full.
+//! Congestion control while other traffic, such as TCP, keeps the bottleneck queue full.
 //!
-//! The window follows CUBIC. After a window reduction, the controller tests whether the cross
-//! traffic is still present. It sends slowly for a few RTTs. If the queue remains, cross traffic
-//! must be filling it. All flows that use this controller run the test together, because each
-//! notices either the packet loss or the drop in delay that follows.
+//! In this mode, the congestion window follows CUBIC. After a window reduction, the controller
+//! tests whether the other traffic is still present. It sends slowly for a few RTTs. If the queue
+//! does not drain, the other traffic is still filling it.
+//!
+//! All NovaCron flows on the bottleneck run this test at about the same time. Each is triggered by
+//! the same packet loss, or by the drop in delay that follows the loss.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ pub(super) struct CompeteState {
     peak: RttPeak,
     probe: Option<CrossTrafficProbe>,
     epochs_since_probe: u32,
-    /// Minimum RTT measured during the previous probe for cross traffic.
+    /// Minimum RTT seen the last time that this flow slowed down to test for competing traffic.
     last_probe_rtt: Option<Duration>,
     /// Number of consecutive control intervals with little queueing delay.
     short_queue_epochs: u32,
@@ -127,14 +129,16 @@ impl CompeteState {
     }
 }
 
-/// Returns the largest queueing delay that ACP flows can cause without cross traffic.
+/// Returns the largest queueing delay that flows using this congestion controller cause by
+/// themselves. A longer delay suggests competing traffic, such as TCP.
 fn short_queue_max(base: Duration) -> Duration {
     base / 10 + Duration::from_millis(1)
 }
 
 enum CompeteOutcome {
     Continue,
-    /// The queue is empty or caused by ACP flows only. Resume the steady phase at `rate`.
+    /// No competing traffic is filling the bottleneck queue. Leave CUBIC and resume normal,
+    /// delay-based congestion control at `rate`.
     NoCrossTraffic {
         rate: f64,
     },

@@ -86,9 +86,9 @@ impl Epoch {
         let late =
             if self.samples[1] >= LATE_SAMPLES_MIN { self.rtt_min[1] } else { Duration::MAX };
         let rtt = if late == Duration::MAX { self.rtt_min[0].min(self.rtt_min[1]) } else { late };
-        // If the reverse-path delay changed, the ACKs arrived over a longer or shorter time than
-        // the data did. Subtract the change from the elapsed time, so that it does not distort the
-        // rates.
+        // The rates are computed from ACK arrival times. If the delay on the return path grows,
+        // ACKs arrive further apart and the rates look too low. If it shrinks, they look too high.
+        // Correct this by subtracting the change in delay from the elapsed time.
         let seconds = (elapsed + self.reverse_delay)
             .saturating_sub(reverse_delay)
             .max(elapsed / 2)
@@ -107,11 +107,13 @@ impl Epoch {
 
 /// Minimum length of a control interval. OS scheduling delays would dominate shorter measurements.
 pub(super) const EPOCH_MIN: Duration = Duration::from_millis(10);
-/// The RTT is measured over only the second half of a control interval if that half has at least
-/// this many samples. With fewer, delayed ACKs could have inflated every sample.
+/// The congestion controller prefers the RTT samples from the second half of a measurement
+/// interval, because they are more recent. That half must have at least this many samples;
+/// otherwise the whole interval is used. With fewer samples, all of them could be inflated by
+/// delayed ACKs.
 const LATE_SAMPLES_MIN: u32 = 6;
-/// Number of RTT samples that a control interval needs so that their minimum is unlikely to include
-/// OS scheduling delays on either host.
+/// Number of RTT samples that the congestion controller aims to collect before each rate decision.
+/// With this many, at least one sample is probably free of OS scheduling delay.
 const SAMPLES_ENOUGH: u32 = 16;
 /// Duration after which a control interval may end with fewer than [`SAMPLES_ENOUGH`] RTT samples.
 const EPOCH_ENOUGH: Duration = Duration::from_millis(40);

@@ -27,15 +27,17 @@ pub(super) enum LossLevel {
     /// Too few packets have been counted to judge the loss ratio.
     Undecided,
     Baseline,
-    /// Loss exceeded the baseline in one sample, possibly a burst.
+    /// Packet loss was well above the path's usual level in the latest measurement only. The cause
+    /// may be a short burst of loss rather than congestion.
     Suspect,
-    /// Loss exceeded the baseline in consecutive samples, which indicates congestion.
+    /// Packet loss was well above the path's usual level in two or more consecutive measurements,
+    /// which indicates congestion.
     Excess,
 }
 
 impl LossFloor {
-    /// Adds a control interval's delivered and lost bytes, and returns how the loss ratio compares
-    /// with the path's baseline.
+    /// Records the bytes delivered and lost since the congestion controller's last rate decision.
+    /// Returns whether packet loss is above the path's usual level.
     pub(super) fn handle_epoch(&mut self, delivered: u64, lost: u64, mtu: u64) -> LossLevel {
         self.delivered += delivered;
         self.lost += lost;
@@ -46,9 +48,9 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
-        // A baseline loss ratio estimated from few packets normally raises the congestion
-        // threshold. Very high loss is unlikely to be random, so in that case disable this
-        // allowance with an infinite packet count.
+        // The test below tolerates more loss if the path's usual loss ratio (`baseline`) was
+        // estimated from few packets. Very high loss is rarely random, so it must not get this
+        // extra tolerance. An infinite packet count makes the test treat `baseline` as exact.
         let baseline_packets =
             if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
         let weight = packets / (packets + baseline_packets);
@@ -69,15 +71,16 @@ impl LossFloor {
             return if self.excess_run >= 2 { LossLevel::Excess } else { LossLevel::Suspect };
         }
         self.excess_run = 0;
-        // The baseline loss ratio falls quickly but rises slowly, so that loss from probing for
-        // bandwidth is not mistaken for random loss.
+        // Lower the estimate of the path's random loss quickly, but raise it slowly. This flow
+        // causes some loss itself when it tries a higher rate, and that loss must not inflate the
+        // estimate.
         let gain = if share < *baseline { 1.0 / 4.0 } else { 1.0 / 16.0 };
         *baseline = (*baseline + weight.max(gain) * (share - *baseline)).min(SHARE_MAX);
         self.baseline_packets += packets;
         LossLevel::Baseline
     }
 
-    /// Returns the baseline fraction of bytes lost.
+    /// Returns the estimated fraction of bytes that the path loses when it is not congested.
     pub(super) fn baseline(&self) -> f64 {
         self.baseline.unwrap_or(0.0)
     }

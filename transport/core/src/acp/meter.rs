@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-/// Cumulative delivered bytes at up to [`CHECKPOINTS`] points in time.
+/// Measures a flow's delivery rate. Stores the running total of acknowledged bytes at up to
+/// [`CHECKPOINTS`] recent points in time.
 #[derive(Debug, Clone)]
 pub(super) struct DeliveryMeter {
     ring: [(Duration, u64); CHECKPOINTS],
@@ -17,8 +18,9 @@ impl DeliveryMeter {
         Self { ring: [(now, 0); CHECKPOINTS], newest: 0, delivered: 0 }
     }
 
-    /// Records `bytes` as acknowledged. The running total is saved at most once per `spacing`; a
-    /// spacing of RTT/16 keeps two RTTs of history.
+    /// Adds `bytes` to the total of acknowledged bytes. Also saves the total in the history, if the
+    /// last entry is at least `spacing` old. The history has 32 entries, so a `spacing` of RTT/16
+    /// covers two RTTs.
     pub(super) fn handle_delivered(&mut self, now: Duration, bytes: u64, spacing: Duration) {
         self.delivered += bytes;
         if now.saturating_sub(self.ring[self.newest].0) >= spacing {
@@ -60,7 +62,8 @@ fn rate_between(from: (Duration, u64), to: (Duration, u64)) -> f64 {
 }
 
 const CHECKPOINTS: usize = 32;
-/// Shortest interval that can be timed reliably.
+/// Lower bound on the elapsed time used to compute a delivery rate. Shorter times cannot be
+/// measured reliably.
 const ELAPSED_MIN: Duration = Duration::from_micros(50);
 
 #[cfg(test)]
@@ -72,7 +75,7 @@ mod tests {
         let ms = Duration::from_millis;
         let mut meter = DeliveryMeter::new(ms(0));
         for at in 1..=200 {
-            // 1 kB/ms, then 3 kB/ms for the last 40 ms.
+            // Deliver 1 kB per millisecond for 160 ms, then 3 kB per millisecond for 40 ms.
             let bytes = if at > 160 { 3_000 } else { 1_000 };
             meter.handle_delivered(ms(at), bytes, ms(5));
         }

@@ -18,11 +18,11 @@ pub(super) struct Pacer {
     /// Bytes that may be sent now. Negative after a probe packet bypassed the pacer.
     tokens: f64,
     filled_at: Duration,
-    /// After a late timer, the pacer catches up with a burst. The burst limit is always at least
-    /// this much sending time.
+    /// If the pacing timer fires late, the pacer sends a burst to make up for the lost time. The
+    /// pacer can always make up for a delay of this length.
     catch_up_min: Duration,
-    /// Longest time by which the pacing timer fired late in this control interval. `late_average`
-    /// is the moving average of this value over earlier intervals.
+    /// Longest delay of the pacing timer since the congestion controller's last rate decision.
+    /// `late_average` is a moving average of the earlier values of this field.
     late: Duration,
     late_average: Duration,
     waits_for: WaitReason,
@@ -57,8 +57,8 @@ impl Pacer {
         self.tokens = self.tokens.min(self.burst());
     }
 
-    /// Sets the minimum allowance for catching up after a late timer. The allowance is an eighth of
-    /// the base RTT, clamped to between 3 and 10 ms.
+    /// Sets how much timer delay the pacer can always make up for by sending a burst. The value is
+    /// an eighth of the path's minimum RTT (`base`), clamped to between 3 and 10 ms.
     pub(super) fn set_round_trip(&mut self, base: Duration) {
         self.catch_up_min = (base / 8).clamp(CATCH_UP, CATCH_UP_FAR);
     }
@@ -73,7 +73,8 @@ impl Pacer {
         self.late_average = Duration::ZERO;
     }
 
-    /// Records that the sender has no data, so that idle time does not count as timer delay.
+    /// Records that the sender has run out of data. Otherwise the pacer would mistake the following
+    /// pause for a timer that fired late.
     pub(super) fn handle_idle(&mut self) {
         self.waits_for = WaitReason::Data;
     }
@@ -158,11 +159,12 @@ const QUANTUM: Duration = Duration::from_millis(1);
 const SPAN_MIN: Duration = Duration::from_micros(1);
 /// Size of one GSO batch.
 const QUANTUM_BYTES_MAX: f64 = 65_536.0;
-/// On low-RTT paths, the pacer can always catch up after a timer that is this late. Timers on busy
-/// hosts fire about 2 ms late. A higher value would allow bursts that build a queue.
+/// Timer delay that the pacer can always make up for by sending a burst, on low-RTT paths. Timers
+/// on busy hosts fire about 2 ms late. A higher value would allow bursts large enough to build a
+/// queue at the bottleneck.
 const CATCH_UP: Duration = Duration::from_millis(3);
-/// Like [`CATCH_UP`], for high-RTT paths. The value is higher because their buffers can absorb
-/// larger bursts.
+/// Timer delay that the pacer can always make up for by sending a burst, on high-RTT paths. It
+/// exceeds [`CATCH_UP`], because the buffers on such paths can absorb larger bursts.
 const CATCH_UP_FAR: Duration = Duration::from_millis(10);
 /// Longest timer delay that the pacer compensates for with a burst. Larger bursts of bulk data
 /// would delay urgent messages too much.

@@ -13,7 +13,7 @@ use super::{Acp, AcpPhase, steady};
 #[derive(Debug, Clone)]
 pub(super) struct StartupState {
     window: f64,
-    /// Consecutive ACKs with significant queueing delay.
+    /// Number of consecutive ACKs whose RTT was significantly above the path's minimum RTT.
     late_run: u32,
     /// Time at which sustained queueing delay was first detected.
     late_since: Option<Duration>,
@@ -73,8 +73,9 @@ impl Acp {
         self.meter.rate(now, span) > gain * self.meter.rate_ago(now, span, span)
     }
 
-    /// Returns whether other flows appear to share the bottleneck, because queueing delay has
-    /// lasted a full RTT. A flow alone on the path would have left startup sooner.
+    /// Returns whether other flows appear to share the bottleneck during slow start. The evidence
+    /// is queueing delay that has lasted a full RTT. If this flow were alone, its delivery rate
+    /// would have stopped growing and slow start would already have ended.
     fn is_shared(&self, now: Duration) -> bool {
         let lasted = self.start.queued_since.map(|since| now.saturating_sub(since));
         self.base() >= steady::SHORT_RTT && lasted > Some(self.base())
@@ -116,11 +117,12 @@ impl Acp {
         self.phase = AcpPhase::Draining { until: now + base * 4 };
     }
 
-    /// Ends startup on a bottleneck shared with other flows. The queue is left in place, because
-    /// its delay makes the other flows slow down.
+    /// Ends slow start on a bottleneck that other flows also use. This flow does not drain the
+    /// bottleneck queue, because the queueing delay makes the other flows give up bandwidth.
     ///
-    /// The new rate is the bytes in flight divided by the RTT. Many of those bytes may already be
-    /// lost, so [`JOINING_MAX`] limits the rate.
+    /// The new send rate is the bytes in flight divided by the RTT. That is an overestimate if many
+    /// of those bytes were lost, so the rate is limited to [`JOINING_MAX`] times the measured
+    /// delivery rate.
     fn join_shared_path(&mut self, now: Duration, rtt: Duration) {
         let most = JOINING_MAX * self.meter.rate(now, self.base() / 2);
         self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
@@ -141,25 +143,29 @@ const LATE_ACKS: u32 = 6;
 /// Minimum RTT increase that counts as a lasting queue during startup. OS scheduling on busy hosts
 /// can add nearly this much delay for a whole RTT.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
-/// Bytes added to the window per acknowledged byte during startup, while there is no queueing
-/// delay. The window thus triples each RTT. If startup ends one RTT late, it leaves a queue of 0.8
-/// times the bandwidth-delay product. Doubling would leave 0.4 times.
-const GROWTH_FREE: f64 = 2.0;
-/// Startup continues despite queueing delay while the delivery rate grows by more than this factor
-/// per half RTT.
+/// Bytes added to the congestion window per acknowledged byte during slow start, while there is no
+/// queueing delay. The window thus triples each RTT.
 ///
-/// When the window doubles each RTT, the expected growth is:
+/// The cost is a longer bottleneck queue if slow start ends one RTT too late: 0.8 times the
+/// bandwidth-delay product, compared with 0.4 times for a window that doubles.
+const GROWTH_FREE: f64 = 2.0;
+/// Growth factor that decides whether slow start continues after queueing delay appears. Slow start
+/// continues while the delivery rate grows by more than this factor per half RTT.
+///
+/// The value separates the last of these cases from the other two. With a window that doubles each
+/// RTT, the expected factor is:
 /// - 1.4 if the path has spare capacity
 /// - 1.2 if this flow is taking bandwidth from other flows
 /// - 1.0 if this flow alone saturates the path
 const GAINING: f64 = 1.08;
-/// On a path shared with other flows, startup continues while the delivery rate grows by more than
-/// this factor per RTT. Startup thus ends at about half the path's capacity. Delivery on shared
-/// paths is bursty, so measuring less than a full RTT would end startup too early.
+/// On a path shared with other flows, slow start continues while the delivery rate grows by more
+/// than this factor per RTT. Growth slows as this flow's share rises, and drops to this value at
+/// about half the path's capacity. Growth is measured over a full RTT, because delivery on a shared
+/// path is bursty.
 const GAINING_SHARED: f64 = 1.25;
-/// Limits the send rate at the end of startup on a shared path, as a multiple of the delivery rate
-/// over the last half RTT. The window grows 1.4-fold in half an RTT, and this limit is slightly
-/// higher.
+/// Maximum send rate when slow start ends on a path shared with other flows, as a multiple of the
+/// measured delivery rate. The measurement covers the last half RTT. The congestion window grows by
+/// a factor of 1.4 in that time, so the limit is set just above 1.4.
 const JOINING_MAX: f64 = 1.5;
 /// Minimum interval for measuring the delivery rate. ACK aggregation dominates shorter ones.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

@@ -15,7 +15,8 @@ pub enum AcpState {
     Draining { rate: Bitrate, queue: Duration },
     /// The path is saturated and queueing delay is near its target.
     Steady { rate: Bitrate, queue: Duration },
-    /// Increasing the rate until queueing delay appears.
+    /// The path has spare capacity, so the controller raises the send rate until queueing delay
+    /// appears.
     Rising { rate: Bitrate },
     /// Reducing the rate for about one RTT to measure the base RTT.
     ProbingRtt { rate: Bitrate, queue: Duration },

@@ -32,15 +32,15 @@ pub(super) struct SteadyState {
     /// `deviation` is updated.
     last_queues: [Option<Duration>; 2],
     deviation: Duration,
-    /// Decaying maximum of the rate, in bytes per second.
+    /// Highest recent send rate, in bytes per second. The value decays over time.
     peak: f64,
-    /// Remaining control intervals with a raised target queueing delay. The raised target helps
-    /// flows on the same bottleneck reach equal rates faster.
+    /// Number of control intervals (about one RTT each) for which this flow still aims for a longer
+    /// bottleneck queue than usual. A longer queue makes competing flows reach equal rates sooner.
     rebalance_epochs: u32,
     was_rebalancing: bool,
-    /// Control intervals to wait before high queueing delay may trigger [`Self::start_rebalance`]
-    /// again. A large drop in the send rate is also a trigger, with its own wait in
-    /// `cooldown_low_share`.
+    /// Keeps [`Self::start_rebalance`] from running too often. High queueing delay cannot trigger
+    /// that method for this many more control intervals (about one RTT each). `cooldown_low_share`
+    /// is the same countdown for the other trigger, a large drop in the send rate.
     cooldown: u32,
     cooldown_low_share: u32,
     /// Time at which the flow last stopped competing with cross traffic, and its CUBIC window in
@@ -70,8 +70,9 @@ impl SteadyState {
 
     pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
         let Self { competed, peak, .. } = *self;
-        // For a few RTTs, reported losses may still stem from the previous phase, such as startup.
-        // These losses must not trigger a new base RTT measurement.
+        // Packet loss can trigger a new measurement of the path's minimum RTT. Disable that trigger
+        // for a few RTTs. Loss is detected late, so those losses may have been caused by the
+        // previous phase, such as slow start.
         let trusted_until = now + base * LOSS_DETECTION_ROUNDS;
         *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
     }
@@ -93,7 +94,8 @@ impl SteadyState {
         (queue.saturating_sub(jitter), jitter)
     }
 
-    /// Raises the queue target temporarily so that competing flows converge to fair shares.
+    /// Temporarily raises the queueing delay that the congestion controller aims for. A longer
+    /// bottleneck queue makes competing flows reach equal rates sooner.
     pub(super) fn start_rebalance(&mut self) {
         self.rebalance_epochs = REBALANCE_EPOCHS;
         self.cooldown = REBALANCE_EPOCHS + COOLDOWN_EPOCHS;
@@ -107,14 +109,15 @@ impl SteadyState {
 
     pub(super) fn handle_competed(&mut self, now: Duration, window: f64) {
         self.competed = Some((now, window));
-        // Forget the peak rate. A rate far below the peak normally signals an unfair share. Here
-        // the rate is low only because of cross traffic that has now ended.
+        // Reset the recorded peak send rate. The controller treats a rate far below the peak as a
+        // sign that other flows are taking too much bandwidth. That would be wrong here, because
+        // the competing traffic has just ended.
         self.peak = 0.0;
         (self.cooldown, self.cooldown_low_share) = (COOLDOWN_EPOCHS, COOLDOWN_EPOCHS_LOW_SHARE);
     }
 
-    /// Returns the target queueing delay: [`queue_target`], temporarily raised after
-    /// [`Self::start_rebalance`] so that flows reach fair shares faster.
+    /// Returns the queueing delay that the congestion controller aims for. This is normally
+    /// [`queue_target`]. It is higher for a short time after [`Self::start_rebalance`].
     pub(super) fn target(&self, rate: f64, base: Duration) -> Duration {
         let factor = match self.rebalance_epochs {
             0 => 1.0,
@@ -143,14 +146,15 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
     }
 }
 
-/// Returns the queueing delay below which the path is considered to have spare capacity.
+/// Returns the queueing delay below which the congestion controller assumes that the path has spare
+/// capacity.
 ///
-/// The threshold allows for two other sources of delay:
-/// - At high rates, host processing adds up to 0.7 ms. To cover this on high-RTT paths, the
-///   threshold grows with the RTT: it is half the delay that the smallest rate increase would add.
-/// - At low rates, the peer delays every ACK. The threshold therefore covers two packet intervals.
+/// Some delay is measured even without a queue, so the threshold is the larger of two margins:
+/// - A small fraction of the RTT (half of [`RISE_MIN`]). On high-RTT paths, this covers packet
+///   processing in the hosts, which takes up to 0.7 ms at high rates.
+/// - The time to send two packets. This covers the peer's delayed ACKs at low rates.
 ///
-/// The result is clamped to between 25 % and 75 % of `target`.
+/// The result is clamped to between 25 % and 75 % of the `target` queueing delay.
 fn queue_threshold(target: Duration, round: Duration, packet: Duration) -> Duration {
     round.mul_f64(RISE_MIN / 2.0).max(packet * 2).clamp(target / 4, target * 3 / 4)
 }
@@ -189,8 +193,10 @@ impl Acp {
         }
         let (queue, jitter) = self.steady.filter(self.queue);
         let target = self.steady.target(self.rate, self.base());
-        // Spread the rate correction over one RTT or one control interval, whichever is longer. On
-        // a low-RTT path, a correction stays in effect for many RTTs and would otherwise overshoot.
+        // The send rate is adjusted to move the queueing delay towards its target over the time
+        // `round`. Use the RTT or the time between rate decisions, whichever is longer. An
+        // adjustment lasts until the next decision, so one sized for a shorter time would
+        // overshoot.
         let round = (self.base() + target).max(sample.elapsed);
         // Treat the flow as application-limited only if it sent well below its allowed rate, not
         // after a brief pause between writes. Even an application-limited flow must react to high
@@ -217,9 +223,9 @@ impl Acp {
             self.steady.start_rebalance();
         }
         if queue >= target {
-            // Resume any rate increases that packet loss suspended. The queue has reached its
-            // target, so the buffer is deep enough for delay to reveal congestion before packets
-            // are dropped.
+            // After packet loss, the controller stops raising its rate for a while. End that pause
+            // now. The queueing delay has reached its target, which proves that the bottleneck
+            // buffer is deep enough to show congestion as delay before it drops packets.
             (self.steady.hold, self.steady.hold_next) = (0, 0);
         }
         if loss == LossLevel::Excess {
@@ -239,9 +245,9 @@ impl Acp {
             if queue >= queue_threshold(target, round, self.packet_time()) {
                 self.steady.idle_run = 0;
                 let gain = if self.steady.rebalance_epochs > 0 { 1.0 } else { FOLLOW_GAIN };
-                // Limit the effect of outliers on the rate estimate. A very high sample means that
-                // another flow paused briefly. A very low sample is caused by jitter, since the
-                // queueing delay is not high.
+                // Clamp the measured rate, so that outliers barely move the bandwidth estimate. A
+                // very high measurement only means that another flow paused briefly. A very low one
+                // is jitter, because real congestion would have raised the queueing delay.
                 let send_rate =
                     sample.send_rate.clamp(self.rate / FOLLOW_MAX, self.rate * FOLLOW_MAX);
                 self.rate += gain * (send_rate - self.rate);
@@ -251,8 +257,9 @@ impl Acp {
         }
         self.rate = self.rate.max(self.mtu as f64);
         self.steady.handle_rate(self.rate, sample.elapsed);
-        // Measure the base RTT when a period of raised target queueing delay ends. Other flows that
-        // use this controller slow down at the same time, so the bottleneck queue empties.
+        // After `start_rebalance`, the flow keeps a longer bottleneck queue for a while. The end of
+        // that period is a good time to measure the path's minimum RTT. Other NovaCron flows slow
+        // down at the same moment, so the queue empties.
         let is_over =
             std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
                 && self.steady.rebalance_epochs == 0;
@@ -283,8 +290,9 @@ impl Acp {
             // again.
             let is_recovering = self.rate < RECOVERY_SHARE * self.steady.peak;
             self.rate *= if is_recovering { 2.0 } else { 1.0 + step };
-            // A long queue normally signals unfair sharing and triggers `start_rebalance`. Suppress
-            // that trigger for a while, because this rate increase may itself build a queue.
+            // This rate increase may build a long bottleneck queue. The controller would take that
+            // as a sign of unequal sharing between flows and call `start_rebalance`. Suppress that
+            // reaction for a while.
             self.steady.cooldown = self.steady.cooldown.max(COOLDOWN_EPOCHS_AFTER_RISE);
         }
     }
@@ -310,7 +318,8 @@ impl Acp {
         }
     }
 
-    /// Lowers the rate towards the delivery rate after excess loss.
+    /// Responds to packet loss caused by congestion. Lowers the send rate towards the measured
+    /// delivery rate, by at most 15 %, and pauses rate increases.
     fn handle_excess(&mut self, sample: &EpochSample) {
         let delivered = sample.delivery_rate / (1.0 - self.loss.baseline());
         self.rate = delivered.clamp(self.rate * 0.85, self.rate);
@@ -350,16 +359,18 @@ const FOLLOW_MAX: f64 = 1.05;
 const RISE_AFTER: u32 = 2;
 const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
-/// If the send rate is below this fraction of its recent peak, the flow assumes that an outage
-/// occurred. It then recovers by doubling its rate. The value must be low, because competition also
-/// lowers the rate: at 0.4, the arrival of seven other flows looked like an outage.
+/// If the send rate is below this fraction of its recent peak, the congestion controller assumes
+/// that the path had an outage. It then recovers by doubling the rate.
+///
+/// The fraction must be small, because competing flows also lower the rate. With a fraction of 0.4,
+/// the controller mistakes seven new flows for an outage.
 const RECOVERY_SHARE: f64 = 0.08;
 /// A flow that sends less than this fraction of its allowed rate is application-limited.
 const APP_LIMITED_SHARE: f64 = 0.9;
 /// Typical delay variation caused by OS scheduling.
 const JITTER_USUAL: Duration = Duration::from_millis(1);
-/// Queueing delay may exceed its target by this much without counting as high. OS scheduling alone
-/// can delay every packet by this much for half a control interval.
+/// Queueing delay may always exceed its target by this much before the controller treats it as
+/// congestion. OS scheduling alone can add this much delay to every packet of an RTT measurement.
 const QUEUE_NOISE: Duration = Duration::from_millis(2);
 /// Initial send rate after switching to CUBIC, as a fraction of the recent peak rate. The fair
 /// share against one competing flow is half. The value is slightly higher, because CUBIC slows down
@@ -370,38 +381,41 @@ const PEAK_DECAY_S: f64 = 30.0;
 /// Paths with a base RTT below this value use a lower target queueing delay.
 pub(super) const SHORT_RTT: Duration = Duration::from_millis(20);
 const TARGET_LAN: Duration = Duration::from_micros(2_500);
-/// Number of control intervals with high queueing delay before the flow assumes cross traffic and
-/// switches to CUBIC. Long enough for ACP flows that started together to drain the queue that they
-/// built.
+/// After this many control intervals (about one RTT each) with high queueing delay, the controller
+/// assumes competing traffic and switches to CUBIC. NovaCron flows that start together also build a
+/// queue, and this wait gives them time to drain it.
 const COMPETE_AFTER_EPOCHS: u32 = 10;
-/// Number of control intervals with high queueing delay before a flow that recently left CUBIC mode
-/// returns to it.
+/// The congestion controller switches to CUBIC when queueing delay stays high. If it used CUBIC
+/// recently, it switches sooner: after this many control intervals (about one RTT each).
 const COMPETE_AGAIN_AFTER_EPOCHS: u32 = 6;
-/// For this long after leaving CUBIC mode, a flow uses the lower threshold
-/// [`COMPETE_AGAIN_AFTER_EPOCHS`] for switching back to CUBIC.
+/// For this long after it stops using CUBIC, the congestion controller is quicker to switch back to
+/// CUBIC. See [`COMPETE_AGAIN_AFTER_EPOCHS`].
 const COMPETE_AGAIN_WINDOW: Duration = Duration::from_secs(10);
 const REBALANCE_EPOCHS: u32 = 12;
 const COOLDOWN_EPOCHS: u32 = 24;
 const COOLDOWN_EPOCHS_AFTER_RISE: u32 = 8;
 const COOLDOWN_EPOCHS_LOW_SHARE: u32 = 100;
-/// A flow temporarily raises its target queueing delay to reach a fair share faster. The target is
-/// then multiplied by the base RTT in seconds divided by this value.
+/// Determines how much a flow raises its target queueing delay while it equalizes its rate with
+/// other flows. The target is multiplied by `minimum RTT / this value`, both in seconds. For
+/// example, the factor is 8 on a 100 ms path.
 const REBALANCE_RTT_UNIT_S: f64 = 12.5e-3;
 const REBALANCE_FACTOR_MIN: f64 = 3.0;
-/// Minimum base RTT at which flows temporarily raise their target queueing delay to equalize their
-/// rates. At lower RTTs, the rates equalize quickly anyway.
+/// To reach equal rates sooner, competing flows temporarily aim for a longer bottleneck queue. They
+/// skip this if the path's minimum RTT is below this value, because their rates then equalize
+/// quickly anyway.
 const REBALANCE_RTT_MIN: Duration = Duration::from_millis(10);
-/// If the send rate falls below this fraction of its peak, the flow temporarily raises its target
-/// queueing delay. The longer queue makes other delay-based flows give up bandwidth. If the
-/// competing flows do not slow down, they must be loss-based.
+/// A flow whose send rate falls below this fraction of its recent peak tries to regain bandwidth.
+/// It temporarily aims for a longer bottleneck queue, which makes other delay-based flows slow
+/// down.
 const LOW_SHARE: f64 = 0.6;
 /// Interval between probes of the base RTT, chosen so that two probes fall within the 10 s window
 /// of the minimum-RTT filter.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const PROBE_ROUNDS_AFTER_REBALANCE: u32 = 2;
 const PROBE_MARGIN: Duration = Duration::from_millis(1);
-/// Fraction of the normal send rate used while re-measuring the base RTT after packet loss. Even
-/// with frequent loss, these measurements take at most two of every fifty RTTs.
+/// After packet loss, a flow may slow down to empty the bottleneck queue and measure the minimum
+/// RTT again. It then sends at this fraction of its normal rate. The cost is small, because such
+/// slowdowns take at most two of every fifty RTTs.
 const VERIFY_GAIN: f64 = 0.2;
 const VERIFY_INTERVAL_ROUNDS: u32 = 50;
 const LOSS_DETECTION_ROUNDS: u32 = 5;

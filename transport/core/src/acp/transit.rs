@@ -20,18 +20,22 @@ pub(super) struct OneWayDelay {
     /// measured relative to this pair.
     first: Option<(Duration, Duration)>,
     forward_min: BaseRtt,
-    /// Reverse-path queueing delay of the latest timestamped ACK.
+    /// Estimated time that an ACK spends in queues on its way back from the peer. Updated by each
+    /// ACK that carries the peer's timestamp.
     reverse_delay: Duration,
-    /// Decaying maximum of the reverse-path delay.
+    /// Highest recent queueing delay of ACKs on their way back from the peer. The value decays over
+    /// time.
     reverse_delay_max: Duration,
     /// Minimum reverse-path queueing delay in the current control interval.
     reverse_delay_min: Duration,
-    /// Persistent queueing delay on the reverse path: the decaying maximum of `reverse_delay_min`.
-    /// Using each control interval's minimum filters out brief OS scheduling delays.
+    /// Lasting queueing delay of ACKs on their way back from the peer. This is the highest recent
+    /// value of `reverse_delay_min`, and it decays over time. Brief OS scheduling delays do not
+    /// affect it.
     queue: Duration,
 }
 
-/// Timing of the newest packet covered by a timestamped ACK.
+/// Timing data from an ACK that carries the peer's timestamp. `sent` and `rtt` refer to the newest
+/// packet that the ACK acknowledges.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TimestampedAck {
     pub(super) sent: Duration,
@@ -113,15 +117,16 @@ impl OneWayDelay {
     }
 }
 
-/// Offset added to one-way delays so that they stay positive despite decades of clock drift.
+/// Offset added to each measured one-way delay. Drift between the two hosts' clocks can make a
+/// measurement negative, which a `Duration` cannot hold. One day is enough for decades of drift.
 const DELAY_OFFSET: Duration = Duration::from_secs(24 * 3_600);
 /// Assumed clock drift between two hosts: one part in 20,000, or 50 us/s.
 const DRIFT: u32 = 20_000;
 /// Factor by which the recorded peaks of reverse-path delay decay in each control interval, so that
 /// a peak fades after about ten intervals.
 const DECAY: f64 = 0.9;
-/// Smallest delay that counts as a reverse-path queue: about the time to transmit one packet burst
-/// at 1 Gbit/s.
+/// ACKs must be delayed by about this much before the return path is considered to have a queue. A
+/// single burst of packets takes about this long to transmit at 1 Gbit/s.
 const QUEUE_MIN: Duration = Duration::from_micros(300);
 
 #[cfg(test)]
@@ -130,8 +135,9 @@ mod tests {
 
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
-    /// Returns the corrected RTTs in ms for (forward, reverse) queueing delays on a 20 ms path. The
-    /// peer's clock is an hour ahead.
+    /// Simulates one ACK for each (forward, reverse) pair of queueing delays. Returns each RTT in
+    /// ms after the estimator has subtracted the reverse queueing delay. The path's minimum RTT is
+    /// 20 ms, and the peer's clock is an hour ahead.
     fn corrected_rtts(queues_ms: &[(u64, u64)]) -> Vec<u128> {
         let mut transit = OneWayDelay::new(MS(0));
         let rtts = queues_ms.iter().zip(1..).map(|((forward, reverse), at)| {

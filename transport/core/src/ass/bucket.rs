@@ -18,7 +18,8 @@ use novacron_protocol::Bitrate;
 
 use super::nanos;
 
-/// Preferred minimum burst: one full packet, to avoid fragmenting messages.
+/// Preferred minimum capacity of the token bucket: one full packet. A smaller bucket would split
+/// messages into many small packets.
 const PACKET_BYTES: u64 = 1_500;
 /// Smallest usable rate cap, in bytes per second. Lower caps block all traffic, because the token
 /// bucket would hold less than two bytes.
@@ -76,8 +77,8 @@ impl TokenBucket {
         self.fill_time = self.byte_time.unwrap_or(0).saturating_mul(self.burst_bytes);
     }
 
-    /// Returns the tokens, in bytes, to accumulate before sending part of a backlog: half the burst
-    /// size, which avoids many tiny writes.
+    /// Returns the number of tokens (bytes) that a rate-limited sender waits for when it cannot
+    /// send all its data at once. Waiting until the bucket is half full avoids many tiny writes.
     pub(super) const fn min_grant_bytes(&self) -> u64 {
         let half = self.burst_bytes.div_ceil(2);
         if half == 0 { 1 } else { half }

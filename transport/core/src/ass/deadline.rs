@@ -14,8 +14,8 @@
 /// Maximum number of deadlines tracked per traffic class. When the list is full, a new message
 /// takes the deadline of the last entry. The message may then be sent earlier than necessary.
 const ENTRIES_MAX: usize = 32;
-/// Factor applied to a message's estimated transmission time when planning for its deadline,
-/// because other traffic classes may take half of the link.
+/// To meet a deadline, the scheduler multiplies the message's estimated transmission time by this
+/// factor. The message is then on time even if other traffic classes take half of the bandwidth.
 const SAFETY_FACTOR: u64 = 2;
 /// Safety margin for meeting a message's deadline, in nanoseconds. It covers late timers and the
 /// wait for another traffic class to finish its turn.
@@ -28,8 +28,8 @@ pub(super) struct DeadlineQueue {
     entries: [DeadlineEntry; ENTRIES_MAX],
     head: usize,
     len: usize,
-    /// Queued bytes below this offset are near a deadline and are sent ahead of the fair queueing
-    /// order.
+    /// End offset of the queued data that is close to its deadline. The scheduler gives this
+    /// traffic class priority until it has sent all bytes before this offset.
     ahead_to: u64,
     /// Time at which [`Self::check`] must next look for messages near their deadline, in
     /// nanoseconds.
@@ -112,11 +112,12 @@ impl DeadlineQueue {
         }
     }
 
-    /// Updates the deadlines after queued data was discarded. The remaining data ends at offset
-    /// `end`.
+    /// Updates the message deadlines after queued data was discarded. The remaining data ends at
+    /// offset `end`.
     ///
-    /// The scheduler does not know which bytes were discarded, so it assumes that they were the
-    /// newest. A wrong guess can only make deadlines earlier, which is safe.
+    /// The scheduler knows only how many bytes were discarded, and assumes that they were at the
+    /// end of the queue. If they were not, the remaining messages take over the earlier deadlines
+    /// of the discarded ones. That is safe, because those messages are only sent sooner.
     pub(super) fn handle_dropped(&mut self, sent: u64, end: u64) {
         while self.len > 0 {
             let before = match self.len {
@@ -236,7 +237,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the queue with a model that tracks every message's deadline separately.
+        /// [`DeadlineQueue`] merges the deadlines of several messages. This test compares it with a
+        /// simple model that keeps one deadline per message.
         #[test]
         fn no_byte_starts_later_than_its_own_deadline_allows(
             messages in proptest::collection::vec((1_u64..5_000, 1_u64..2_000), 1..60),

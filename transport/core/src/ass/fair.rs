@@ -90,8 +90,9 @@ impl FairQueue {
         self.tags[class as usize] = start + self.cost(class, bytes);
     }
 
-    /// Records that `class` sent `bytes` out of turn to meet a deadline. The bytes are deducted
-    /// from its later turns, up to [`DEBT_MAX_BYTES`].
+    /// Records that the traffic class `class` bypassed fair queueing and sent `bytes` to meet a
+    /// deadline. To compensate, the class may send that many fewer bytes later. This debt is
+    /// limited to [`DEBT_MAX_BYTES`].
     pub(super) fn charge_ahead(&mut self, class: TrafficClass, bytes: u64) {
         let most = self.virtual_time + self.cost(class, DEBT_MAX_BYTES);
         let start = self.start(class);

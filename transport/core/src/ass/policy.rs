@@ -51,15 +51,15 @@ impl SchedulerPolicy {
 }
 
 impl Default for SchedulerPolicy {
-    /// Returns a policy without caps. The weights are percentages when all five shared classes are
-    /// busy:
+    /// Returns a scheduling policy without rate caps. The weights add up to 100, so each is a
+    /// percentage of the bandwidth when these five traffic classes all have data to send:
     ///
     /// | class | weight | reason |
     /// |---|---|---|
     /// | `event` | 20 | small, and watched by operators |
     /// | `console` | 20 | interactive |
-    /// | `telemetry` | 15 | also protected by deadlines |
-    /// | `migration` | 30 | must exceed the guest's dirty rate |
+    /// | `telemetry` | 15 | also gets priority when a deadline is near |
+    /// | `migration` | 30 | must send faster than the guest dirties memory |
     /// | `bulk` | 15 | background work that must not starve |
     fn default() -> Self {
         let classes = TrafficClass::ALL.map(|class| {

@@ -11,7 +11,7 @@
 //! Other traffic thus waits behind at most `bytes_max` bytes, and gets at least `1 /
 //! (earned_per_byte + 1)` of the link.
 
-/// Bytes that priority traffic may send before it must yield.
+/// Tracks how many bytes high-priority traffic may send before lower-priority traffic gets a turn.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PriorityBudget {
     remaining_bytes: u64,
@@ -24,7 +24,8 @@ impl PriorityBudget {
         Self { remaining_bytes: bytes_max, bytes_max, earned_per_byte }
     }
 
-    /// Returns the remaining budget in bytes. At zero, priority traffic must yield.
+    /// Returns how many more bytes high-priority traffic may send before lower-priority traffic
+    /// gets a turn.
     pub(super) const fn remaining(&self) -> u64 {
         self.remaining_bytes
     }
@@ -33,8 +34,8 @@ impl PriorityBudget {
         self.bytes_max
     }
 
-    /// Deducts from the budget the `bytes` that high-priority traffic sent while other traffic
-    /// waited.
+    /// Records that high-priority traffic sent `bytes` while other traffic was waiting. The
+    /// remaining budget shrinks by that amount.
     pub(super) fn spend(&mut self, bytes: u64) {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
     }

@@ -19,14 +19,14 @@ pub struct Grant {
 pub enum GrantReason {
     /// The `lease` and `command` traffic classes have priority over all others.
     Urgent,
-    /// The higher-priority `lease` traffic class has used up its byte budget, so the `command`
-    /// class gets a turn.
+    /// The `command` traffic class gets a turn so that it does not starve. The higher-priority
+    /// `lease` class has reached its limit of bytes sent in a row.
     AfterLeases { run: ByteCount },
     /// The high-priority traffic classes have used up their byte budget, so a lower-priority class
     /// gets a turn.
     AfterUrgent { run: ByteCount },
-    /// Messages near their deadline have used up their budget for sending out of turn, so another
-    /// traffic class gets a turn.
+    /// The traffic class gets a turn so that it does not starve. Other classes had priority to meet
+    /// their deadlines, but have reached their limit of bytes sent in a row.
     AfterDue { run: ByteCount },
     /// A message would miss its deadline under fair queueing.
     Deadline { slack: Duration },

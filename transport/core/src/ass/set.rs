@@ -8,11 +8,10 @@ pub(super) struct ClassSet(u8);
 
 impl ClassSet {
     pub(super) const EMPTY: Self = Self(0);
-    /// The priority classes, `lease` and `command`.
+    /// The traffic classes that are sent before all others: `lease` and `command`.
     pub(super) const URGENT: Self =
         Self::EMPTY.with(TrafficClass::Lease).with(TrafficClass::Command);
-    /// The traffic classes other than `lease` and `command`, which share the remaining bandwidth by
-    /// weight.
+    /// The traffic classes that share bandwidth by weight: all except `lease` and `command`.
     pub(super) const SHARED: Self = Self(0b111_1111).without(Self::URGENT);
 
     #[must_use]

@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 
 use super::COPY_BYTES_MAX;
 
-/// Capacity of the reorder buffer in messages, four times the 64 duplicates that a sender can
-/// queue. At 1 KiB per message, the buffer holds at most 256 KiB.
+/// Capacity of the buffer for messages that arrive out of order as datagrams. A sender queues at
+/// most 64 such datagrams, and the buffer holds four times as many. Each is at most 1 KiB, so the
+/// buffer needs at most 256 KiB.
 pub(super) const WINDOW: usize = 256;
 /// Sequence numbers this far ahead are invalid: flow control does not allow that many messages in
 /// flight.
@@ -21,13 +22,16 @@ const SEQ_AHEAD_MAX: u64 = 1 << 22;
 pub struct Sequencer<M> {
     /// Sequence number of the next message to deliver.
     next: u64,
-    /// Sequence number of the next message on the stream.
+    /// Sequence number of the next message that will arrive on the QUIC stream. It is behind `next`
+    /// if copies of the messages arrived earlier as datagrams.
     stream_next: u64,
-    /// Reorder buffer starting at `next`. It grows on demand up to [`WINDOW`].
+    /// Received messages that are not delivered yet. Index `i` holds the message with sequence
+    /// number `next + i`. The buffer grows on demand, up to [`WINDOW`] entries.
     early: VecDeque<Option<M>>,
 }
 
-/// Error for an invalid message duplicate received in a datagram. The session must be closed.
+/// The peer sent a copy of an urgent message as a datagram, but its size or sequence number is
+/// invalid. The caller must close the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
     #[error("hedged message has sequence number {seq}, too far ahead of the expected {next}")]
@@ -48,7 +52,8 @@ impl<M> Sequencer<M> {
         Self { next: 0, stream_next: 0, early: VecDeque::new() }
     }
 
-    /// Adds the next message from the stream. Drain the returned iterator before the next push.
+    /// Adds a message that arrived on the QUIC stream, and returns the messages that can now be
+    /// delivered in order. The caller must consume all of them before it adds another message.
     pub fn push_stream(&mut self, message: M) -> ReadyMessages<'_, M> {
         let seq = self.stream_next;
         self.stream_next += 1;

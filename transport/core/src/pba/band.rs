@@ -1,28 +1,36 @@
-//! Adaptive 80 % prediction interval.
+//! Computes a range around a bandwidth forecast that contains the actual bandwidth 80 % of the
+//! time.
 //!
-//! The bounds use distribution-free quantile tracking: the proportional part of Angelopoulos,
-//! Candès and Tibshirani, "Conformal PID Control for Time Series Prediction" (2023), after Gibbs
-//! and Candès, "Adaptive Conformal Inference" (2021). They adapt independently, because bandwidth
-//! falls faster than it rises:
+//! A bound moves outwards when a measurement falls beyond it (`missed` = 1). Otherwise it moves
+//! slightly inwards (`missed` = 0). The two bounds adapt independently, because bandwidth falls
+//! faster than it rises. `scale` is the median forecast error.
 //!
 //! ```text
 //! low  = bandwidth - below * scale      below *= exp(RATE * (missed - 0.1))
 //! high = bandwidth + above * scale      above *= exp(RATE * (missed - 0.1))
 //! ```
 //!
-//! The miss rate of each bound converges to 10 % on any link.
+//! In the long run, 10 % of measurements fall beyond each bound, on any link.
+//!
+//! The method is quantile tracking, the proportional term in Angelopoulos, Candès and Tibshirani,
+//! "Conformal PID Control for Time Series Prediction" (2023). It builds on Gibbs and Candès,
+//! "Adaptive Conformal Inference" (2021).
 
 /// Target fraction of bandwidth measurements that fall beyond each bound of the prediction
 /// interval.
 const MISS_RATE: f32 = 0.1;
-/// Learning rate of the prediction interval: a measurement outside the interval widens the exceeded
-/// side by about 10 %.
+/// How fast the predicted bandwidth range adapts. When a measurement falls beyond a bound, that
+/// bound moves about 10 % further from the forecast.
 const RATE: f32 = 0.1;
 /// Initial half-width of the prediction interval, as a multiple of the median forecast error. The
 /// value ln 5 / ln 2 covers 80 % of Laplace-distributed errors.
 const WIDTH_INITIAL: f32 = 2.32;
-/// Minimum half-width of the prediction interval, as a multiple of the median forecast error. The
-/// width grows by only about 10 % per step, so recovering from a smaller value would take minutes.
+/// Minimum distance between a bandwidth forecast and each bound of its predicted range, as a
+/// multiple of the median forecast error.
+///
+/// The distance keeps shrinking while the bandwidth is stable, and grows by only about 10 % per
+/// measurement. Without a minimum, the range would need minutes to widen once the bandwidth varies
+/// again.
 const WIDTH_MIN: f32 = 0.02;
 const WIDTH_MAX: f32 = 1e4;
 
@@ -45,7 +53,9 @@ impl PredictionBand {
         (low, mbps + self.above * scale_mbps)
     }
 
-    /// Adapts the width after `actual_mbps` was observed for the predicted interval `(low, high)`.
+    /// Compares the measured bandwidth `actual_mbps` with the range `(low, high)` that was
+    /// predicted for it. A bound that the measurement crossed moves outwards for future
+    /// predictions. Any other bound moves slightly inwards.
     pub(super) fn handle_outcome(&mut self, (low, high): (f32, f32), actual_mbps: f32) {
         let step = |width: &mut f32, missed: bool| {
             let over = if missed { 1.0 - MISS_RATE } else { -MISS_RATE };

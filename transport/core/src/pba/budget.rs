@@ -16,7 +16,7 @@ use novacron_protocol::{Bitrate, ByteCount};
 use super::prediction::Prediction;
 use crate::ass::SchedulerPolicy;
 
-/// A byte count per class, in the order of [`TrafficClass::ALL`].
+/// One byte count for each traffic class, in the order of [`TrafficClass::ALL`].
 pub type PerClass = [ByteCount; TrafficClass::ALL.len()];
 
 /// Byte budget of each traffic class for one interval.
@@ -49,7 +49,8 @@ impl ClassBudgets {
         self.expected[class as usize]
     }
 
-    /// Returns the bytes that `class` can send with 90 % confidence.
+    /// Returns a cautious estimate of the bytes that the traffic class can send. It assumes a low
+    /// bandwidth, which the path is predicted to exceed 90 % of the time.
     pub fn assured(&self, class: TrafficClass) -> ByteCount {
         self.assured[class as usize]
     }

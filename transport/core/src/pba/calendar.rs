@@ -18,7 +18,7 @@ pub struct UtcOffset {
 
 impl UtcOffset {
     pub const UTC: Self = Self { minutes: 0 };
-    /// Widest offset in use: +14:00 (Line Islands).
+    /// Largest UTC offset of any time zone: +14:00, in the Line Islands.
     const MINUTES_MAX: i16 = 14 * 60;
 
     /// Creates a UTC offset of `minutes`, or returns `None` if it exceeds 14 hours in either

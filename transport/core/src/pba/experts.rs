@@ -72,11 +72,12 @@ pub(super) const PATTERNS: [ForecastMethod; EXPERTS] = [
 /// Smoothing factors of the exponential moving averages.
 const GAINS: [f64; 4] = [0.8, 0.6, 0.4, 0.2];
 
-/// Sample history and moving averages of one path.
+/// Recent bandwidth samples of one network path and their moving averages, from which the forecasts
+/// are computed.
 #[derive(Debug, Clone)]
 pub(super) struct Experts {
     window: [f32; WINDOW],
-    /// Number of samples in the window, at most [`WINDOW`].
+    /// Number of valid bandwidth samples in `window`, at most [`WINDOW`].
     len: u8,
     /// Ring buffer index for the next sample.
     next: u8,
@@ -88,7 +89,8 @@ impl Experts {
         Self { window: [0.0; WINDOW], len: 0, next: 0, means: [0.0; GAINS.len()] }
     }
 
-    /// Adds a one-second sample taken `seconds` after the previous one.
+    /// Adds a bandwidth sample. `mbps` is the average rate over one second, and `seconds` is the
+    /// time since the previous sample.
     pub(super) fn handle_second(&mut self, mbps: f32, seconds: u32) {
         if seconds as usize > WINDOW {
             // Discard the sample history after a gap of over a minute, because it no longer

@@ -28,17 +28,19 @@ const LEARNING_RATE: f32 = 30.0;
 /// A forecast gets the worst error score if it is off by at least this many times the median error
 /// (`W` in the module's formula).
 const LOSS_WIDTH: f32 = 1.6;
-/// A forecaster's initial error score counts as much as this many seconds of measurements (`N` in
+/// Each bandwidth forecaster starts with a built-in error score, which is averaged with its
+/// measured errors. The built-in score has the weight of this many seconds of measurements (`N` in
 /// the module's formula).
 const PRIOR_SECONDS: f32 = 30.0;
-/// Half-width `K` of the kernel that finds the densest cluster of forecasts, as a multiple of the
-/// median forecast error.
+/// The combined bandwidth forecast is the centre of the densest cluster of individual forecasts.
+/// This is the cluster's radius, as a multiple of the median forecast error (`K` in the module's
+/// formula).
 const WINDOW_WIDTH: f32 = 1.25;
 /// Weight multiplier for the forecaster that repeats the latest sample. Without it, the many
 /// similar averaging forecasters would dominate the combined forecast.
 const LAST_WEIGHT: f32 = 1.5;
-/// Fraction by which each measurement raises or lowers the running estimate of the median forecast
-/// error.
+/// Step size for tracking the median error of the bandwidth forecast. The estimate rises by this
+/// fraction when an error exceeds it, and falls by this fraction otherwise.
 const ERROR_STEP: f32 = 0.03;
 
 /// Combines the bandwidth forecasters for one forecast horizon, weighting each by its recent
@@ -50,8 +52,9 @@ pub(super) struct ExpertMixture {
     count: f32,
     /// Running median of the combined forecast's absolute error, in Mbit/s.
     typical_error: f32,
-    /// Recent peak rate in Mbit/s. It sets a lower limit on `typical_error`, which would otherwise
-    /// fall to zero during an outage.
+    /// Highest recent bandwidth in Mbit/s, used to compute a lower limit for `typical_error`.
+    /// During an outage, forecasts and measurements are all zero, so `typical_error` would
+    /// otherwise shrink to zero.
     peak: f32,
 }
 
@@ -68,12 +71,12 @@ impl ExpertMixture {
         Self { prior, loss: [0.0; EXPERTS], count: 0.0, typical_error: 0.0, peak: 0.0 }
     }
 
-    /// Returns the running median of the absolute error, in Mbit/s.
+    /// Returns the median absolute error of recent bandwidth forecasts, in Mbit/s.
     pub(super) fn typical_error(&self) -> f32 {
         self.typical_error
     }
 
-    /// Initializes the error estimate from the path's first sample.
+    /// Sets the initial estimate of the forecast error from the path's first bandwidth measurement.
     pub(super) fn handle_first(&mut self, level_mbps: f32) {
         self.peak = level_mbps;
         // Assume an initial error of 10 %, because the bandwidth in the traces used for tuning
@@ -135,16 +138,18 @@ impl ExpertMixture {
     }
 
     fn weights(&self) -> Forecasts {
-        // Error scores are at most 1, so the smallest weight is exp(-30), which does not underflow
-        // an `f32`.
+        // A forecaster's weight cannot underflow to zero. Its error score is at most 1 and
+        // `LEARNING_RATE` is 30, so the weight is at least exp(-30), which fits in an `f32`.
         let mut weights = self.losses().map(|loss| (-LEARNING_RATE * loss).exp());
         weights[0] *= LAST_WEIGHT;
         weights
     }
 
-    /// Returns the lower limit for `typical_error` in Mbit/s, which is 0.5 % of the peak rate. From
-    /// there, `typical_error` can return to a normal value within two minutes. The limit is at
-    /// least 1 bit/s, to avoid division by zero.
+    /// Returns the lower limit for the estimated forecast error (`typical_error`), in Mbit/s.
+    ///
+    /// The estimate grows by at most 3 % per measurement, so it must not get too small. A limit of
+    /// 0.5 % of the peak bandwidth lets it return to a normal value within two minutes. The limit
+    /// is at least 1 bit/s, to avoid division by zero.
     fn floor(&self) -> f32 {
         (self.peak / 200.0).max(1e-6)
     }

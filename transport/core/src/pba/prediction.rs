@@ -17,7 +17,8 @@ pub struct Prediction {
     pub reason: PredictionBasis,
 }
 
-/// Data on which a prediction is based.
+/// The kind of data from which a bandwidth prediction was derived, such as recent measurements or
+/// long-term history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PredictionBasis {
     /// The prediction is a default value, because neither measurements nor the site's bandwidth
@@ -30,8 +31,8 @@ pub enum PredictionBasis {
     Aging { age: Duration },
     /// The prediction is based on recent bandwidth measurements of the path.
     Measured(ForecastMethod),
-    /// The prediction was raised to a rate that the sender recently achieved without saturating the
-    /// path.
+    /// The sender recently exceeded the forecast bandwidth without saturating the path. The
+    /// prediction was therefore raised to the rate that the sender reached.
     LowerBound,
 }
 

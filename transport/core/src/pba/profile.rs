@@ -20,8 +20,9 @@ pub const SITE_BYTES_MAX: usize = 4 << 10;
 const VERSION: u16 = 1;
 const HOURS: usize = 24;
 const DAYS: usize = 7;
-/// Minimum interval between samples added to the bandwidth profile. Closer samples are correlated,
-/// and the limit keeps the sample count independent of how many hosts report.
+/// Minimum time between two samples in a site's bandwidth history. More frequent samples are
+/// dropped, because they add little information. A site with many hosts thus collects samples no
+/// faster than a site with one host.
 const SAMPLE_INTERVAL: Millis = Millis(10_000);
 /// Number of samples (ten minutes' worth) that makes an hourly slot of the bandwidth profile
 /// reliable. A slot with fewer samples is averaged with other slots.
@@ -57,9 +58,10 @@ impl BandwidthProfile {
         Self { offset, sample_at: None, week: [[RateQuantiles::EMPTY; HOURS]; DAYS] }
     }
 
-    /// Records a network-limited delivery rate.
+    /// Records a bandwidth sample. `rate` must have been measured while the path was saturated.
     pub fn handle_sample(&mut self, at: Timestamp, rate: Bitrate) {
-        // After the clock steps back, samples are ignored until it catches up.
+        // Ignore a sample that comes too soon after the last one. If the system clock was set back,
+        // this ignores all samples until the clock has passed the last sample's time again.
         if self.sample_at.is_some_and(|last| at < last + SAMPLE_INTERVAL) {
             return;
         }

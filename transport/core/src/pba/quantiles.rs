@@ -19,8 +19,11 @@ pub(super) struct RateQuantiles {
 }
 
 const QUANTILES: [f32; 3] = [0.1, 0.5, 0.9];
-/// Initial step size for updating a quantile of `ln(rate)`. A step of 1 would be optimal for rates
-/// that vary by a factor of e. The larger step recovers faster if the first sample is an outlier.
+/// Scales how far one bandwidth sample moves a quantile estimate. The step size for sample number
+/// `n` is this value divided by `n`, in units of `ln(rate)`.
+///
+/// A value of 1 would be optimal for rates that vary by a factor of e (about 2.7). The larger value
+/// corrects the estimate faster if the first sample was an outlier.
 const STEP_FIRST: f32 = 2.0;
 /// Minimum step size of a quantile update, 0.5 % of the rate. At this size, the estimate follows a
 /// lasting 50 % rate change within 300 samples.
@@ -42,8 +45,8 @@ impl RateQuantiles {
         let step = (STEP_FIRST / self.samples as f32).max(STEP_MIN);
         for (at, quantile) in self.quantiles.iter_mut().zip(QUANTILES) {
             let pull = if value > *at { quantile } else { quantile - 1.0 };
-            // Stop at the sample's value if the step would overshoot it. Otherwise the estimate
-            // would oscillate even when the rate is constant.
+            // Move the quantile estimate towards the sample, but never past it. Otherwise the
+            // estimate would oscillate even when the bandwidth is constant.
             let moved = *at + step * pull;
             *at = if (value > *at) == (value > moved) { moved } else { value };
         }
@@ -60,8 +63,9 @@ impl RateQuantiles {
             && self.quantiles.is_sorted()
     }
 
-    /// Averages several estimators, each weighted by its sample count up to `samples_max`. Returns
-    /// `None` if all are empty.
+    /// Combines several sets of bandwidth quantiles into their weighted average. The weight of a
+    /// set is its number of samples, limited to `samples_max`. Returns `None` if no set has
+    /// samples.
     pub(super) fn pooled<'a>(
         spreads: impl Iterator<Item = &'a Self>,
         samples_max: u32,
@@ -94,7 +98,8 @@ mod tests {
     #[test]
     fn quantiles_are_found_and_followed() {
         let mut spread = RateQuantiles::EMPTY;
-        // Visits 1 to 100 Mbit/s in shuffled order, since 37 and 100 are coprime.
+        // Feed in every rate from 1 to 100 Mbit/s (times `scale`) in a scrambled order. `index * 37
+        // % 100` takes every value from 0 to 99, because 37 and 100 are coprime.
         let mut feed = |scale: u64| {
             for index in 0..20_000_u64 {
                 spread.handle_sample(Bitrate::mbit((index * 37 % 100 + 1) * scale));

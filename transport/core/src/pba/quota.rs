@@ -70,7 +70,7 @@ impl QuotaMeter {
         }
     }
 
-    /// Encodes the counters as a checksummed record.
+    /// Serializes the daily and monthly byte counts, with a checksum, for storage on disk.
     pub fn encode(&self) -> Vec<u8> {
         record::encode(VERSION, self).expect("encoding numbers cannot fail")
     }

@@ -16,9 +16,11 @@ const SECOND_MIN: Duration = Duration::from_millis(900);
 pub(super) struct SecondSummary {
     /// Seconds since the previous summary of rate samples was produced, at least 1.
     pub(super) elapsed: u32,
-    /// Time-weighted mean of the network-limited samples in Mbit/s, if there were any.
+    /// Time-weighted mean of the rates measured while the path was saturated, in Mbit/s. `None` if
+    /// the path was never saturated.
     pub(super) network: Option<f32>,
-    /// Highest application-limited sample in Mbit/s, a lower bound on capacity.
+    /// Highest rate measured while the sender had too little data to saturate the path, in Mbit/s.
+    /// The path's bandwidth is at least this high.
     pub(super) app: Option<f32>,
 }
 
@@ -42,7 +44,7 @@ impl SampleAggregator {
         limit: LimitedBy,
     ) -> Option<SecondSummary> {
         let mbps = (rate.0 as f64 / 1e6).min(f64::from(MBPS_MAX));
-        // A sample covers the time since the previous one, up to one second.
+        // Weight this rate sample by the time since the previous sample, limited to one second.
         let span = match self.started_at {
             Some(_) => now.saturating_sub(self.sample_at).as_secs_f64().clamp(1e-3, 1.0),
             None => 1.0,

@@ -18,8 +18,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns element `at` of a deterministic noise sequence in `-1.0..1.0`.
 fn noise(at: u64) -> f64 {
-    // SplitMix64 adds this constant to its state before each output. Seeding with a multiple of it
-    // therefore jumps directly to element `at`.
+    // The SplitMix64 random generator adds this constant to its state for each output. A seed of
+    // `n * STEP` therefore skips `n` outputs without computing them.
     const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
     let mut rng = SplitMix64::seed_from_u64(at.wrapping_sub(1).wrapping_mul(STEP));
     (rng.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0

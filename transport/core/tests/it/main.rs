@@ -1,4 +1,5 @@
-//! Congestion control (ACP) and stream scheduling (ASS) on simulated links.
+//! Tests the congestion controller (`acp`) and the stream scheduler (`ass`) on simulated network
+//! links.
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 

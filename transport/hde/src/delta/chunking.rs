@@ -8,7 +8,8 @@ use crate::rope::Rope;
 /// Chunking method. Sender and receiver must use the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Chunking {
-    /// Fixed chunks of this many bytes, for disks, where data does not shift.
+    /// Splits the data into chunks of this many bytes. Suits disk images, in which a write never
+    /// moves other data.
     Fixed(u32),
     /// Content-defined chunks (FastCDC) of this average size in bytes. Sizes range from a quarter
     /// to four times the average. Suits files in which insertions move later data.
@@ -63,7 +64,7 @@ impl Chunker {
         self.pending.push(content);
     }
 
-    /// Returns the bytes pushed but not yet returned as chunks.
+    /// Returns the number of input bytes that [`Self::poll`] has not returned yet.
     pub(super) fn pending_bytes(&self) -> usize {
         self.pending.len() + self.ready.iter().map(Bytes::len).sum::<usize>()
     }

@@ -1,4 +1,4 @@
-//! Deduplicates a migration stream by replacing pages that the destination has with references.
+//! Deduplicates a migration stream: a page that the destination has cached is sent as a reference.
 //!
 //! ```text
 //! stream  frame*
@@ -20,8 +20,9 @@ use crate::limits::DEDUP_FRAME_BYTES_MAX;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 12;
 pub(super) const ITEM_HEADER_BYTES: usize = 12;
-/// A new deduplication frame starts once the current frame holds this many decoded bytes. One write
-/// can add as many bytes again, so this is half the maximum frame size.
+/// The deduplicator starts a new frame once the current frame covers this many input bytes. The
+/// last write to a frame can double its size, so this threshold is half of
+/// [`DEDUP_FRAME_BYTES_MAX`].
 const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 
 /// Deduplicates the pages of one migration stream.
@@ -29,8 +30,9 @@ const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 pub struct Deduplicator {
     known: Arc<ChunkIndex>,
     pages: PageFinder,
-    /// Predicted byte offset of the next page in the destination's page cache. Lookups try this
-    /// offset first, because pages tend to be cached in stream order.
+    /// Byte offset in the migration destination's cache at which the next guest page is expected.
+    /// Lookups try this offset first, because pages usually arrive in the order in which they were
+    /// cached.
     expected: u64,
 }
 
@@ -57,13 +59,15 @@ impl Deduplicator {
         frames.finish()
     }
 
-    /// Returns whether an incomplete page or header is buffered.
+    /// Returns whether the input ended within a guest page or QEMU header, whose first bytes are
+    /// still buffered.
     pub fn has_buffered(&self) -> bool {
         self.pages.has_buffered()
     }
 
-    /// Returns the buffered incomplete page or header as a frame, without deduplicating it. Call
-    /// this method when the input pauses.
+    /// Encodes all buffered input without deduplicating it. The buffer holds an incomplete guest
+    /// page or QEMU header. Call this method when the input pauses, so that those bytes are not
+    /// delayed.
     pub fn flush(&mut self) -> Bytes {
         let mut frames = FrameWriter::default();
         self.pages.flush(|segment| {
@@ -80,8 +84,10 @@ struct FrameWriter {
     frame: Option<OpenFrame>,
 }
 
-/// State of the deduplication frame being written, including its last item. An item consists of
-/// literal bytes followed by references to cached pages.
+/// The output frame that the deduplicator is currently writing.
+///
+/// A frame is a list of items. Each item holds literal bytes followed by references to cached
+/// pages. The fields from `item_at` onwards describe the frame's last item.
 #[derive(Debug, Default)]
 struct OpenFrame {
     at: usize,

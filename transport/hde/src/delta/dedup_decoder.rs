@@ -36,8 +36,10 @@ struct DecodedFrame {
     cached: Vec<Range<usize>>,
 }
 
-/// Maximum encoded size of a deduplication frame. Only the frame's first item header adds to the
-/// content size. Each later header follows a page reference, which saves at least 4 KiB.
+/// Maximum encoded size of a frame in a deduplicated migration stream.
+///
+/// Encoding enlarges the data by at most one item header. Every further header is needed only after
+/// a 4 KiB page was replaced by a reference, which saves more than the header costs.
 const ENCODED_BYTES_MAX: usize = DEDUP_FRAME_BYTES_MAX + ITEM_HEADER_BYTES;
 
 impl<B: DeltaBase> DedupDecoder<B> {

@@ -13,7 +13,7 @@ use crate::limits::EXTENSION_PAGES_MAX;
 pub struct ChunkIndex {
     signature: BaseSignature,
     hasher: ChunkHasher,
-    /// Chunk numbers sorted by hash.
+    /// Indices into `signature.hashes`, sorted by hash value for binary search.
     by_hash: Vec<u32>,
     extension: Mutex<BaseExtension>,
 }
@@ -27,19 +27,21 @@ struct BaseExtension {
 }
 
 impl ChunkIndex {
-    /// Builds the index. Takes about a second for the largest allowed signature.
+    /// Indexes the receiver's chunk hashes in `signature`. Takes about a second for the maximum
+    /// number of hashes.
     pub fn new(signature: BaseSignature) -> Self {
         let mut by_hash: Vec<u32> = (0..signature.hashes.len() as u32).collect();
         by_hash.sort_unstable_by_key(|at| signature.hashes[*at as usize]);
         Self { hasher: signature.hasher(), signature, by_hash, extension: Mutex::default() }
     }
 
-    /// Registers pages that the receiver appended to its cache. The hashes must come from
-    /// [`BaseSignature::hasher`]. Pages beyond `EXTENSION_PAGES_MAX` are ignored.
+    /// Adds the hashes of pages that the receiver cached during this transfer, so that those pages
+    /// are not sent again. The hashes must come from [`BaseSignature::hasher`]. At most
+    /// `EXTENSION_PAGES_MAX` pages are added in total.
     ///
-    /// Has no effect if the receiver's initial hash list (the signature) is empty. A signature of
-    /// an unknown version also decodes as empty. The cache size is then unknown, so the offsets of
-    /// appended pages cannot be computed.
+    /// Has no effect if the receiver's initial [`BaseSignature`] is empty. An empty signature may
+    /// mean that the receiver uses an unknown format version. The size of its cache is then
+    /// unknown, and so are the offsets of the new pages.
     pub fn extend(&self, hashes: impl IntoIterator<Item = u64>) {
         let mut extension = self.extension();
         for hash in hashes {

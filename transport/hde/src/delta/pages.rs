@@ -20,7 +20,7 @@ pub const PAGE_BYTES: usize = 4096;
 pub enum StreamSegment<'a> {
     /// A guest page of [`PAGE_BYTES`] bytes.
     Page(&'a [u8]),
-    /// Headers and unrecognized data.
+    /// Bytes that are not a guest page: QEMU or NBD headers, and unrecognized data.
     Other(&'a [u8]),
 }
 
@@ -29,7 +29,7 @@ pub enum StreamSegment<'a> {
 pub struct PageFinder {
     /// Incomplete page or header that is waiting for more input.
     buffered: Vec<u8>,
-    /// Bytes still to be parsed of the payload that the last QEMU or NBD header announced.
+    /// Number of payload bytes that remain before the next QEMU or NBD header.
     announced: u64,
 }
 
@@ -40,7 +40,8 @@ const PAGE_FLAGS: u8 = 0x28;
 const MULTIFD: [u8; 8] = [0x11, 0x22, 0x33, 0x44, 0, 0, 0, 1];
 /// Length of a multifd packet header up to and including the page count.
 const MULTIFD_HEAD_BYTES: usize = 20;
-/// Bytes between the page count and the address slots of a multifd packet.
+/// Size of the ignored fields in a QEMU multifd packet header. They lie between the page count and
+/// the array of page addresses.
 const MULTIFD_REST_BYTES: u64 = 300;
 /// Maximum number of page addresses in a QEMU multifd packet, which holds 512 KiB in 4 KiB pages.
 const MULTIFD_SLOTS_MAX: u64 = 128;
@@ -72,23 +73,26 @@ impl PageFinder {
         self.buffered = buffered;
     }
 
-    /// Returns whether an incomplete page or header is buffered.
+    /// Returns whether the input ended within a guest page or QEMU header, whose first bytes are
+    /// still buffered.
     pub fn has_buffered(&self) -> bool {
         !self.buffered.is_empty()
     }
 
-    /// Emits the buffered bytes as non-page data.
+    /// Passes any buffered input to `emit` as [`StreamSegment::Other`], without waiting for the
+    /// rest of the page or header.
     pub fn flush(&mut self, mut emit: impl FnMut(StreamSegment<'_>)) {
         let buffered = std::mem::take(&mut self.buffered);
-        // The parser derives page boundaries from the remaining payload length, so subtract the
-        // flushed bytes from that length.
+        // Count the flushed bytes as parsed. Otherwise `parse` would look for the next guest page
+        // at the wrong offset.
         self.announced = self.announced.saturating_sub(buffered.len() as u64);
         if !buffered.is_empty() {
             emit(StreamSegment::Other(&buffered));
         }
     }
 
-    /// Emits segments until offset `until` is reached or more input is needed. Returns the bytes
+    /// Splits `bytes` into guest pages and other data, and passes each part to `emit`. Stops once
+    /// it has consumed at least `until` bytes or needs more input. Returns the number of bytes
     /// consumed.
     fn parse(
         &mut self,
@@ -139,8 +143,10 @@ fn emit_other(bytes: &[u8], emit: &mut impl FnMut(StreamSegment<'_>)) {
     }
 }
 
-/// Returns the end offset and payload length of the first header in `bytes`. If there is none,
-/// returns the number of bytes that can safely be skipped.
+/// Finds the first QEMU or NBD header in `bytes`. Returns the offset at which the header ends and
+/// the length of its payload.
+///
+/// If there is no header, returns `(n, 0)`, where no header can start in the first `n` bytes.
 fn find_header(bytes: &[u8]) -> (usize, u64) {
     let found = (0..bytes.len()).find_map(|at| {
         let (len, announced) = header(&bytes[at..])?;
@@ -153,7 +159,8 @@ fn find_header(bytes: &[u8]) -> (usize, u64) {
 fn header(bytes: &[u8]) -> Option<(usize, u64)> {
     let written = |len: u64| if bytes[6..8] == NBD_WRITE { len } else { 0 };
     match bytes.first_chunk()? {
-        // The top two address bytes are zero, because no guest has 256 TiB of RAM.
+        // A QEMU page header starts with the page's big-endian address. Its first two bytes are
+        // zero, because guests have less than 256 TiB of RAM.
         [0, 0, _, _, _, _, low, PAGE_FLAGS] if low & 0xf == 0 => Some((8, PAGE_BYTES as u64)),
         [a, b, c, d, ..] if [*a, *b, *c, *d] == NBD_REQUEST => {
             let len = bytes.get(24..28)?.try_into().expect("4 bytes");
@@ -166,11 +173,12 @@ fn header(bytes: &[u8]) -> Option<(usize, u64)> {
         &MULTIFD => {
             let number = |at| Some(u64::from(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?)));
             let (slots, count) = (number(12)?, number(16)?);
-            // Include the unparsed rest of the multifd header in the payload length. `parse` treats
-            // the first `length % PAGE_BYTES` bytes of a payload as non-page data, which are
-            // exactly these header bytes.
+            // Only the start of the multifd header has been read. Count the rest of the header as
+            // payload. `parse` does not mistake it for a guest page, because it expects whole pages
+            // only at the end of a payload.
             let announced = MULTIFD_REST_BYTES + 8 * slots + count * PAGE_BYTES as u64;
-            // Reject the multifd handshake, which starts with the same magic.
+            // QEMU's multifd handshake starts with the same magic number as a data packet. Check
+            // that the counts are plausible to tell the two apart.
             (count <= slots && slots <= MULTIFD_SLOTS_MAX)
                 .then_some((MULTIFD_HEAD_BYTES, announced))
         }

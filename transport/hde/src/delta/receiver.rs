@@ -23,12 +23,12 @@ pub trait DeltaBase {
     /// Any I/O error of the underlying storage.
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()>;
 
-    /// Called by a [`DedupDecoder`](super::DedupDecoder) with verified pages that were transmitted
-    /// rather than read from the cache.
+    /// Offers newly received guest pages for caching. [`DedupDecoder`](super::DedupDecoder) calls
+    /// this method after verifying their checksum.
     ///
-    /// An implementation may append these pages to the cache. Reporting their hashes to the
-    /// sender's [`ChunkIndex::extend`](super::ChunkIndex::extend) then prevents them from being
-    /// sent again.
+    /// An implementation may append the pages to its cache and report their hashes to the sender.
+    /// The sender passes those hashes to [`ChunkIndex::extend`](super::ChunkIndex::extend) and does
+    /// not send the pages again.
     fn offer(&self, _pages: &[u8]) {}
 }
 
@@ -69,8 +69,8 @@ pub enum DeltaError {
     DeltaBase(#[source] io::Error),
 }
 
-/// Maximum bytes that one `poll` call returns when it expands a repeated byte or copies from the
-/// receiver's existing data.
+/// Maximum output of one `poll` call, in bytes, for an instruction to repeat a byte or to copy
+/// existing data. Longer output is split across several calls.
 const PART_BYTES: usize = 256 << 10;
 
 impl<B: DeltaBase> DeltaReceiver<B> {

@@ -35,7 +35,8 @@ enum DeltaOp {
     Copy { offset: u64, len: usize },
 }
 
-/// Maximum length of a copy instruction, which must fit in 32 bits.
+/// Maximum number of bytes that one [`DeltaOp::Copy`] covers. The wire format stores this number in
+/// 32 bits.
 const COPY_BYTES_MAX: usize = 1 << 30;
 
 impl DeltaSender {
@@ -105,8 +106,8 @@ impl DeltaSender {
                     self.inner.push(literal).expect("the literal fits the encoder's capacity");
                 }
                 Some(DeltaOp::Copy { .. }) if self.inner.is_empty() => {
-                    // Do not emit the last copy instruction yet, because the next input chunk may
-                    // extend its range.
+                    // Hold back a final `Copy` while more input may arrive. If the next chunk
+                    // matches the adjacent data on the receiver, one longer `Copy` covers both.
                     if self.ops.len() == 1 && self.finished == EndOfInput::No {
                         return None;
                     }

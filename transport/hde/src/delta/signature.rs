@@ -46,7 +46,8 @@ impl BaseSignature {
         builder.finish()
     }
 
-    /// Returns an empty signature, which makes the sender transmit all content.
+    /// Returns an empty list of chunk hashes, for a receiver without existing data. The sender then
+    /// transmits all content.
     pub fn none() -> Self {
         Self::of(Bytes::new(), Chunking::disk(0), 0)
     }

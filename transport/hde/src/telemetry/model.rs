@@ -1,13 +1,13 @@
-//! Adaptive probability model for the changes (deltas) of one telemetry metric.
+//! Compresses the difference (delta) between consecutive samples of one telemetry metric.
 //!
-//! A delta is zigzag-encoded and then range coded in three parts:
+//! Zigzag encoding first makes the delta unsigned. The range coder then writes it in three parts:
 //!
-//! 1. Its bit length, with a binary tree of learned probabilities.
-//! 2. Its second-highest bit, with a learned probability.
-//! 3. Its lower bits, uncompressed.
+//! 1. The number of significant bits, compressed with probabilities learned from earlier deltas.
+//! 2. The bit after the leading 1, compressed likewise.
+//! 3. The remaining bits, uncompressed.
 //!
-//! The bit length of the previous delta selects the tree, because an idle metric tends to stay
-//! idle.
+//! The probabilities for part 1 depend on the size of the previous delta, because a metric that
+//! barely changed is likely to change little again.
 
 use super::range::{BitCoder, BitModel};
 
@@ -16,12 +16,13 @@ use super::range::{BitCoder, BitModel};
 pub(super) struct ColumnModel {
     lengths: [[BitModel; LENGTHS]; CONTEXTS],
     next: [BitModel; LENGTHS],
-    /// Probability that a delta is a multiple of 1 KiB, as memory and disk sizes are.
+    /// Learned probability that the metric changes by a multiple of 1,024. Memory and disk sizes
+    /// usually do, and such changes are encoded in KiB to save bits.
     kib: BitModel,
 }
 
-/// Number of symbols that encode the bit length of a delta. Lengths 0 to 30 have their own symbol,
-/// and longer ones share the last.
+/// Number of codes for the bit length of a metric's change. Codes 0 to 30 give the length directly.
+/// Code 31 means 31 bits or more.
 const LENGTHS: usize = 32;
 const LENGTHS_LOG: u32 = 5;
 const CONTEXTS: usize = 4;
@@ -31,7 +32,8 @@ const KIB_LOG: u32 = 10;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TrackedValue {
     pub(super) value: u64,
-    /// Length in bits of the encoded difference between the last two samples of this value.
+    /// Number of significant bits in the metric's previous change, as encoded. It is used to
+    /// predict the size of the next change.
     length: u8,
 }
 
@@ -57,11 +59,10 @@ impl TrackedValue {
 }
 
 impl ColumnModel {
-    /// Encodes or decodes a metric's new value as the difference from its previous value in
-    /// `number`. Stores the new value in `number`.
+    /// Encodes or decodes one sample of a metric, as the difference from the previous sample.
     ///
-    /// `value` is the value to encode, and is ignored when decoding. Returns `None` for invalid
-    /// input.
+    /// `number` holds the previous sample and is updated to the new one. `value` is the sample to
+    /// encode, and is ignored when decoding. Returns `None` if the encoded data is invalid.
     pub(super) fn code(
         &mut self,
         coder: &mut impl BitCoder,
@@ -98,7 +99,8 @@ impl ColumnModel {
         }
     }
 
-    /// Encodes or decodes the bits below the leading one of a `length`-bit number.
+    /// Encodes or decodes the low `length - 1` bits of `coded`, which has `length` significant
+    /// bits. The top bit is always 1, so it is not sent.
     fn low_bits(&mut self, coder: &mut impl BitCoder, length: u32, coded: u64) -> u64 {
         if length == 1 {
             return 0;

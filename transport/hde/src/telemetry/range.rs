@@ -3,14 +3,16 @@
 //! This is LZMA's algorithm (I. Pavlov), without the leading zero byte and trailing zeros. The
 //! decoder reads zeros past the end.
 
-/// Adaptive model of one bit: a 12-bit probability of zero and a 4-bit observation count.
+/// The range coder's estimate of how likely the next bit is to be 0. The upper 12 bits store that
+/// probability. The lower 4 bits count the updates, so that a new estimate can adapt faster.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BitModel(u16);
 
 const PROBABILITY_BITS: u32 = 12;
 const EVEN: u16 = 1 << (PROBABILITY_BITS - 1);
-/// Slowest adaptation rate of a bit's probability estimate, as a shift. Each coded bit has a weight
-/// of at least 2^-5, so the estimate reflects about the last 50 bits.
+/// Each coded bit moves a [`BitModel`]'s probability by `2^-shift` of the way towards the observed
+/// value. `shift` grows with each update, up to this maximum. The probability then reflects about
+/// the last 50 bits.
 const SHIFT_MAX: u16 = 5;
 const TOP: u32 = 1 << 24;
 
@@ -81,8 +83,9 @@ impl RangeEncoder {
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
-        // Any value in the final range decodes to the same message. Pick the one with the most
-        // trailing zeros, because trailing zero bytes are not sent.
+        // The range coder may output any number in `low..low + range`, because they all decode to
+        // the same message. Pick the number with the most trailing zeros, because trailing zero
+        // bytes are not sent.
         let last = self.low + u64::from(self.range) - 1;
         let rounded = (0..32).rev().map(|bits| last >> bits << bits);
         self.low = rounded.into_iter().find(|value| *value >= self.low).unwrap_or(last);

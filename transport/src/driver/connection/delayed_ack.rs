@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Delay of QUIC ACKs on the TCP fast path. It stays below the `max_ack_delay` that the peer
-/// requests, even if the timer fires a millisecond late.
+/// How long QUIC ACKs are delayed while packets travel through a plain TCP tunnel. The delay must
+/// stay below the peer's requested `max_ack_delay`, even if the timer fires a millisecond late.
 const ACK_DELAY: Duration = Duration::from_millis(3);
 
 /// The delayed ACK timer.

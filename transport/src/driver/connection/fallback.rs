@@ -98,15 +98,16 @@ impl ConnectionShared {
             FallbackAction::GoDirect => {
                 tracing::info!(to = %connector.addr, "switching from TCP to UDP");
             }
-            // `choose_transport` has already queued the UDP probe packet.
+            // No action is needed. `choose_transport` has already queued the packet that tests
+            // whether UDP works again.
             FallbackAction::Probe => {}
         }
     }
 }
 
 impl ConnectionState {
-    /// Adopts a newly opened tunnel. Returns `false` if it is no longer needed, for example because
-    /// UDP recovered.
+    /// Switches the connection to a newly opened TCP tunnel. Returns `false` without switching if
+    /// the tunnel is no longer needed, for example because UDP works again.
     pub(in crate::driver) fn handle_tunnel_opened(
         &mut self,
         now: Instant,
@@ -127,7 +128,8 @@ impl ConnectionState {
         is_wanted
     }
 
-    /// Picks up the new path's congestion controller if the peer's address changed.
+    /// Checks whether the peer's address changed. If so, resets congestion control and the other
+    /// estimates for the new network path.
     pub(super) fn follow_path(&mut self, now: Instant) {
         if self.remote != self.quic.remote_address() {
             self.remote = self.quic.remote_address();
@@ -135,7 +137,8 @@ impl ConnectionState {
         }
     }
 
-    /// Resets per-path estimates after a path change, with or without a new peer address.
+    /// Resets the congestion, packet loss and bandwidth estimates. Called when the peer's address
+    /// changes or the connection switches between UDP and TCP.
     fn handle_new_path(&mut self, now: Instant) {
         let old = std::mem::replace(&mut self.path, PathCongestion::of(&self.quic));
         self.path.take_over_from(now, &old);
@@ -160,8 +163,8 @@ impl ConnectionState {
             return None;
         }
         if fallback.wants_rtt() {
-            // Use the minimum RTT, because scheduling delay dominates the smoothed RTT between busy
-            // hosts.
+            // Use the minimum RTT as the network latency. On busy hosts, the smoothed RTT mostly
+            // measures time spent waiting for a CPU.
             let shortest = self.path.with_acp(Acp::min_rtt);
             fallback.handle_rtt(if shortest.is_zero() {
                 self.quic.rtt()

@@ -1,5 +1,5 @@
-//! Bandwidth forecast for a path: feeds samples to the predictor (PBA) and derives each class's
-//! allocation.
+//! Forecasts the bandwidth of a network path, and each traffic class's share of it. The forecast
+//! comes from periodic bandwidth samples, which are passed to the [`Pba`] predictor.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct PathForecast {
     sample_at: Duration,
     sent_before: u64,
     sampled_at: Duration,
-    /// Whether the sender was application-limited since the last sample.
+    /// Whether the sender has run out of data to send since the last bandwidth sample.
     app_limited: bool,
 }
 
@@ -45,8 +45,12 @@ impl PathForecast {
         self.app_limited = true;
     }
 
-    /// Takes a sample if one is due, and returns whether it did. Uses ACP's `bandwidth` if the path
-    /// was saturated, otherwise the actual send rate. `sent` is the total bytes sent.
+    /// Passes a bandwidth sample to the predictor if the sampling interval has elapsed. Returns
+    /// whether it has.
+    ///
+    /// The sample is normally `bandwidth`, the congestion controller's estimate. If the sender ran
+    /// out of data during the interval, the sample is the actual send rate instead. That rate is
+    /// computed from `sent`, the connection's total bytes sent.
     pub(crate) fn sample(&mut self, now: Duration, bandwidth: Bitrate, sent: u64) -> bool {
         if now < self.sample_at {
             return false;
@@ -72,7 +76,8 @@ impl PathForecast {
         self.pba.handle_typical(self.typical);
     }
 
-    /// Sets the typical bandwidth to the peer at this time of the week. It survives path changes.
+    /// Sets the historical bandwidth to the peer for this time of the week. The forecast uses it
+    /// when there are no recent measurements. The value is kept when the network path changes.
     pub(crate) fn set_typical(&mut self, typical: Option<TypicalBandwidth>) {
         self.typical = typical;
         self.pba.handle_typical(typical);

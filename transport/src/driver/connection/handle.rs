@@ -70,13 +70,15 @@ impl QuicConnection {
         self.shared().with(|state| state.moving_to = Some(runtime));
     }
 
-    /// Registers message number `seq` of `class` for hedging: on a lossy path, a copy is also sent
-    /// as a datagram.
+    /// Schedules a redundant copy of an urgent message. If the path is losing packets, the copy is
+    /// sent as a QUIC datagram, so the peer need not wait for a retransmission. `seq` is the
+    /// message's sequence number within `class`.
     pub(crate) fn hedge(&self, class: TrafficClass, seq: u64, message: Bytes) {
         self.shared().with(|state| {
             let since = state.since(Instant::now());
-            // The RTT and the loss count determine whether and when a copy of this message is sent.
-            // Refresh both here, because no timer refreshes them on a loss-free path.
+            // The RTT and the packet loss decide whether and when the redundant copy is sent.
+            // Update both values first, because they are not updated periodically while the path
+            // has no loss.
             state.hedge.handle_srtt(state.quic.rtt());
             let lost_packets = state.quic.stats().path.lost_packets;
             state.hedge.handle_lost_packets(since, lost_packets);
@@ -148,7 +150,8 @@ impl QuicConnection {
         self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
     }
 
-    /// Sets the path's typical bandwidth, which seeds the forecast.
+    /// Sets the historical bandwidth to the peer. The bandwidth forecast uses it when there are no
+    /// recent measurements.
     pub(crate) fn set_typical_bandwidth(&self, typical: Option<TypicalBandwidth>) {
         self.shared().lock().forecast.set_typical(typical);
     }
@@ -178,7 +181,8 @@ impl QuicConnection {
     pub(super) async fn accept(&self, dir: Dir) -> Result<StreamId, ConnectionError> {
         let opened = &self.shared().notifiers.opened[dir as usize];
         let accepted = self.shared().wait(opened, |state| state.quic.streams().accept(dir)).await;
-        // Wake the driver to grant the peer credit for another stream.
+        // Wake the driver task, which may now have to send `MAX_STREAMS` so that the peer can open
+        // another stream.
         self.shared().wake();
         accepted
     }

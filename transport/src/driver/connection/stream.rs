@@ -69,7 +69,8 @@ impl QuicConnection {
         Ok(SendStream::new(self.clone(), id))
     }
 
-    /// Opens a bidirectional stream that sends with `class`.
+    /// Opens a bidirectional QUIC stream. The traffic class `class` sets the priority of its
+    /// outgoing data.
     pub(crate) async fn open_bi(
         &self,
         class: TrafficClass,
@@ -99,8 +100,11 @@ impl SendStream {
         Self { connection, id, finished: false }
     }
 
-    /// Queues a whole chunk, waiting while the queue is full. As the deadline `due` approaches, the
-    /// chunk overtakes data without one. If cancelled, no bytes are written.
+    /// Queues all of `chunk` for sending, and waits if the stream's queue is full. If the future is
+    /// dropped early, no bytes are queued.
+    ///
+    /// `due` is an optional send deadline. When it is near, the scheduler prefers this chunk to
+    /// data that has no deadline.
     pub(crate) async fn write_by(
         &mut self,
         chunk: Bytes,
@@ -176,8 +180,8 @@ impl SendStream {
                         return;
                     }
                     let done = state.stream_done(id);
-                    // Register before releasing the lock, so that the notification cannot be
-                    // missed.
+                    // Subscribe to `done` while holding the connection lock. Otherwise the stream
+                    // could end first, and this task would never be woken.
                     done.notified_owned()
                 };
                 done.await;

@@ -1,16 +1,16 @@
-//! Timestamps sent with ACKs. They let the peer's congestion controller tell whether its data or
-//! our ACKs were delayed in a queue.
+//! Timestamps that accompany our ACKs, for the peer's congestion controller.
+//!
+//! A rising RTT does not tell the peer which direction is congested. Our timestamps let it separate
+//! the delay of its data from the delay of our ACKs. Each timestamp is a QUIC datagram in the same
+//! packet as an ACK:
 //!
 //! ```text
 //!   0xc1 | microseconds since the connection began, u64 big-endian
 //! ```
 //!
-//! An ACK is sent for every second packet received. A timestamp is a QUIC datagram in the same
-//! packet as an ACK.
-//!
-//! An endpoint that sends little besides ACKs omits timestamps, because so little traffic builds no
-//! queue. Its timestamps would show only CPU scheduling delay, which the peer could mistake for
-//! queueing.
+//! Timestamps are omitted while we send almost only ACKs, because so little traffic cannot congest
+//! our direction. They would then reflect only CPU scheduling delay, which the peer could mistake
+//! for congestion.
 
 use std::time::Duration;
 
@@ -22,15 +22,16 @@ const KIND: u8 = 0xc1;
 /// Minimum time between two timestamps. The peer's congestion controller thus gets ten timestamps
 /// in each of its measurement intervals.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// quinn-proto is expected to send an ACK once it has received this many bytes since its last ACK.
-/// The value is two packets of QUIC's minimum MTU.
+/// Number of received but unacknowledged bytes at which we expect our next packet to contain an
+/// ACK. quinn-proto acknowledges every second packet, and a full packet has at least 1,200 bytes.
 const UNACKED_BYTES_MIN: u64 = 2 * 1_200;
 
-/// A side is considered to send only ACKs if its sent bytes are at most `1 / ACKS_SHARE` of its
-/// received bytes.
+/// If we receive at least this many times as many bytes as we send, our traffic is assumed to be
+/// only ACKs. No timestamps are sent in that case.
 const ACKS_SHARE: u64 = 32;
 
-/// Decides when to attach a timestamp to an ACK for the peer's congestion controller.
+/// Decides which outgoing ACKs carry a timestamp. The peer's congestion controller uses the
+/// timestamps to tell which direction is congested.
 #[derive(Debug, Default)]
 pub(crate) struct TimestampSender {
     sent_at: Duration,
@@ -40,13 +41,17 @@ pub(crate) struct TimestampSender {
     acked_bytes: u64,
     /// Number of ACK frames sent.
     acks: u64,
-    /// Bytes sent and received as of the last decision whether to send a timestamp.
+    /// The connection's total UDP bytes (sent, received) when `is_due` last compared the traffic in
+    /// the two directions.
     counted: (u64, u64),
 }
 
 impl TimestampSender {
-    /// Returns whether the next packet should carry a timestamp: the interval has passed and the
-    /// packet will contain an ACK.
+    /// Returns whether the next packet should carry a timestamp. Three conditions must hold:
+    ///
+    /// - The packet is expected to contain an ACK.
+    /// - [`INTERVAL`] has passed since the last timestamp.
+    /// - This side is sending data, not only ACKs.
     pub(crate) fn is_due(&mut self, now: Duration, quic: &ConnectionStats) -> bool {
         if quic.frame_tx.acks != self.acks {
             (self.acks, self.acked_bytes) = (quic.frame_tx.acks, self.received_bytes);

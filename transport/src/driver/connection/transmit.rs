@@ -78,7 +78,7 @@ impl ConnectionState {
         [self.quic.poll_timeout(), fallback_timer].into_iter().flatten().min()
     }
 
-    /// Sends up to `bursts_max` bursts, within the congestion budget.
+    /// Sends up to `bursts_max` batches of packets, as far as congestion control allows.
     pub(crate) fn transmit(
         &mut self,
         now: Instant,
@@ -123,8 +123,8 @@ impl ConnectionState {
                 Err(error) => tracing::debug!("cannot send packet: {error}"),
             }
         }
-        // Return `More` only if data is waiting, because waking the driver task costs as much CPU
-        // time as sending a burst of packets.
+        // Returning `More` wakes the driver task, which costs as much CPU time as sending a batch
+        // of packets. Do so only if data is still waiting.
         if self.has_more() { TransmitOutcome::More } else { TransmitOutcome::Idle }
     }
 
@@ -153,15 +153,16 @@ impl ConnectionState {
         }
     }
 
-    /// Builds a burst of scheduled data that fits in `budget`.
+    /// Builds the next batch of packets from queued stream data. `budget` is the number of bytes
+    /// that congestion control allows.
     fn burst_within(&mut self, now: Instant, budget: u64, packets_max: usize) -> Option<Transmit> {
         let mtu = u64::from(self.quic.current_mtu());
         let budget = budget.min(packets_max as u64 * mtu);
         let packets = usize::try_from(budget.div_ceil(mtu)).unwrap_or(packets_max);
         let capacity = payload(budget, mtu);
         self.count_lost(mtu);
-        // Give quinn-proto more data only if its send buffer is nearly empty, or if the data is
-        // urgent and will be sent ahead of the buffered data.
+        // Keep quinn-proto's send buffer small by refilling it only when it is nearly empty. Urgent
+        // data is the exception, because quinn-proto sends it ahead of the buffered data.
         if self.unsent.bytes <= capacity / 8 || self.has_urgent() {
             self.fill(now, capacity.saturating_sub(self.unsent.bytes));
         }
@@ -191,9 +192,9 @@ impl ConnectionState {
         let mut packets = 1;
         let is_urgent = self.has_urgent();
         let credit = if is_urgent || timestamp_due { self.path.overdraft() } else { 0 };
-        // Unlike an ACK, a timestamp datagram is subject to congestion control, so it needs
-        // `credit`. Without credit, quinn-proto would hold back the whole packet, including the
-        // ACK.
+        // Add a timestamp only if `credit` allows exceeding the congestion limit. A timestamp is a
+        // QUIC datagram, so congestion control applies to it. A blocked timestamp would also hold
+        // back the ACK in the same packet.
         if timestamp_due && credit > 0 {
             self.queue_timestamp(now);
         }
@@ -207,7 +208,8 @@ impl ConnectionState {
         self.poll_packets(now, packets.clamp(1, packets_max))
     }
 
-    /// Polls quinn-proto for packets and updates congestion, probing and hedging state.
+    /// Lets quinn-proto write up to `packets_max` packets into `self.burst`. Records them as sent,
+    /// for example for congestion control and outage detection.
     fn poll_packets(&mut self, now: Instant, packets_max: usize) -> Option<Transmit> {
         let before = self.quic.stats().frame_tx;
         self.burst.clear();
@@ -243,7 +245,8 @@ impl ConnectionState {
         self.copies_queued || TrafficClass::ALL.into_iter().any(waits)
     }
 
-    /// Samples the bandwidth for the predictor (PBA) and passes it to the scheduler (ASS).
+    /// Periodically reports the path's bandwidth to the bandwidth forecast and to the stream
+    /// scheduler.
     fn update_forecast(&mut self, now: Instant) {
         let since = self.since(now);
         let bandwidth = self.path.bandwidth();
@@ -256,12 +259,14 @@ impl ConnectionState {
     /// Queues a timestamp datagram for the next packet.
     fn queue_timestamp(&mut self, now: Instant) {
         let timestamp = self.clock.encode(self.since(now));
-        // Ignore the error, because timestamps are optional. `send` fails only if the peer does not
-        // support datagrams or the datagram buffer is full.
+        // Ignore the error, because the peer's congestion control also works without our
+        // timestamps. `send` fails only if the peer does not support QUIC datagrams or the datagram
+        // buffer is full.
         let _ = self.quic.datagrams().send(timestamp, false);
     }
 
-    /// Queues the hedged copies that are due.
+    /// Queues redundant copies of urgent messages as QUIC datagrams, once their send time has come.
+    /// The copies protect against packet loss.
     fn queue_copies(&mut self, now: Instant) {
         let since = self.since(now);
         self.copies_queued = false;
@@ -292,7 +297,8 @@ impl ConnectionState {
         self.ass.handle_overhead(self.since(now), bytes - counted);
     }
 
-    /// Hands up to `capacity` bytes to quinn-proto, in the scheduler's order.
+    /// Moves up to `capacity` bytes from our send queues into quinn-proto. The stream scheduler
+    /// decides which traffic classes go first.
     fn fill(&mut self, now: Instant, mut capacity: u64) {
         let since = self.since(now);
         while capacity > 0 {

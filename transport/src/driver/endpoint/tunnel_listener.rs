@@ -21,7 +21,8 @@ use crate::driver::tunnel::{
 /// Maximum concurrent accepted tunnels; more wait in the listen backlog. Each uses about 100 KiB,
 /// or up to 512 KiB on the fast path.
 const TUNNELS_MAX: usize = 8_192;
-/// Maximum tunnels from one source network, because tunnels are unauthenticated.
+/// Maximum number of TCP tunnels from one IPv4 address or IPv6 /64 prefix. Opening a tunnel needs
+/// no authentication, so one client must not be able to use up [`TUNNELS_MAX`].
 const TUNNELS_PER_NETWORK_MAX: usize = TUNNELS_MAX / 2;
 /// Delay after an accept error, such as too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -33,8 +34,8 @@ const TLS_HANDSHAKE_RECORD: u8 = 22;
 #[derive(Debug, Clone, Default)]
 struct TunnelCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// Guard held for each accepted TCP tunnel. Dropping it frees the tunnel's slot in the total and
-/// per-network limits.
+/// Counts one accepted TCP tunnel towards [`TUNNELS_MAX`] and [`TUNNELS_PER_NETWORK_MAX`] until it
+/// is dropped.
 #[derive(Debug)]
 struct TunnelSlot {
     counts: TunnelCounts,
@@ -144,8 +145,8 @@ async fn serve(
     carried
 }
 
-/// Detects from the first byte whether a connection uses TLS or the fast path, and completes its
-/// handshake.
+/// Runs the server side of a TCP tunnel's handshake. The client's first byte tells whether the
+/// tunnel uses TLS or plain TCP.
 async fn handshake(
     acceptor: &TlsAcceptor,
     mut stream: TcpStream,

@@ -20,7 +20,8 @@ use super::harness::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
 
 /// Time within which both peers must make progress after a fault ends.
 const RESUMPTION_MAX: Duration = Duration::from_secs(30);
-/// Time allowed for delivering the remaining data, on top of twice its transfer time.
+/// Extra time for delivering the outstanding data at the end of a test. The deadline is this margin
+/// plus twice the data's expected transfer time.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
 /// Maximum bytes written but not yet read, summed over all streams. The limit must hold even if a
 /// reader stalls for ten seconds.
@@ -188,8 +189,8 @@ fn transfer_resumes_within_a_second_after_outage() {
         let rate = Rate::mbps(5.0);
         let path = LinkConfig::path(rate, Duration::from_millis(80), Loss::None, 1.0);
         let mut harness = Harness::new(&path, 1);
-        // Only the server sends data, so the client has no unacknowledged data that would make it
-        // probe the path during the outage.
+        // Let only the server send data. The client then has no data to retransmit, so the server
+        // must detect the end of the outage by itself.
         harness.write(SERVER, TrafficClass::Bulk);
         harness.run(second * 3);
         let now = harness.now;

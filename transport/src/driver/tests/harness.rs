@@ -63,7 +63,7 @@ pub(super) struct SimNetwork {
     start: Instant,
     /// One link per direction, indexed by sender.
     pub(super) udp: [Link<Packet>; 2],
-    /// Lossless equivalents of the UDP links, which model TCP.
+    /// The simulated TCP connection: one link per direction, like `udp` but without packet loss.
     tcp: [Link<Packet>; 2],
     /// The client's UDP address as seen by the server.
     pub(super) dialler: SocketAddr,
@@ -76,8 +76,8 @@ pub(super) struct SimNetwork {
 
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
-    /// The client's address, whichever way the packet travels. The server's address is constant and
-    /// is not stored.
+    /// The client's address, which is the packet's source or destination. The server always has the
+    /// address [`SERVER_ADDR`].
     dialler: SocketAddr,
     transport: PacketTransport,
     bytes: BytesMut,
@@ -90,7 +90,7 @@ struct SimSocket<'a> {
     now: Instant,
 }
 
-/// One side of the connection, with its application.
+/// A simulated client or server: its QUIC state, and the readers and writers of its streams.
 pub(super) struct SimPeer {
     endpoint: quinn_proto::Endpoint,
     pub(super) connection: Option<(ConnectionHandle, ConnectionState)>,
@@ -241,7 +241,8 @@ impl Harness {
         let id = loop {
             match self.ends[end].state().open(Dir::Uni, class) {
                 Some(id) => break id,
-                // The peer's stream credit has not arrived yet.
+                // The peer's stream limit does not allow another stream yet. Wait for it to be
+                // raised.
                 None => self.run(Duration::from_millis(10)),
             }
         };
@@ -440,7 +441,7 @@ impl SimPeer {
         let mut response = Vec::new();
         match self.endpoint.handle(now, from, None, None, packet.bytes, &mut response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
-                // Drop events for a connection lost in a crash.
+                // Ignore the packet if a simulated crash has discarded its connection.
                 if let Some((_, state)) = self.connection.as_mut().filter(|it| it.0 == handle) {
                     state.handle_received(packet.transport);
                     state.handle_event(event);

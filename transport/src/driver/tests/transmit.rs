@@ -152,9 +152,9 @@ fn telemetry_meets_deadlines_at_95_percent_load() {
     let offered = (Bitrate::mbit(20) * step).0 as usize * 95 / 100;
     for at in 0..2_000 {
         let (now, dialler) = (harness.now, &mut harness.ends[CLIENT]);
-        // Telemetry with a 100 ms deadline makes up a third of the load. Its scheduling weight
-        // alone would give it only half that bandwidth. The other three classes take turns sending
-        // the remaining load in bursts.
+        // A third of the traffic is telemetry with a 100 ms deadline. Weighted sharing would give
+        // telemetry only half the bandwidth that it needs, so the scheduler must prioritize it by
+        // deadline. Three other traffic classes take turns sending the rest.
         dialler.put(now, samples, offered / 3, Some(now + Duration::from_millis(100)));
         for (other, writer) in others.into_iter().enumerate() {
             let is_busy = at / 50 % 3 == other;
@@ -168,8 +168,8 @@ fn telemetry_meets_deadlines_at_95_percent_load() {
     assert_eq!(deadlines.missed, 0, "{deadlines:?}");
 }
 
-/// The forecast must be labelled `Measured` only on a saturated path, because the control plane
-/// builds a link's bandwidth history from forecasts with that label.
+/// A bandwidth forecast may be marked `Measured` only while traffic saturates the link. The control
+/// plane records such forecasts as the link's capacity.
 #[test]
 fn bandwidth_is_measured_only_while_path_is_saturated() {
     let mut harness = Harness::new(&wide_area(), 1);

@@ -62,7 +62,8 @@ impl DriftHarness {
         self
     }
 
-    /// Advances the clock by 5 s, and returns the active override and the tasks run so far.
+    /// Advances the clock by 5 s. Returns the power state that now overrides the control plane's
+    /// request, if any, and the names of the VM tasks run so far.
     fn outcome(&mut self) -> (Option<TargetState>, Vec<&'static str>) {
         self.advance(5);
         (self.host.local_override(vm_id(1)).map(|order| order.target), self.tasks.clone())

@@ -17,7 +17,7 @@ pub(crate) struct CeilingArguments {
     /// Try the given link rates in Mbit/s in order, until the machine cannot sustain one
     #[arg(long, value_delimiter = ',', default_values_t = RATES_MBPS)]
     rate: Vec<f64>,
-    /// Measure the maximum link rate with only the given traffic generators
+    /// Select the kinds of traffic for which to measure the maximum link rate
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Sender::ALL)]
     only: Vec<Sender>,
 }

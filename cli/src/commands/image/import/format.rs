@@ -15,7 +15,8 @@ use crate::error::{CliError, CliResult};
 /// numbers.
 const HEAD_BYTES: usize = 32;
 
-/// Magic number, description and hint for formats that would be mistaken for a raw disk.
+/// File formats that cannot be imported, as (magic number, description, hint for the user). Without
+/// this list, such files would be accepted as raw disks.
 const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 8] = [
     (b"KDMV", "a VMDK disk", CONVERT),
     (b"# Disk DescriptorFile", "a VMDK descriptor", CONVERT),

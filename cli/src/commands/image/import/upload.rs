@@ -51,8 +51,10 @@ struct ChunkLocation {
     len: u32,
 }
 
-/// Uploads the image chunks that the member lacks, then the image manifest. `client` must have a
-/// single endpoint. `on_progress` receives the number of blobs that the member has so far.
+/// Uploads the image chunks that the server lacks, followed by the manifest that lists all chunks.
+///
+/// `client` must have a single endpoint, so that all chunks reach the same control-plane member.
+/// `on_progress` receives the number of chunks that the server has so far.
 pub(crate) fn upload(
     client: &Client,
     prepared: &PreparedImage,
@@ -89,7 +91,7 @@ fn locations(prepared: &PreparedImage) -> BTreeMap<Digest, ChunkLocation> {
     locations
 }
 
-/// Asks the member which of the blobs in `digests` it lacks.
+/// Asks the server which image chunks or manifests in `digests` still need to be uploaded.
 fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, UploadError> {
     let mut missing = Vec::new();
     for batch in digests.chunks(BLOB_QUERY_DIGESTS_MAX) {

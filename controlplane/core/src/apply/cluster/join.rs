@@ -18,7 +18,8 @@ use crate::state::State;
 use crate::store::Manifest;
 
 impl State {
-    /// Validates a join token at time `now`. Called before proposing and again in `apply`.
+    /// Checks the token with which a node asks to join the cluster. The check runs before the join
+    /// is proposed to Raft, and again when the log entry is applied.
     ///
     /// # Errors
     /// If the token is unknown, expired, used up or for another role, or if the secret is wrong.
@@ -42,7 +43,8 @@ impl State {
         Ok(())
     }
 
-    /// The result of an earlier join with the same public key, if any.
+    /// If a node with the same public key has already joined the cluster, returns its host or
+    /// member id.
     fn admitted_before(&self, join: &Redemption) -> Option<Outcome> {
         match join.role {
             JoinRole::Host => {
@@ -82,7 +84,8 @@ impl Transaction<'_> {
         Ok(outcome)
     }
 
-    /// Updates the addresses of a member that repeats its join before it becomes a voter.
+    /// Handles a repeated join request from a control-plane member, which may carry new network
+    /// addresses. The addresses may change only until the member becomes a Raft voter.
     fn update_joiner_addresses(
         &mut self,
         outcome: &Outcome,
@@ -156,8 +159,8 @@ impl Transaction<'_> {
         };
         let replaces = self.token(join.token).and_then(|token| token.spec.replaces);
         let replaces = replaces.filter(|old| self.member(*old).is_some());
-        // A replacement may reuse the name and address of the member that it replaces, for example
-        // after a disk failure.
+        // Control-plane members must have unique names and addresses. As an exception, a new member
+        // may take those of the member that it replaces, for example after a disk failure.
         let same_place = |member: &Member| {
             let is_same =
                 member.spec.addresses.cluster == addresses.cluster || member.meta.name == join.name;

@@ -27,8 +27,8 @@ impl Transaction<'_> {
     pub(crate) fn recover(&mut self, survivor: MemberId, last: LogIndex) -> ApplyResult {
         let name = self.resources.members.require(survivor)?.meta.name.clone();
         let lost = self.revoke_other_members(survivor).join(", ");
-        // Delete all join tokens for control-plane members. A token may look unused only because
-        // the Raft log entry that recorded its use was lost.
+        // Delete all tokens that let control-plane members join. The lost Raft log entries may have
+        // recorded that a token was used up. Keeping such a token would allow it to be used again.
         self.resources.tokens.remove_where(|token| token.spec.role == JoinRole::Member);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();
         self.start_resync(RestoreInfo { at: self.clock, from: last, first_member });
@@ -45,8 +45,8 @@ impl Transaction<'_> {
         let others = self.members().filter(|member| member.meta.id != survivor);
         let names = others.map(|member| member.meta.name.to_string()).collect();
         let next = MemberId((self.last_member.0 / MEMBER_IDS + 1) * MEMBER_IDS);
-        // A restore from backup invalidates all member ids below `first_member`, so those ids need
-        // no revocation.
+        // If this cluster was restored from a backup, its member ids start at `first_member`. Lower
+        // ids are already invalid, so they need not be revoked.
         let first = self.last_restore.map_or(1, |restore| restore.first_member.0.max(1));
         for id in (first..=next.0).map(MemberId).filter(|id| *id != survivor) {
             self.resources.members.remove(id);

@@ -1,9 +1,12 @@
-//! Turns the state from a backup into the state of a new cluster.
+//! Builds the state of a new cluster from a backup.
 //!
-//! The old cluster kept running after the backup, so its last log index, Raft term and
-//! desired-state versions are unknown. The new cluster derives these counters from the current
-//! time, which gives higher values than the old cluster could reach. Agents therefore prefer the
-//! new cluster, even if old members still run.
+//! Agents recognize newer instructions by three counters: the Raft term, the log index and the
+//! version of their host's desired state. The old cluster kept incrementing these counters after
+//! the backup, so their final values are unknown.
+//!
+//! The new cluster derives the counters from the current time, which gives higher values than the
+//! old cluster could reach. Agents therefore follow the new cluster, even if parts of the old one
+//! still run.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +28,8 @@ use crate::state::State;
 #[derive(Debug, Clone)]
 pub struct RestoreParams {
     pub at: Timestamp,
-    /// The only member of the restored cluster, with the id from [`State::first_member_after`].
+    /// The only control-plane member of the restored cluster. Its id must come from
+    /// [`State::first_member_after`].
     pub member: NewMember,
     /// Administrator to create. Replaces any user of the same name.
     pub admin: NewUser,
@@ -33,27 +37,30 @@ pub struct RestoreParams {
     pub images: BTreeSet<ImageId>,
 }
 
-/// Converts the restore time `at` to microseconds since 1970. Log indexes and desired-state
-/// versions resume from this value.
+/// Returns the first Raft log index of a cluster that is restored from a backup at time `at`. The
+/// version numbers of the hosts' desired states start at the same value.
 ///
-/// These counters grow by less than one per microsecond, so the old cluster cannot have reached the
-/// value. JSON numbers represent the value exactly until the year 2255.
+/// The value is `at` in microseconds since 1970. The old cluster incremented these counters less
+/// than once per microsecond, so it cannot have reached this value. The value fits in a JSON number
+/// without rounding until the year 2255.
 const fn count_from(at: Timestamp) -> u64 {
     at.0.saturating_mul(1000)
 }
 
 impl State {
-    /// Returns the id for the first member of a cluster restored at time `at`. Using seconds since
-    /// 1970 puts it above any id that the lost cluster assigned.
+    /// Returns the id for the first control-plane member of a cluster that is restored from a
+    /// backup at time `at`. The id is at least `at` in seconds since 1970, so it exceeds every id
+    /// that the old cluster assigned.
     pub fn first_member_after(&self, at: Timestamp) -> MemberId {
         MemberId((at.0 / 1000).max(self.last_member.0 + 1))
     }
 
-    /// Turns a backup's state into a one-member cluster. Its Raft log resumes at a higher index
-    /// than the old cluster could have reached.
+    /// Converts the state read from a backup into the state of a new cluster with one Raft member.
+    /// The new Raft log starts at a higher index than the old cluster could have reached.
     ///
     /// # Errors
-    /// If the current time is not later than the backup's, or the administrator cannot be created.
+    /// If the current time is not later than the time of the backup, or the administrator account
+    /// cannot be created.
     pub fn restored(mut self, params: &RestoreParams) -> Result<Self, Rejection> {
         let RestoreParams { at, member, admin, images } = params;
         if *at <= self.clock {
@@ -93,8 +100,9 @@ impl Transaction<'_> {
                 status.needs_resync = true;
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
-                // Deny the host an HA lease until it has received its new desired state. Its old
-                // desired state may list VMs that now run elsewhere.
+                // A host needs a lease from the control plane to run highly available VMs. Withhold
+                // that lease until the host has received its new desired state. The old desired
+                // state may list VMs that now run on other hosts.
                 status.fence = status.generation;
                 if status.connectivity == Connectivity::Connected {
                     status.connectivity = Connectivity::Disconnected;

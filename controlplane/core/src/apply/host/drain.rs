@@ -73,9 +73,9 @@ impl Transaction<'_> {
         self.update_host(id, |status| status.drain.take())?
     }
 
-    /// Records a failed migration in the drain of the VM's source host, if any, so that the drain
-    /// starts no further migrations. A migration superseded by another request does not count as
-    /// failed.
+    /// Handles a failed migration of VM `id`. If the source host is being drained, records the
+    /// failure so that the drain starts no further migrations. Ignores a migration that another
+    /// request has already cancelled.
     pub(crate) fn stop_drain_for(&mut self, id: VmId, cause: &str) {
         let Some(vm) = self.vm(id).filter(|vm| vm.is_transferring()) else { return };
         let failure = format!("{vm} {cause}");

@@ -1,10 +1,12 @@
-//! Failover of VMs from a lost host. A host is lost if its HA lease has expired or an operator has
-//! confirmed that it is off.
+//! Restarts the VMs of a lost host on other hosts. A host is lost if its lease from the control
+//! plane has expired, or if an operator has confirmed that it is powered off.
 //!
-//! The lost host still has an old copy of each VM, called a leftover. The host's desired state
-//! lists the leftover until the agent confirms its removal. This entry stops the agent from
-//! starting the old copy or reusing its disks. If the VM fails over to a disk replica, the old
-//! disks are kept until the VM has recovered.
+//! The lost host still has an old copy of each VM, called a leftover. The control plane keeps each
+//! leftover in that host's desired state until the host confirms its removal. If the host comes
+//! back, it thus learns not to start the old copy or reuse its disks.
+//!
+//! If a VM restarts from a disk replica, the lost host keeps the old disks as a fallback until that
+//! restart has succeeded.
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{
@@ -21,11 +23,12 @@ use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Fails VMs over from the lost host `from`.
+    /// Reassigns VMs from the failed host `from` to other hosts. `moves` pairs each VM with its new
+    /// host.
     ///
-    /// `generation` is the version of the host's desired state that the leader used to plan
-    /// `moves`. The command is rejected if that version is outdated. An accepted command always
-    /// increments the version, so a duplicate is rejected.
+    /// The Raft leader planned `moves` from version `generation` of the failed host's desired
+    /// state. The command is rejected if that version has changed since. Applying the command
+    /// increments the version, so the same plan cannot be applied twice.
     pub(crate) fn fail_over(
         &mut self,
         from: HostId,
@@ -45,13 +48,15 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Reassigns one VM from a lost host to `to`, unless that is no longer safe or feasible. A VM
-    /// that is being deleted is purged instead.
+    /// Reassigns one VM from the failed host `from` to the host `to`. Skips the VM if `to` cannot
+    /// run it, or if the VM needs disks that exist only on `from`. If the VM was being deleted,
+    /// removes its record instead.
     fn fail_over_vm(&mut self, id: VmId, from: HostId, to: Option<HostId>) {
         let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
         let to = to.filter(|to| *to != from).and_then(|to| self.host(to));
-        // Check again whether the lost host has the only copy of the VM's disks, because the
-        // replica may have been lost since the leader proposed the failover.
+        // Do not fail over a VM whose data exists only on the failed host. The Raft leader checked
+        // this before proposing the failover, but the VM's disk replica may have been lost since
+        // then.
         let is_only_there = self.host(from).is_some_and(|host| vm.is_only_on(host));
         match (vm.status.target, to) {
             (TargetState::Absent, _) => {
@@ -76,8 +81,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Unassigns a VM from an unreachable host, and records that the host must stop or remove its
-    /// old copy when it reconnects.
+    /// Takes a VM away from the unreachable host `from`, leaving the VM without a host. When `from`
+    /// reconnects, it is told to stop or delete its copy of the VM.
     pub(crate) fn evict(&mut self, id: VmId, from: HostId) {
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
@@ -89,12 +94,14 @@ impl Transaction<'_> {
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
-            // Require the VM to start from its disk replica. If the replica is lost too, the VM
-            // then waits instead of starting without its data.
+            // Require the VM to start from its disk replica. If that replica later becomes
+            // unavailable, the VM waits. It must not boot from a fresh copy of its image, which
+            // lacks its data.
             vm.status.origin = DiskOrigin::Replica;
         } else if vm.status.origin == DiskOrigin::Replica {
-            // The lost host was still recovering this VM from an earlier failover. No complete
-            // replica remains, so recreate the disks from the VM's image.
+            // The VM had failed over to this host, and the host failed before the VM started from
+            // its disk replica. No complete disk replica remains, so recreate the disks from the
+            // VM's boot image.
             vm.status.origin = DiskOrigin::Image;
         }
         let target = match vm.status.origin {
@@ -103,26 +110,29 @@ impl Transaction<'_> {
         };
         self.put(vm);
         self.leave_host(from, usage);
-        // Failover restarts the VM with its current spec, which fulfils a pending `LiveUpdate` or
-        // `Resume`. Any other pending action, such as a snapshot, has an unknown result, so fail
-        // its operation.
+        // The failed host may not have finished an action on this VM, such as a snapshot. The
+        // result is unknown, so report the action as failed. `LiveUpdate` (apply a spec change) and
+        // `Resume` are exceptions, because restarting the VM on another host has the same effect.
         if !matches!(action, None | Some(OneShotKind::LiveUpdate { .. } | OneShotKind::Resume)) {
             let reason = "the host was lost together with the VM's disks".to_owned();
             let failed = OperationStatus::Failed { reason };
             self.end_operation_on(OperationSubject::Vm(id), failed);
         }
         if leftover.retention == DiskRetention::DetachedOnly {
-            // The VM's volumes and detached disks exist only on the lost host. That host must keep
-            // them when it removes its old copy of the VM.
+            // Failover does not move the VM's attached volumes or the disks detached from it. The
+            // failed host has the only copy of that data, and must keep it when it deletes the rest
+            // of the VM.
             leftover.retention = DiskRetention::Volumes;
         }
         self.add_leftover(from, leftover, target);
         self.touch_replica_hosts(id);
     }
 
-    /// Ends a VM's migration, and tells the migration peer (the host not assigned to the VM) to
-    /// remove its copy. If the peer was receiving the VM, it keeps the disks as volumes, because
-    /// they may be the only surviving copy.
+    /// Ends any migration of a VM whose host has failed. Tells the other host in the migration to
+    /// delete its copy of the VM.
+    ///
+    /// If that other host was the destination, it keeps the received disks as standalone volumes.
+    /// They may be the only surviving copy of the VM's data.
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
@@ -142,12 +152,14 @@ impl Transaction<'_> {
         self.add_leftover(other, leftover, TargetState::Absent);
     }
 
-    /// Instructs a host to remove (`Absent`) or to stop and keep (`Stopped`) its old copy of a VM.
+    /// Tells `host` how to handle its copy of a VM that is no longer assigned to it. If `target` is
+    /// `Absent`, the host deletes the copy. If `target` is `Stopped`, the host stops the copy but
+    /// keeps its disks.
     fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
         (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
-        // If an operator starts the VM's old copy by hand, the agent must stop it again, or the VM
-        // would run on two hosts.
+        // The VM may now run on another host. If an operator starts this host's outdated copy by
+        // hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);
@@ -158,8 +170,11 @@ impl Transaction<'_> {
         });
     }
 
-    /// Tells lost hosts to remove their old copies of a VM. The copies were kept as a fallback
-    /// during failover. Called once the VM has recovered or been deleted.
+    /// Tells a VM's former hosts to delete their copies of the VM.
+    ///
+    /// After a failover, the former host keeps its copy in case the VM cannot start from its disk
+    /// replica. Call this when that fallback is no longer needed, for example once the VM has
+    /// started or been deleted.
     pub(crate) fn release_leftovers(&mut self, id: VmId) {
         let is_kept =
             |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
@@ -175,8 +190,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns whether `report` concerns the old copy of a VM that failed over from this host.
-    /// Stops tracking the copy if the agent has removed it.
+    /// Handles a host's report about its outdated copy of a VM that has failed over to another
+    /// host. Stops tracking the copy once the host has deleted it. Returns false if `report` is not
+    /// about such a copy.
     pub(crate) fn observe_leftover(&mut self, id: HostId, report: &ObservedVm) -> bool {
         let Some(host) = self.host(id).filter(|host| host.has_leftover(report.id)) else {
             return false;
@@ -189,8 +205,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Shrinks the record of a VM's old copy to the fields needed for deleting it. This saves space in
-/// the host's desired state, which must fit in one protocol frame.
+/// Clears the fields of a VM record that a host does not need in order to delete the VM. This saves
+/// space, because all VM records for a host must fit in one network message.
 fn strip_for_removal(leftover: &mut DesiredVm) {
     let disks = std::mem::take(&mut leftover.spec.disks);
     leftover.spec = VmSpec {

@@ -85,8 +85,9 @@ impl Transaction<'_> {
         };
         std::mem::swap(own, &mut migration.peer);
         let source = *own;
-        // Leave the VM stopped until an operator starts it. The source's disks lack any data that
-        // the guest wrote on the lost destination.
+        // The guest may have written data on the migration destination before that host failed. The
+        // disks on the source host lack those writes, so leave the VM stopped until an operator
+        // starts it.
         if vm.status.target != TargetState::Absent {
             vm.status.target = TargetState::Stopped;
         }
@@ -119,8 +120,8 @@ impl Transaction<'_> {
             return self.purge_vm(id);
         }
         let copied_at = vm.status.replicas.complete().and_then(|replica| replica.at);
-        // If replication is enabled but no replica is complete, the VM's data is lost. Leave the VM
-        // stopped instead of restarting it without that data.
+        // Enabling disk replication shows that the VM's data matters. If no complete disk replica
+        // exists, that data was lost with the host. Do not restart such a VM automatically.
         let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
         let mut message = format!("{vm} lost its disk with host {name}");
         if vm.spec.ha != HaPolicy::Restart || has_lost_all {
@@ -155,8 +156,11 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Re-enables automatic failover. It resumes for each host only after that host acknowledges
-    /// the change. Until then, the host might keep running its VMs after its HA lease expires.
+    /// Re-enables automatic VM failover.
+    ///
+    /// While failover is disabled, a host that loses contact with the control plane keeps its VMs
+    /// running. To avoid running a VM twice, a host's VMs can fail over only after the host has
+    /// acknowledged that failover is enabled again.
     pub(crate) fn arm(&mut self) -> ApplyResult {
         if self.disarmed.take().is_none() {
             return Ok(Outcome::Done);
@@ -168,8 +172,11 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Blocks automatic failover from a host until the host acknowledges its current desired state.
-    /// Before that, the host might keep running its VMs after its HA lease expires.
+    /// Blocks automatic failover of a host's VMs until the host acknowledges its current desired
+    /// state.
+    ///
+    /// Failover is safe only if the host stops its VMs when it loses contact with the control
+    /// plane. An older desired state may not tell the host to do so.
     ///
     /// `only` selects one host. `None` selects all hosts.
     pub(crate) fn reset_lease_generations(&mut self, only: Option<HostId>) {
@@ -186,7 +193,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns a host, and rejects the command if the host is connected.
+    /// Looks up a host that an operator claims is down. Fails if the host is still connected to the
+    /// control plane.
     fn unreachable_host(&self, id: HostId) -> Result<&Host, Rejection> {
         let host = self.require_host(id)?;
         match host.status.connectivity {

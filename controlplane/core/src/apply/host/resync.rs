@@ -1,8 +1,8 @@
-//! Imports VMs from the agents after a control-plane restore.
+//! Brings VM records up to date after the control plane was restored from a backup.
 //!
-//! Each agent keeps its host's desired state on disk, and that copy may be newer than the backup.
-//! The agent's record of a VM replaces the backup's record, unless the backup has a change that the
-//! agent never received. The restore therefore does not roll back running VMs.
+//! Each host's agent stores the records of its own VMs on disk, and those records may be newer than
+//! the backup. The control plane imports an agent's record unless the backup's record is newer.
+//! Restoring a backup therefore does not undo changes to running VMs.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +41,8 @@ impl Transaction<'_> {
             connectivity_since: self.clock,
             generation: Generation(self.applied.0),
             fence: Generation(self.applied.0),
-            // The host is new to the restored state, but known VMs may already be migrating to it.
-            // Reserve their resources.
+            // The backup does not contain this host, but another host may already have reported a
+            // migration to it. Reserve resources for such incoming VMs.
             allocated: self.usage_of(id),
             needs_resync: true,
             ..HostStatus::default()
@@ -55,8 +55,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(id))
     }
 
-    /// After a restore, imports VMs from the desired state that a host's agent has on disk. `held`
-    /// pairs each VM with its current power state.
+    /// Imports the VM records that `host` reports after the control plane was restored from a
+    /// backup. `held` contains each record and the VM's current power state.
     pub(crate) fn resync_vms(
         &mut self,
         host: HostId,
@@ -71,8 +71,9 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host))
     }
 
-    /// After a restore, records the disk replicas that a host stores. Their sync times arrive with
-    /// the host's next report.
+    /// Records that a host stores disk replicas of `vms`, after the control plane was restored from
+    /// a backup. The time of each replica's last sync stays unknown until the host's next status
+    /// report.
     pub(crate) fn resync_replicas(&mut self, host_id: HostId, vms: &[VmId]) -> ApplyResult {
         self.check_needs_resync(host_id)?;
         let host = self.host(host_id);
@@ -89,17 +90,20 @@ impl Transaction<'_> {
             let replica = Replica { host: host_id, address, at: None, disk };
             self.change_replicas(*id, |replicas| replicas.resync(replica));
             if self.vm(*id).is_some_and(|vm| vm.status.host.is_none()) {
-                // This replica may hold the VM's data, so do not let the VM start with new disks.
+                // The VM has no host, so this disk replica may be the only copy of its data.
+                // Require the VM to start from the disk replica, not from a fresh copy of its boot
+                // image.
                 self.update_vm(*id, |status| status.origin = DiskOrigin::Replica);
             }
         }
         Ok(Outcome::Host(host_id))
     }
 
-    /// Finishes importing a host's VMs after a restore. `vms` lists the VMs that the agent has now.
+    /// Finishes importing a host's VM records after the control plane was restored from a backup.
+    /// `vms` lists all VMs that the host has now.
     ///
-    /// Deletes the record of any VM that the agent received earlier but no longer has. Such a VM
-    /// was deleted or moved after the backup.
+    /// The backup may assign further VMs to the host. If the host had already been told about such
+    /// a VM, the VM must have been deleted or moved after the backup. Its record is removed.
     pub(crate) fn finish_resync(
         &mut self,
         host_id: HostId,
@@ -126,9 +130,9 @@ impl Transaction<'_> {
             held.len(),
             gone.len()
         );
-        // An operator may have suspended failover after the backup. The host would then keep
-        // running its VMs without an HA lease. Block automatic failover until the host acknowledges
-        // its new desired state.
+        // An operator may have disabled automatic failover after the backup was taken. In that
+        // case, the host would not stop its VMs on losing contact, and a failover would run them
+        // twice. Block failover until the host acknowledges its new desired state.
         self.reset_lease_generations(Some(host_id));
         self.emit(EventKind::HostResynced, ResourceId::Host(host_id), message);
         Ok(Outcome::Host(host_id))
@@ -141,11 +145,15 @@ impl Transaction<'_> {
         }
     }
 
-    /// Whether to import `held`, a VM record that `host` reports after a restore.
+    /// Decides whether to import the VM record `held`, which `host` reports after the control plane
+    /// was restored from a backup.
     ///
-    /// Two hosts may claim the same VM. The currently assigned host normally keeps the VM if it has
-    /// already reported its VMs, or if `host` has not created the VM. A migration destination's
-    /// record is imported only if the VM is running there.
+    /// The cluster state may assign the VM to a different host. That assignment normally stays if
+    /// the assigned host has reported its VMs since the restore. It also stays if the VM does not
+    /// exist on `host` yet.
+    ///
+    /// If `host` is the destination of a migration, its record is imported only if the VM already
+    /// runs there.
     fn is_newer_on_host(&self, host: HostId, held: &DesiredVm, state: VmState) -> bool {
         if matches!(held.migration_role, MigrationRole::Destination { .. })
             && state != VmState::Running
@@ -154,7 +162,8 @@ impl Transaction<'_> {
         }
         let leftovers = self.host(host).into_iter().flat_map(|host| &host.status.leftovers);
         if leftovers.clone().any(|left| left.id == held.id && left.revision >= held.revision) {
-            // The host's record is outdated: the VM has since failed over to another host.
+            // The VM failed over to another host after this host received `held`, so `held` is
+            // outdated.
             return false;
         }
         let Some(known) = self.vm(held.id) else {
@@ -164,8 +173,8 @@ impl Transaction<'_> {
         let is_there = !matches!(state, VmState::Absent | VmState::Preparing);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
-            // This host is only deleting its old copy. Importing that record would delete the VM,
-            // which now belongs to another host.
+            // The VM belongs to another host, and the reporting host was told to delete its
+            // outdated copy. Importing that instruction would delete the VM itself.
             Some(_) if held.target == TargetState::Absent => false,
             Some(other) => {
                 let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);
@@ -189,12 +198,13 @@ impl Transaction<'_> {
         }
         let mut migration = migration_of(held);
         if let Some(migration) = &mut migration {
-            // Send the migration destination an updated desired state, because the previous one may
-            // not have included this VM.
+            // The imported VM is migrating. The destination host may not have been told about the
+            // VM since the backup was restored, so send that host its desired state again.
             migration.revision = self.touch_host(migration.peer);
         }
-        // Agents remember the results of migrations and actions by sequence number. Continue from
-        // an unused number, so that a new request cannot match an old result.
+        // Each migration or action (such as a reset) of a VM has a sequence number, under which the
+        // agent stores the result. Skip all numbers that may have been used after the backup.
+        // Otherwise the agent could answer a new request with an old result.
         let unused = self.last_restore.map_or(0, |restore| restore.attempts());
         let name = self.claim_vm_name(&held.name, held.id);
         let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
@@ -228,13 +238,14 @@ impl Transaction<'_> {
             Some(_) => "updated from its host: it changed",
         };
         let message = format!("VM {name} {change} after the restored backup was taken");
-        // The backup may list this VM as an old copy that the host must remove. Cancel that
-        // removal, because the VM has since returned to the host.
+        // The VM may have failed over from this host before the backup, and moved back afterwards.
+        // The backup then still tells the host to delete its copy of the VM. Drop that instruction.
         self.update_host(host_id, |status| status.leftovers.retain(|it| it.id != held.id));
         vm.hosts().for_each(|host| self.reserve(host, &vm.usage()));
         self.put(vm);
-        // The backup's replica list may be outdated. If replication is now disabled, drop all
-        // replicas. Otherwise, drop only a replica that is on the VM's own host.
+        // The VM's list of disk replicas comes from the backup and may be outdated. If disk
+        // replication has since been disabled, clear the list. Otherwise, remove any replica on the
+        // host that now runs the VM.
         self.change_replicas(held.id, |replicas| match held.spec.replicate {
             Some(_) => replicas.remove(host_id),
             None => replicas.remove_all(),
@@ -243,11 +254,12 @@ impl Transaction<'_> {
         self.emit(EventKind::VmResynced, ResourceId::Vm(held.id), message);
     }
 
-    /// Returns a unique name for a VM that is imported after a restore.
+    /// Returns a unique name for a VM that a host reports after the control plane was restored from
+    /// a backup.
     ///
-    /// Another VM may already have `name`. If that VM comes from the backup and no host has
-    /// confirmed it, it was probably deleted, so it is renamed. Otherwise, the imported VM is
-    /// renamed.
+    /// If an existing VM already has `name`, one of the two gets a suffix. Normally the reported VM
+    /// gets the suffix. If the existing VM is known only from the backup, it gets the suffix
+    /// instead, because it has probably been deleted since.
     fn claim_vm_name(&mut self, name: &Name, id: VmId) -> Name {
         let Some(mut holder) = self.vm_by_name(name).cloned() else { return name.clone() };
         let other = |id: &VmId| name_with_id_suffix(name, id.as_bytes());
@@ -278,9 +290,11 @@ impl Transaction<'_> {
     }
 }
 
-/// Rebuilds a migration's state from `held`, the VM record that the source host reports after a
-/// restore. If the switchover has already happened, the source's next report completes the
-/// migration.
+/// Reconstructs a migration that was in progress when the control plane was restored from a backup.
+/// `held` is the source host's record of the VM.
+///
+/// The VM may already run on the destination. In that case, the source's next status report
+/// advances the migration.
 fn migration_of(held: &DesiredVm) -> Option<Migration> {
     let (phase, to) = match &held.migration_role {
         MigrationRole::Source(to) | MigrationRole::HandedOver(to) => (Phase::Transferring, to),
@@ -290,8 +304,8 @@ fn migration_of(held: &DesiredVm) -> Option<Migration> {
         }
     };
     let (attempt, peer, address) = (to.attempt, to.to, to.address);
-    // The original `auto_converge` setting is unknown, because agents do not store it. Allow CPU
-    // throttling, so that the migration finishes.
+    // Agents do not store whether the user allowed this migration to throttle the guest's CPUs
+    // (`auto_converge`). Allow throttling, so that the migration can converge.
     Some(Migration { attempt, peer, revision: Generation(0), address, phase, auto_converge: true })
 }
 

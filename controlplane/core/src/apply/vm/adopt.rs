@@ -20,8 +20,9 @@ impl Transaction<'_> {
         let boot_media = self.check_spec(&new.spec)?;
         let vm = self.new_vm(new, boot_media)?;
         let host = self.require_host(host)?;
-        // The adopted domain is already on this host, so check only the host's capacity and ignore
-        // a cordon.
+        // The libvirt domain already exists on this host and only comes under NovaCron's
+        // management. Check the host's capacity, but accept a host that is cordoned (closed to new
+        // VMs).
         let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
         check_feasible(host, &reasons)?;
         let message = format!("{vm} adopted on {host}");

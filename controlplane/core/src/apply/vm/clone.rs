@@ -1,6 +1,7 @@
-//! VM cloning.
+//! Clones VMs.
 //!
-//! A clone is created on the host that has the source VM's disks. A failed clone is deleted.
+//! The new VM is created on the same host as the original, because the disks are copied locally. If
+//! cloning fails, the new VM is deleted.
 
 use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState, VmState};
 use novacron_protocol::{LogIndex, VmId};
@@ -65,7 +66,8 @@ impl Transaction<'_> {
             .is_some_and(|host| self.vms_on(host).any(|vm| vm.source() == Some(source.meta.id)))
     }
 
-    /// Rejects removing disks of `source` while a clone is still copying them.
+    /// Fails if the VM `source` is being cloned. Its disks must not be removed until they have been
+    /// copied.
     pub(crate) fn check_not_cloned(&self, source: &Vm) -> Result<(), Rejection> {
         let needs = |vm: &&Vm| {
             vm.source() == Some(source.meta.id) && vm.status.target != TargetState::Absent
@@ -79,9 +81,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// Handles an agent's report on a VM that is being cloned or recovered from a replica. A failed
-    /// clone is deleted. The cloning or recovery is complete once the VM reaches its desired power
-    /// state.
+    /// Handles the reported `state` of a VM whose disks are being cloned from another VM or
+    /// recovered from a disk replica.
+    ///
+    /// That work is complete once the VM reaches its desired power state. If cloning fails, the new
+    /// VM is deleted.
     pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
         let is_open = |vm: &&Vm| {
             vm.status.origin != DiskOrigin::Image && vm.status.target != TargetState::Absent

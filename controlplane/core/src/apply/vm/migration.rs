@@ -98,7 +98,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Validates the requested destination, or picks the best one if `to` is `None`.
+    /// Returns the destination host for migrating `vm`. If the user requested the host `to`, checks
+    /// that it can run the VM. Otherwise the scheduler picks a host.
     fn choose_destination(&self, vm: &Vm, to: Option<HostId>) -> Result<HostId, Rejection> {
         let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
@@ -146,7 +147,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Purges a deleted VM that was waiting only for the cleanup of a migration.
+    /// Removes a VM's record if the user requested deletion and the host has deleted the VM. Called
+    /// when a migration ends, because the record must be kept while the VM is migrating.
     pub(crate) fn purge_if_deleted(&mut self, id: VmId) {
         let is_gone = |vm: &Vm| {
             let seen = vm.status.seen.as_ref().map(|seen| seen.state);
@@ -157,27 +159,28 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes the migration destination the VM's host.
+    /// Reassigns a migrating VM from the source host to the destination host.
     fn switch_over(&mut self, id: VmId) {
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let (Some(from), Some(mut migration)) = (vm.status.host, vm.status.migration.take()) else {
             return;
         };
         vm.status.host = Some(migration.peer);
-        // Detached disks stay on the source host.
+        // Disks that were detached from the VM do not migrate with it, so stop tracking them.
         vm.status.detached.clear();
         std::mem::swap(&mut vm.status.revision, &mut migration.revision);
-        // Record the expected power state until the destination sends its first report. For a
-        // stopped VM, expect `Stopping`: it migrates as a paused domain, which the destination then
-        // powers off.
+        // The destination host has not reported the VM's power state yet, so assume one. A stopped
+        // VM is migrated as a paused libvirt domain, which the destination then powers off. Its
+        // assumed state is therefore `Stopping`.
         let state = match vm.status.target {
             TargetState::Stopped => VmState::Stopping,
             _ => VmState::Running,
         };
         let none = Generation(0);
-        // Each host numbers VM revisions separately, so reset the reported revision to 0 for the
-        // new host. A higher `hardware_revision` means that the VM needs a restart, so use 1 to
-        // preserve that status.
+        // Preserve whether the VM needs a restart to apply spec changes. It does if
+        // `hardware_revision` exceeds the spec revision that the guest runs with. Revision numbers
+        // are specific to a host, so the guest's revision is reset to 0 below. Set
+        // `hardware_revision` to 1 if a restart is needed, and to 0 otherwise.
         vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
         let (restarts, actions) = (vm.status.restarts, vm.status.actions);
         let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };
@@ -191,16 +194,17 @@ impl Transaction<'_> {
         // host does not protect against host failure.
         self.change_replicas(id, |replicas| replicas.remove(own));
         self.touch_replica_hosts(id);
-        // Block automatic failover until the destination acknowledges that it owns the VM. Before
-        // that, the destination might keep running the VM without an HA lease.
+        // Block automatic failover until the destination host acknowledges that it owns the VM.
+        // Until then, that host might not stop the VM on losing contact with the control plane, so
+        // a failover could run the VM twice.
         self.update_vm(id, |status| status.lease_generation = status.revision);
         let (from, to) = (self.host_name(Some(from)), self.host_name(Some(own)));
         let message = format!("VM {name} migrated from host {from} to host {to}");
         self.emit(EventKind::VmMigrated, ResourceId::Vm(id), message);
     }
 
-    /// Starts a migration's cleanup phase, in which the host that does not own the VM removes its
-    /// copy.
+    /// Starts the last phase of a migration, which deletes the unused copy of the VM. That copy is
+    /// on the source after a successful migration, and on the destination after a failed one.
     pub(crate) fn start_cleanup(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let cleared =
@@ -208,7 +212,8 @@ impl Transaction<'_> {
         self.change_migration(id, cleared);
     }
 
-    /// Ends a migration and releases the resources reserved on the host that does not own the VM.
+    /// Ends a migration. The VM had resources reserved on both hosts. Releases them on the source
+    /// if the VM has moved, and on the destination otherwise.
     pub(crate) fn finish_migration(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(migration) = &vm.status.migration else { return };

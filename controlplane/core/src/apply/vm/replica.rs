@@ -42,8 +42,8 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Records the disk replication status that `host` reported. Ignores VMs for which the host is
-    /// neither the source nor the holder of a replica.
+    /// Records the disk replication status that `host` reported for each VM. Ignores a VM unless
+    /// the host sends or receives that VM's disk data.
     pub(crate) fn observe_replicas(
         &mut self,
         host: HostId,
@@ -72,8 +72,8 @@ impl Transaction<'_> {
         }
         let place = |it: &Replica| (it.host, it.address, it.disk);
         if before.iter().map(place).eq(after.iter().map(place)) {
-            // At most the sync times or the error message changed. Agents do not need those fields,
-            // so no host needs an update.
+            // The disk replicas still have the same hosts, addresses and sizes. Reserved disk space
+            // and the hosts' desired states therefore need no update.
             return;
         }
         before.iter().for_each(|replica| self.release(replica.host, &replica.usage()));
@@ -96,8 +96,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes a VM start from its disk replica on `host`, if that replica is complete. Returns the
-    /// time of the replica's last sync as text.
+    /// If `host` has a complete replica of the VM's disks, makes the VM use that replica as its
+    /// disks. Returns the formatted time of the replica's last sync, or `None` if there is no such
+    /// replica.
     pub(crate) fn promote_replica(&mut self, id: VmId, host: HostId) -> Option<String> {
         let vm = self.vm(id)?;
         let at = vm.status.replicas.on(host).and_then(|replica| replica.at);

@@ -74,8 +74,8 @@ impl Transaction<'_> {
         });
     }
 
-    /// Advances a VM's pending migration, operation, clone or deletion, once its agent has reported
-    /// on the VM's latest desired state.
+    /// Uses an agent's `report` to advance or finish work in progress on a VM, such as a migration,
+    /// cloning or deletion. The report must reflect the VM's latest desired state.
     fn finish_reported_work(&mut self, report: &ObservedVm) {
         let Some(vm) = self.vm(report.id).filter(|vm| !vm.is_transferring()) else { return };
         let (target, result) = (vm.status.target, operation_result(vm, report));
@@ -93,8 +93,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Releases the host memory that stayed reserved after a VM's memory size was reduced, once the
-    /// guest no longer uses it.
+    /// Reduces a VM's memory reservation on its host after the VM was resized to less memory. The
+    /// old amount stays reserved until the guest has actually given up the memory.
     fn release_memory(&mut self, id: VmId) {
         let can_release =
             |vm: &&Vm| vm.status.held_memory != ByteCount::ZERO && vm.has_released_memory();

@@ -127,8 +127,8 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Returns the `LiveUpdate` action that makes the agent apply `spec` to the VM's existing
-    /// libvirt domain, if one is needed.
+    /// Decides whether the agent must update the VM's libvirt domain now to match `spec`, for
+    /// example by hot-plugging a disk. If so, returns the `LiveUpdate` action for the agent.
     fn live_update(
         &self,
         vm: &Vm,
@@ -150,8 +150,8 @@ impl Transaction<'_> {
         is_needed.then_some(OneShotKind::LiveUpdate { complete })
     }
 
-    /// Drops a VM's disk replicas. If the VM was waiting to fail over to a replica, it gets new
-    /// disks from its image instead.
+    /// Stops replicating a VM's disks and discards the replicas. If the VM was waiting to restart
+    /// from a disk replica, it will start from a fresh copy of its boot image instead.
     fn stop_replicating(&mut self, id: VmId) {
         self.change_replicas(id, ReplicaSet::remove_all);
         let waits = |vm: &Vm| vm.status.host.is_none() && vm.status.origin == DiskOrigin::Replica;
@@ -161,8 +161,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// Rejects disk changes that would disturb a clone or a recovery from a replica. Also rejects a
-    /// new disk with the name of a detached disk that the guest has not released yet.
+    /// Checks that disks may be attached to or detached from `vm` now.
+    ///
+    /// Rejects changes that would interfere with cloning, or with restarting the VM from a disk
+    /// replica. Also rejects reusing the name of a detached disk while the guest still holds that
+    /// disk.
     fn check_disk_changes(
         &self,
         vm: &Vm,
@@ -172,8 +175,9 @@ impl Transaction<'_> {
         if !detached.is_empty() {
             self.check_not_cloned(vm)?;
         }
-        // A VM cannot start from a replica that lacks one of its disks. After a failed start, let
-        // the user detach the missing disk.
+        // Disk changes are normally rejected while a VM restarts from its disk replica. That
+        // restart fails if one of the VM's disks was never replicated. After a failure, allow
+        // detaching, so that the user can remove the missing disk.
         let may_detach = vm.status.origin == DiskOrigin::Replica && vm.has_failed();
         let changes = !attached.is_empty() || !(detached.is_empty() || may_detach);
         if vm.status.origin != DiskOrigin::Image && changes {

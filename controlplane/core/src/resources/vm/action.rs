@@ -1,8 +1,8 @@
 //! Rules for which user actions a VM accepts in each state.
 //!
-//! A request such as start or stop only sets the desired power state, and may take effect later. A
-//! one-shot action, such as a reset, is accepted only if the VM can perform it now. A queued reset
-//! could otherwise run long after the user expected it.
+//! A request such as start or stop only sets the desired power state, and may take effect later. An
+//! action that runs once, such as a reset, is accepted only if the VM can perform it now. If a
+//! reset were queued instead, it could run long after the user expected it.
 
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;

@@ -36,8 +36,8 @@ pub struct Migration {
     pub attempt: u32,
     /// The destination host before the switchover, and the source host afterwards.
     pub peer: HostId,
-    /// Version of the VM's desired state on the `peer` host. Each host numbers its versions
-    /// separately.
+    /// Version number of the VM's desired state as sent to the host `peer`. Version numbers are
+    /// counted per host, so the migration's source and destination each have their own.
     pub revision: Generation,
     /// Address of the destination's agent.
     pub address: SocketAddr,
@@ -53,11 +53,11 @@ pub enum Phase {
     Transferring,
     /// An abort was requested. The migration may still complete first.
     Cancelling,
-    /// The source has handed the VM over. The destination has not yet confirmed that it has taken
-    /// over.
+    /// The migration source has handed the VM over, but the destination has not confirmed the
+    /// handover yet.
     Switchover,
-    /// The unused copy of the VM is being removed. It is on the source after a successful
-    /// migration, and on the destination after an abort.
+    /// The host that no longer needs the VM is deleting its copy. That host is the source after a
+    /// successful migration, or the destination after an abort.
     Cleanup,
 }
 
@@ -66,7 +66,7 @@ pub enum Phase {
 pub enum MigrationReadiness {
     /// The VM is running and can migrate live.
     Running,
-    /// The VM is stopped, so only its disks are sent.
+    /// The VM is stopped. It can migrate offline, which copies only its disks.
     Off,
     /// A temporary condition prevents migration.
     NotYet(String),
@@ -129,8 +129,8 @@ impl Vm {
             };
             return DesiredVm { migration_role, ..desired };
         }
-        // Do not keep the VM's disks when this host removes its copy. The up-to-date disks are on
-        // the VM's assigned host.
+        // `host` takes part in the migration but does not own the VM. When `host` deletes its copy
+        // of the VM, it must delete the disks too, because the owner has the up-to-date disks.
         let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
         let other = DesiredVm { revision, retention, ..desired };
         let own = own.unwrap_or(host);

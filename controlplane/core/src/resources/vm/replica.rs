@@ -1,10 +1,11 @@
-//! Replicas of a VM's disks on other hosts.
+//! Replicas of a VM's disks on other hosts, from which the VM can restart after a failover.
 //!
-//! Only one replica receives updates. A replica is complete once its initial sync has finished.
-//! When replication moves to another host, the old replica is dropped as soon as the new one is
-//! complete. Failover therefore never has to choose between two complete replicas.
+//! A replica is called complete once its initial sync has finished. A VM normally has one replica.
+//! While replication moves to another host, there are two, and only the new one receives updates.
+//! The old one is dropped as soon as the new one is complete. A VM therefore has at most one
+//! complete replica.
 //!
-//! A VM with a complete replica can only be placed on that replica's host.
+//! If a VM has a complete replica, it can fail over only to the host that stores that replica.
 
 use std::net::SocketAddr;
 
@@ -19,7 +20,8 @@ use crate::resources::host::{Host, ResourceUsage};
 /// The disk replicas of one VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSet {
-    /// The VM's disk replicas, one per host. Only the last in the list receives disk updates.
+    /// The VM's disk replicas, each on a different host. Changes to the VM's disks are sent only to
+    /// the last replica in the list.
     all: Vec<Replica>,
     /// Error of the last replication attempt, as reported by the VM's host. Empty after success.
     pub last_error: String,
@@ -37,7 +39,8 @@ pub struct Replica {
     pub disk: ByteCount,
 }
 
-/// Bytes that one disk replica adds to its host's desired-state message.
+/// Number of bytes that one disk replica's entry occupies in the message that tells a host which
+/// VMs and replicas it should have.
 const DESIRED_ENTRY_BYTES: ByteCount = ByteCount(64);
 
 impl ReplicaSet {
@@ -75,8 +78,9 @@ impl ReplicaSet {
         if let Some(replica) = self.all.iter_mut().find(|replica| replica.host == host) {
             replica.at = at;
         }
-        // Drop all older replicas once the newest replica is complete. Until then, an older replica
-        // may be the only usable one, so drop it only if it is reported as incomplete.
+        // Once the newest disk replica has finished its initial sync, drop all older replicas.
+        // Until then, a failover may need an older replica, so keep it unless its host reports that
+        // it is not fully synced.
         let is_useless = |it: &Replica, last: &Replica| {
             it.host != last.host && (last.at.is_some() || (it.host == host && at.is_none()))
         };
@@ -133,9 +137,11 @@ impl Vm {
         Some(DesiredReplica { vm: self.meta.id, side })
     }
 
-    /// Whether failover must wait to avoid data loss. This is the case if the VM has replication
-    /// enabled but no complete replica. An operator can end the wait by accepting the loss of the
-    /// disks on the `lost` host.
+    /// Whether the VM must not fail over, because the failed host `lost` has the only copy of its
+    /// disks.
+    ///
+    /// Returns true if the VM uses disk replication but has no fully synced replica, unless an
+    /// operator has accepted the loss of that host's data.
     pub(crate) fn is_only_on(&self, lost: &Host) -> bool {
         self.spec.replicate.is_some()
             && self.status.replicas.complete().is_none()

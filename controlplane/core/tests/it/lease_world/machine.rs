@@ -1,4 +1,7 @@
-//! A simulated host: the real agent core, its journal and lease file, a slow libvirt, and a fencer.
+//! A simulated host for the HA lease tests.
+//!
+//! It runs the agent's real decision logic. It simulates the agent's files on disk, a slow libvirt,
+//! and the fencer process that kills HA VMs before the host's lease expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,8 +33,8 @@ pub(crate) struct Machine {
     cuts: u32,
     host: Option<HostReconciler>,
     disk: JournalState,
-    /// Start time of the host's HA lease, as stored in the simulated lease file that the fencer
-    /// reads.
+    /// Start time of the host's HA lease. On a real host, this time is in a file. The fencer
+    /// process reads that file to kill HA VMs before the lease expires.
     lease_start: Option<Duration>,
     guarded: BTreeMap<VmId, Option<Duration>>,
     domains: BTreeMap<VmId, DomainState>,
@@ -241,7 +244,7 @@ impl Machine {
         }
     }
 
-    /// Feeds pending events to the agent core.
+    /// Passes received messages and the results of finished I/O to the agent's state machine.
     fn agent(&mut self, clock: Duration) {
         let Some(host) = &mut self.host else { return };
         for received in self.received.drain(..) {
@@ -282,7 +285,8 @@ impl Machine {
                 HostAction::Abandon { .. } => {}
                 HostAction::Perform { vm, task } => {
                     // Limit a simulated VM start to 3.5 s. A slower start could finish after the
-                    // host's lease expires, and the VM would then run until the fencer's next poll.
+                    // host's HA lease has expired. The VM would then run without a lease until the
+                    // next periodic fencing check kills it.
                     let longest = if task == VmTask::Start { 3_500 } else { 20_000 };
                     self.calls.push((
                         self.now + rng.span(800, longest),

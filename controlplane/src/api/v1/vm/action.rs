@@ -26,8 +26,9 @@ pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
     };
     let vm = change.state.vm(vm);
     let open = change.state.operation(operation);
-    // This lookup can fail only for a very late retry, after 10,000 newer operations have pushed
-    // the original one out of the history.
+    // The operation can be missing only if this request is a very late retry. A retry refers to the
+    // operation that the first attempt started, and the cluster keeps only the latest 10,000
+    // finished operations.
     let open = open.ok_or_else(|| find::missing("operation", operation))?;
     let body = VmAccepted {
         operation: view::operation(&change.state, open),

@@ -233,7 +233,7 @@ async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<&'static str
                 let bytes = match message?.ok()? {
                     Message::Binary(bytes) => bytes,
                     Message::Text(text) => text.into(),
-                    // The WebSocket library replies to pings.
+                    // Ignore pings here, because the WebSocket library answers them automatically.
                     Message::Ping(_) | Message::Pong(_) => continue,
                     Message::Close(_) => return None,
                 };

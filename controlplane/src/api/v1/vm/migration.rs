@@ -57,8 +57,10 @@ pub(crate) async fn start(
     Ok(ApiResponse::ok(&plan(&ctx, &change.state, vm).await?).read_from(&read))
 }
 
-/// Asks the source host for a migration estimate. `state` must be the cluster state that results
-/// from a dry run of the migrate command, because the destination is read from there.
+/// Asks the VM's host for an estimate of the migration.
+///
+/// `state` must be a temporary copy of the cluster state to which the migrate command has been
+/// applied. This function reads the chosen destination host from that copy.
 async fn plan(ctx: &RequestContext, state: &State, vm: &Vm) -> Result<MigrationPlan, ApiError> {
     let (Some(migration), Some(host)) = (view::migration(state, vm), vm.status.host) else {
         let detail = format!("cannot migrate VM {}: it is not placed on a host yet", vm.meta.name);

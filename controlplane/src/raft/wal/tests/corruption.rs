@@ -35,8 +35,8 @@ fn segments(disk: &MemoryDisk) -> Vec<String> {
     disk.names_now().into_iter().filter(|name| name.ends_with(".segment")).collect()
 }
 
-/// Lists a WAL's files, except preallocated and temporary ones. Load the WAL first, so that
-/// obsolete snapshots have been removed.
+/// Lists a WAL's files, except preallocated and temporary ones. The caller should load the WAL
+/// first, because loading deletes obsolete snapshot files.
 pub(super) fn live_files(disk: &MemoryDisk) -> Vec<String> {
     let is_live = |name: &String| !name.starts_with("spare") && !name.ends_with(".new");
     disk.names_now().into_iter().filter(is_live).collect()

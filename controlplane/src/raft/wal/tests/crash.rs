@@ -139,8 +139,8 @@ fn next_step(model: &WalModel, saved: &mut Option<StoredSnapshot>, rng: &mut See
     }
 }
 
-/// Returns a restart step and clears `saved`. A restart discards a saved snapshot unless a WAL
-/// record already refers to it.
+/// Returns the test step that reopens the WAL. Also clears `saved`, the snapshot that is on disk
+/// but not yet recorded in the WAL, because reopening deletes such a snapshot.
 fn restart(saved: &mut Option<StoredSnapshot>) -> WalStep {
     *saved = None;
     WalStep::Restart
@@ -185,7 +185,8 @@ fn images_of(disk: &MemoryDisk, seed: u64) -> Receiver<MemoryDisk> {
     images
 }
 
-/// Recovers the WAL from `image` and checks that it accepts further writes.
+/// Opens the WAL on `image`, a simulated disk after a power cut, and returns the recovered log.
+/// Also checks that the WAL accepts further writes.
 fn recover(image: &MemoryDisk) -> Result<LoadedLog, StoreError> {
     let mut store = small_log(Arc::new(image.clone()));
     let loaded = store.load()?;
@@ -200,8 +201,10 @@ fn recover(image: &MemoryDisk) -> Result<LoadedLog, StoreError> {
     Ok(loaded)
 }
 
-/// Recovers the WAL from `image`, a disk that lost power during `step`. The result must equal
-/// `before` or `after`. If `step` appends entries, a partial append is also valid.
+/// Checks WAL recovery on `image`, a simulated disk that lost power during the operation `step`.
+///
+/// `before` and `after` are the expected logs without and with that operation. The recovered log
+/// must equal one of them. If `step` appends entries, a partial append is also valid.
 fn check(
     image: &MemoryDisk,
     before: &WalModel,
@@ -220,8 +223,8 @@ fn check(
         && found.entries.len() >= acknowledged.min(after.0.entries.len())
         && found.snapshot == before.0.snapshot
         && found.hard_state.commit <= after.0.hard_state.commit;
-    // In a batch of two appends, the second may overwrite entries of the first. A crash can lose
-    // the second append, so also accept a prefix of the log as it was between the two.
+    // A `Batched` step makes two appends, and the second may overwrite entries of the first. A
+    // power cut may preserve only the first append, or part of it. Accept that outcome too.
     let is_batch_prefix = match step {
         WalStep::Batched { first, .. } => {
             let mut between = before.clone();

@@ -279,8 +279,8 @@ mod tests {
 
     #[test]
     fn too_many_rules_are_rejected() {
-        // Keep each rule short, so that parsing fails on the number of rules and not on the text
-        // length.
+        // Use short rules, so that the input exceeds the limit on the number of rules but stays
+        // within the limit on text length.
         let rules = |count| vec!["fri 9kbit"; count].join(";");
         assert!(rules(CAP_RULES_MAX).parse::<BandwidthCaps>().is_ok());
         assert_eq!(rules(CAP_RULES_MAX + 1).parse::<BandwidthCaps>(), Err(CapsError::TooManyRules));

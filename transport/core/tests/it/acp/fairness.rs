@@ -1,4 +1,5 @@
-//! Fairness between ACP flows, for late joiners, and against TCP CUBIC.
+//! Tests that the congestion controller shares a bottleneck fairly: between its own flows, with a
+//! flow that starts late, and with TCP CUBIC.
 
 use std::time::Duration;
 
@@ -81,8 +82,8 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
         network.join_acp(S(0), HostModel::BUSY);
         let late = network.join_acp(S(10), HostModel::BUSY);
         network.run_until(S(13));
-        // `per_tenth` has one packet count per 100 ms, so each entry covers one RTT of this path.
-        // The late flow starts at entry 100.
+        // Each entry of `per_tenth` counts the packets received in 100 ms, which is one RTT of this
+        // path. The second flow starts after 10 s, at index 100.
         let tenths = &network.flows[late].receiver.per_tenth;
         let share = |range: std::ops::Range<usize>| {
             let packets: u64 = tenths[range.clone()].iter().sum();

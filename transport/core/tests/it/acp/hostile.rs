@@ -1,4 +1,5 @@
-//! ACP on adverse paths: jitter, reordering, burst loss, outages and varying capacity.
+//! Tests the congestion controller on paths with jitter, reordering, burst loss, outages and
+//! varying capacity.
 
 use std::time::Duration;
 

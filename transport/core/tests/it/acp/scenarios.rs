@@ -1,4 +1,5 @@
-//! Golden timelines of ACP's rate, window and state in typical scenarios.
+//! Records the congestion controller's rate, window and state over time in typical scenarios, and
+//! compares them with golden files.
 
 use std::fmt::Write;
 use std::time::Duration;

@@ -27,9 +27,10 @@ const SLICE: Duration = Duration::from_millis(3);
 pub(crate) struct HostModel {
     /// Upper bound of the uniformly random delay with which a host reacts to a packet or timer.
     pub(crate) noise: Duration,
-    /// Maximum time off the CPU after each time slice, uniformly distributed.
+    /// Simulates CPU contention. After each time slice, the sender or receiver pauses for a
+    /// uniformly random time of up to this length.
     pub(crate) preemption: Duration,
-    /// Timer resolution.
+    /// Resolution of the simulated host's timers.
     pub(crate) granularity: Duration,
     /// Packets per ACK during continuous traffic.
     pub(crate) ack_every: u32,
@@ -91,8 +92,8 @@ pub(crate) struct Network {
     /// Scheduled wakeups of senders and receivers, in time order.
     wakes: BTreeSet<(Duration, usize, Side)>,
     due: BTreeMap<(usize, Side), Duration>,
-    /// For each simulated sender and receiver, the current or next interval in which it has the
-    /// CPU.
+    /// The current or next CPU time slice of each simulated sender and receiver. They can run only
+    /// during their time slices.
     slices: BTreeMap<(usize, Side), Range<Duration>>,
     rng: TestRng,
 }
@@ -172,7 +173,8 @@ impl Network {
         self.flows[flow].hosts.noise.mul_f64(self.rng.fraction())
     }
 
-    /// Returns when a preempted endpoint gets the CPU, or `None` if it can run now.
+    /// Simulates CPU contention for a flow's sender or receiver. Returns the start of its next time
+    /// slice, or `None` if it can run now.
     fn preempt(&mut self, flow: usize, side: Side) -> Option<Duration> {
         let preemption = self.flows[flow].hosts.preemption;
         if preemption.is_zero() {

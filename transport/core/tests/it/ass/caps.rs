@@ -65,8 +65,8 @@ proptest! {
         assert_caps_hold(&link, caps, site);
     }
 
-    /// Headers and retransmissions count against the site cap only after they are sent, so the
-    /// token bucket's balance is briefly negative.
+    /// The scheduler learns about packet headers and retransmissions only after they were sent.
+    /// They can therefore briefly overdraw the token bucket. The total rate cap must hold anyway.
     #[test]
     fn a_site_cap_holds_for_headers_and_retransmissions_too(
         site_kbit in 4_000_u64..80_000,
@@ -103,8 +103,9 @@ proptest! {
             link.step();
         }
         assert_caps_hold(&link, caps, site);
-        // Compute the bytes per second that a rate cap actually allows. Below 600 kbit/s, the token
-        // bucket refills at less than the configured cap (see bucket.rs).
+        // Convert a configured rate cap to the sustained rate that it allows, in bytes per second.
+        // For caps below 600 kbit/s, the sustained rate is lower than the cap, to leave room for a
+        // burst of one packet (see bucket.rs).
         let most = |cap: Option<u64>| cap.map_or(f64::INFINITY, |kbit| {
             let bytes = kbit as f64 * 125.0;
             bytes.min(1.02 * bytes - (bytes / 100.0).max(1_500_f64.min(bytes / 4.0)))

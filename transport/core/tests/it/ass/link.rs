@@ -25,7 +25,7 @@ struct Message {
     deadline: Option<Duration>,
 }
 
-/// A fully sent message.
+/// Timing record of a message whose last byte has been sent on the simulated link.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivered {
     pub(crate) class: TrafficClass,
@@ -119,9 +119,9 @@ impl Link {
             assert_eq!(until, None);
             return;
         }
-        // A rate cap is delaying the data, so the scheduler must allow sending again within 250 ms.
-        // This may take several timer expiries, at most one per traffic class. A class may wait
-        // first for its own cap and then for the site-wide cap.
+        // Data is waiting because of a rate cap. Check that the scheduler allows sending again
+        // within 250 ms. Its timer may have to fire several times, because a traffic class may wait
+        // first for its own cap and then for the total cap. Allow one timer expiry per class.
         let mut ass = self.ass.clone();
         let mut at = now;
         for _ in TrafficClass::ALL {
@@ -152,7 +152,8 @@ impl Link {
         }
     }
 
-    /// Returns the most bytes sent in any one-second window by the classes matching `counts`.
+    /// Returns the largest number of bytes sent in any one-second window. Includes only the traffic
+    /// classes for which `counts` returns true.
     pub(crate) fn busiest_second(&self, counts: impl Fn(TrafficClass) -> bool) -> u64 {
         let sent: Vec<_> = self.log.iter().filter(|sent| counts(sent.class)).collect();
         let (mut first, mut bytes, mut most) = (0, 0, 0);

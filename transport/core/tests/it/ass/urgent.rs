@@ -33,8 +33,8 @@ proptest! {
             link.step();
         }
         for message in link.delivered.iter().filter(|message| message.class.is_urgent()) {
-            // A message may wait two ticks for pacing, plus the time to send 1,000 bytes of urgent
-            // messages.
+            // An urgent message may wait two simulation steps for the pacer. It may also wait while
+            // up to 1,000 bytes of urgent messages are sent.
             let bound = 2 * tick + ByteCount(1_000) / rate;
             let waited = message.sent_at - message.queued_at;
             prop_assert!(waited <= bound, "{} waited {waited:?}", message.class);

@@ -22,7 +22,8 @@ fn memory(pages: &[u8]) -> Vec<u8> {
     stream
 }
 
-/// Builds an NBD stream of `len`-byte writes with cookies counting up from `cookie`.
+/// Builds NBD requests that write `blocks`, `len` bytes at a time. The request IDs count up from
+/// `cookie`.
 fn disk(blocks: &[u8], len: usize, cookie: u64) -> Vec<u8> {
     let mut stream = Vec::new();
     for (at, blocks) in blocks.chunks(len).enumerate() {
@@ -158,7 +159,7 @@ fn flush_emits_incomplete_page() {
     deduplicated.extend_from_slice(&deduplicator.flush());
     assert!(!deduplicator.has_buffered());
     assert_eq!(restore_all(&cache, deduplicated.clone().into()).unwrap(), &stream[..cut]);
-    // Deduplication resumes after the flush.
+    // Pages pushed after `flush` must still be deduplicated.
     let rest = deduplicator.push(&stream[cut..]);
     assert!(rest.len() < 2000, "{}", rest.len());
 }
