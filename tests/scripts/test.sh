@@ -10,6 +10,8 @@ CARGO=${CARGO:-cargo}
 export NOVACRON_BIN_DIR=$PWD/target/debug
 # Many tests mostly wait for timers or other processes.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 2))}
+# A fixed seed makes property tests reproducible. `make test-long` uses random seeds.
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 "$CARGO" build --locked --workspace --bins --tests
 
