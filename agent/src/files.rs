@@ -31,8 +31,8 @@ pub fn make_dir(dir: &Path) -> io::Result<()> {
 
 /// Makes a guest's file accessible only to its owner and root.
 ///
-/// Mode 0600 is not enough, because libvirt makes QEMU's user the owner. The agent may run as root
-/// without `CAP_DAC_OVERRIDE`, so it needs an ACL entry to keep its access.
+/// Mode 0600 is not enough, because libvirt makes QEMU's user the owner. The agent may be running
+/// as root without `CAP_DAC_OVERRIDE`, so it needs an ACL entry to keep its access.
 pub fn restrict_access(path: &Path) {
     // On a file system without ACLs, the file keeps its original mode.
     let _ =

@@ -413,7 +413,7 @@ impl Client {
         self.agent.run(self.with_timeouts(request, built))
     }
 
-    /// Applies the request's response timeout.
+    /// Configures `built` to wait up to `request.response_timeout` for the HTTP response.
     fn with_timeouts<S: ureq::AsSendBody>(
         &self,
         request: &ApiRequest,

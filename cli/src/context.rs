@@ -70,9 +70,9 @@ impl Context {
             return Err(refuse("it lists no endpoint".to_owned()));
         }
         let token = BearerToken::parse(&file.token)
-            .ok_or_else(|| refuse("its token is empty or not plain text".to_owned()))?;
+            .ok_or_else(|| refuse("its token is empty or has invalid characters".to_owned()))?;
         let ca = Certificate::from_pem(file.ca_pem.as_bytes())
-            .map_err(|_| refuse("its ca_pem is not a certificate in PEM".to_owned()))?;
+            .map_err(|_| refuse("its ca_pem is not a PEM certificate".to_owned()))?;
         Ok(Self { endpoints, token, ca })
     }
 }
@@ -121,7 +121,7 @@ impl std::str::FromStr for Endpoint {
             return Err(refuse("is not of the form https://host:port"));
         }
         if uri.query().is_some() || text.contains('@') {
-            return Err(refuse("has more than a host and a port"));
+            return Err(refuse("must contain only a host and a port"));
         }
         Ok(Self(text.trim_end_matches('/').to_owned()))
     }
@@ -196,9 +196,9 @@ mod tests {
             (text("", "t"), "lists no endpoint"),
             (text(r#""http://a:1""#, "t"), "does not begin with https://"),
             (text(r#""https://a:1/api""#, "t"), "not of the form https://host:port"),
-            (text(r#""https://u@a:1""#, "t"), "more than a host and a port"),
+            (text(r#""https://u@a:1""#, "t"), "only a host and a port"),
             (text(r#""https://a:1""#, ""), "token is empty"),
-            (text(r#""https://a:1""#, "a b"), "token is empty or not plain"),
+            (text(r#""https://a:1""#, "a b"), "has invalid characters"),
             ("endpoints = []".to_owned(), "missing field `token`"),
             ("endpoints = []\ntoken = ''\nca_pem = ''".to_owned(), "lists no endpoint"),
             ("?".to_owned(), "is not a context file"),

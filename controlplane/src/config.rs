@@ -188,7 +188,7 @@ impl Config {
             return value("raft.heartbeat_ticks", "must be 1 to 100");
         }
         if self.raft.election_ticks < self.raft.heartbeat_ticks * 3 {
-            return value("raft.election_ticks", "must be at least three heartbeats");
+            return value("raft.election_ticks", "must be at least 3 times raft.heartbeat_ticks");
         }
         if self.raft.read_lease_ms > 2_000 {
             return value(

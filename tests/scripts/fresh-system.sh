@@ -5,9 +5,9 @@
 #   tests/scripts/fresh-system.sh [REVISION]     HEAD by default; uncommitted changes are not included
 #
 # Needs root, debootstrap and systemd-nspawn. The system shares this machine's network, and gets
-# CAP_NET_ADMIN for the lab's namespaces. Its Rust toolchain is this machine's, read only. The base
-# system is kept in target/fresh/base, the log in target/fresh/log. Fails when the demo takes longer
-# than DEMO_SECONDS after the build.
+# CAP_NET_ADMIN for the lab's network namespaces. Its Rust toolchain is this machine's, read only.
+# The base system is kept in target/fresh/base, the log in target/fresh/log. Fails when the demo
+# takes longer than DEMO_SECONDS after the build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -63,7 +63,7 @@ stamp() { while IFS= read -r line; do printf '%5d  %s\n' $SECONDS "$line"; done;
 say "testing $REVISION; log: $DIR/log"
 SECONDS=0
 status=0
-# Links between namespaces are set up in /proc/sys/net.
+# Links between network namespaces are set up in /proc/sys/net.
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network systemd-nspawn --quiet --directory="$root" --as-pid2 --register=no --keep-unit --pipe \
     --capability=CAP_NET_ADMIN --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
     --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin \

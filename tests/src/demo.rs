@@ -50,7 +50,7 @@ pub fn run(ending: Ending) -> Result<()> {
 /// Tears down the demo fleet and removes its CLI wrapper.
 ///
 /// # Errors
-/// If the fleet's namespaces or files cannot be removed.
+/// If the fleet's network namespaces or files cannot be removed.
 pub fn down() -> Result<()> {
     teardown::down(NAME)?;
     let _ = fs::remove_dir_all(wrapper()?.parent().context("the wrapper has no parent directory")?);

@@ -1,4 +1,4 @@
-//! The lab: a fleet of real members and hosts in namespaces on one machine.
+//! The lab: a fleet of real members and hosts in network and mount namespaces on one machine.
 //!
 //! ```text
 //! namespace nc-<lab>                        namespace nc-<lab>-h1 (own /run, /etc/libvirt, ..)
@@ -58,7 +58,7 @@ pub struct Plan {
     pub driver: Driver,
 }
 
-/// A test fleet of real members and hosts, running in namespaces on this machine.
+/// A test fleet of real members and hosts, running in network and mount namespaces on this machine.
 #[derive(Debug)]
 pub struct Lab {
     pub plan: Plan,
@@ -77,8 +77,8 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Creates the test fleet's namespaces, mounts and configuration files, without starting any
-    /// daemon.
+    /// Creates the test fleet's network and mount namespaces, mounts and configuration files,
+    /// without starting any daemon.
     ///
     /// # Errors
     /// If `plan` is invalid or the process does not run as root.
@@ -270,7 +270,7 @@ impl Lab {
     /// the logs.
     ///
     /// # Errors
-    /// If a namespace or the data directory cannot be removed.
+    /// If a network namespace or the data directory cannot be removed.
     pub fn take_down(mut self) -> Result<()> {
         self.is_settled = true;
         interrupt::release(&self.plan.name);
@@ -358,8 +358,8 @@ fn in_parallel<T: Send>(all: &mut [T], action: fn(&mut T) -> Result<()>) -> Resu
 const LOCK_DIR: &str = "/run/lock/novacron-labs";
 pub const MEMBERS_MAX: u8 = 5;
 pub const HOSTS_MAX: u8 = 20;
-/// Maximum length of a lab name, which keeps interface names, namespace names and Unix socket paths
-/// short.
+/// Maximum length of a lab name, which keeps interface names, network namespace names and Unix
+/// socket paths short.
 const LAB_NAME_LEN_MAX: usize = 10;
 /// Timeout for starting a test fleet. Startup takes about 5 s, but much longer while the machine is
 /// compiling.

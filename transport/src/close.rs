@@ -22,7 +22,7 @@ pub enum CloseReason {
     Revoked,
     #[error("the certificate expired and was not renewed")]
     Expired,
-    #[error("a session needs a certificate")]
+    #[error("cannot open a session without a client certificate")]
     NoCertificate,
     /// The peer exceeded its session limit, and this session was its oldest.
     #[error("replaced by a newer session")]

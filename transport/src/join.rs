@@ -91,7 +91,7 @@ async fn send_request(
         Some((cluster, ca))
             if cluster != token.cluster || fingerprint(ca) != token.ca_fingerprint =>
         {
-            Err(violation(&"its response and its certificate are for different clusters"))
+            Err(violation(&"the member's response and certificate are for different clusters"))
         }
         _ => Ok(response),
     }

@@ -32,7 +32,7 @@ pub enum Acceptance {
 pub enum DesiredRejection {
     #[error("desired set generation {offered} is older than the current generation {current}")]
     Stale { offered: Generation, current: Generation },
-    #[error("two different desired sets of generation {0}")]
+    #[error("received two different desired sets with the same generation {0}")]
     Conflict(Generation),
     #[error("desired set of generation {0} is not sorted by id or lists an id twice")]
     Unsorted(Generation),

@@ -34,8 +34,8 @@ impl HostLease {
         self.granted = self.granted.max(Some(sent));
     }
 
-    /// Returns when and how a VM must be stopped if the control plane stays unreachable. Returns
-    /// `None` if the VM may run indefinitely.
+    /// Returns the deadline and the method for stopping a VM if the control plane stays
+    /// unreachable. Returns `None` if the VM may run indefinitely.
     ///
     /// A spec change, such as enabling HA, can make a VM depend on the host's lease.
     /// `protected_since` is the time of that change. The VM may run for one full lease period from

@@ -383,7 +383,7 @@ impl VmReconciler {
             return;
         }
         let step = self.state.step_in_flight();
-        debug_assert!(step.is_some(), "an outcome without a task");
+        debug_assert!(step.is_some(), "received a task outcome while no task was running");
         self.abandon = AbandonState::No;
         if step == Some(VmStep::Define) && outcome == TaskOutcome::Done {
             self.counts.defined = self.defining;

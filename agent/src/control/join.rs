@@ -32,7 +32,7 @@ pub enum HostJoinError {
     #[error("the token is for a different cluster than the one this host belongs to")]
     OtherCluster,
     #[error(
-        "the token registered this host as {theirs}, but it is already {ours}; the local \
+        "the token registered this host as {theirs}, but the host is already {ours}; the local \
          state is unchanged. Remove {theirs}, and create a token with `novacron token create \
          --role host --host {ours}`"
     )]

@@ -34,7 +34,7 @@ pub fn ensure(
         return size.map_or(Ok(()), |size| grow(path, size));
     }
     if let Some(size) = size.filter(|size| *size < image.virtual_size) {
-        let text = format!("a disk of {size} is smaller than the image's, {}", image.virtual_size);
+        let text = format!("disk size {size} is less than the image size {}", image.virtual_size);
         return Err(StorageError::Refused(text));
     }
     let format = OsStr::new(format_of(image));

@@ -244,7 +244,7 @@ impl SimulatedOptions {
                     .map(Duration::from_millis)
                     .ok_or("latency must be in milliseconds, such as 20ms")?;
             }
-            _ => return Err("the keys are cpus, memory, disk and latency".to_owned()),
+            _ => return Err("the key must be cpus, memory, disk or latency".to_owned()),
         }
         Ok(())
     }

@@ -153,7 +153,7 @@ impl JournalStore {
             persisted.desired = signed.decode().map_err(|error| damaged(dir, error.to_string()))?;
         }
         if mark.is_some_and(|mark| sequence < mark) {
-            let detail = format!("its newest change is missing: it ends at {sequence}");
+            let detail = format!("the newest change is missing: the journal ends at {sequence}");
             return Err(damaged(dir, detail));
         }
         let mut store = Self { dir: dir.to_owned(), db, persisted, sequence, signed, ballast };

@@ -195,7 +195,7 @@ impl MigrationDestination {
                 CallResponse::Done
             }
             _ => CallResponse::Rejected(CallRejection::Forbidden(
-                "hosts may not make this request".to_owned(),
+                "hosts are not allowed to make this request".to_owned(),
             )),
         };
         call.respond(&response).await
@@ -280,7 +280,9 @@ impl MigrationDestination {
             let until = std::time::Instant::now() + PREPARE_TIMEOUT;
             while !hypervisor.migrations()?.has_arrived(vm)? {
                 if std::time::Instant::now() > until {
-                    return Err(HypervisorError::Busy("the guest has not fully arrived".into()));
+                    return Err(HypervisorError::Busy(
+                        "the incoming migration has not finished".into(),
+                    ));
                 }
                 std::thread::sleep(ARRIVAL_POLL);
             }

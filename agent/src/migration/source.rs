@@ -217,7 +217,7 @@ impl MigrationSource {
         let spec = spec.map_err(|error| error.to_string())?;
         let session = self.dial(to).await?;
         let id = Uuid::new_v4().as_u128();
-        let io = |error: std::io::Error| format!("cannot listen for the hypervisor: {error}");
+        let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
         let socket_dir = SocketDir::create(id).map_err(io)?;
         let (estimator, response) = tokio::join!(
             ConvergenceEstimator::begin(&self.workers, desired, session.clone()),

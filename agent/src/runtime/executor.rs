@@ -97,7 +97,7 @@ impl Executor {
             match collected {
                 Ok(0) => {}
                 Ok(files) => tracing::info!(files, "removed image files that no VM needs"),
-                Err(error) => tracing::warn!(%error, "cannot collect unused image files"),
+                Err(error) => tracing::warn!(%error, "cannot remove unused image files"),
             }
         });
     }

@@ -65,7 +65,7 @@ use reporter::Reporter;
 pub enum RunError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the identity in {0} is a member's, not a host's")]
+    #[error("the identity in {0} belongs to a control-plane member, not a host")]
     NotAHost(String),
     #[error(transparent)]
     Members(#[from] MembersError),

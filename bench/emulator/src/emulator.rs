@@ -33,7 +33,7 @@ impl Setup {
         Self { a_to_b: config.clone(), b_to_a: config, seed, device_mtu_bytes }
     }
 
-    /// Creates the namespaces and starts forwarding.
+    /// Creates the network namespaces and starts forwarding.
     ///
     /// # Errors
     /// Without root privileges or `/dev/net/tun`.
@@ -67,7 +67,7 @@ impl Emulator {
 
     fn build(setup: Setup, names: &NamespaceNames) -> Result<([Pump; 2], [LinkEnd; 2])> {
         let end =
-            |name, address| LinkEnd::create(name, address).context("create an end of the link");
+            |name, address| LinkEnd::create(name, address).context("create a network namespace");
         let ends = [end(names.a(), ADDRESS_A)?, end(names.b(), ADDRESS_B)?];
         let [a, b] = [&ends[0], &ends[1]].map(|end| end.create_device(setup.device_mtu_bytes));
         let (a, b) = (Arc::new(a?), Arc::new(b?));
@@ -152,8 +152,8 @@ impl Emulator {
 
 impl Drop for Emulator {
     fn drop(&mut self) {
-        // Stop the forwarding threads first, because removing the namespaces destroys their TUN
-        // devices.
+        // Stop the forwarding threads first, because removing the network namespaces destroys their
+        // TUN devices.
         self.pumps = None;
         for end in &self.ends {
             if let Err(error) = end.remove() {

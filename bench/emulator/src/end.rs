@@ -12,7 +12,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::tun::Tun;
 
-/// One end of the link: a namespace with a loopback device and `link0`.
+/// One end of the link: a network namespace with a loopback device and `link0`.
 #[derive(Debug)]
 pub struct LinkEnd {
     namespace: NetNamespace,
@@ -21,7 +21,7 @@ pub struct LinkEnd {
 }
 
 impl LinkEnd {
-    /// Creates the namespace, without the TUN device.
+    /// Creates the network namespace, without the TUN device.
     pub(crate) fn create(namespace: &str, address: Ipv4Addr) -> Result<Self> {
         let namespace = NetNamespace::create(namespace)?;
         let path = format!("/run/netns/{}", namespace.name());
@@ -51,12 +51,12 @@ impl LinkEnd {
         self.address
     }
 
-    /// Namespace name, as listed by `ip netns`.
+    /// Network namespace name, as listed by `ip netns`.
     pub fn name(&self) -> &str {
         self.namespace.name()
     }
 
-    /// Runs `ip <args>` in this namespace and returns its output.
+    /// Runs `ip <args>` in this network namespace and returns its output.
     ///
     /// # Errors
     /// If `ip` fails.
@@ -80,7 +80,8 @@ impl LinkEnd {
         self.ip(&["addr", "del", &format!("{address}/24"), "dev", DEVICE]).map(drop)
     }
 
-    /// Builds a command that runs in this namespace. Dropping the emulator kills the process.
+    /// Builds a command that runs in this network namespace. Dropping the emulator kills the
+    /// process.
     pub fn command(&self, program: &str) -> Command {
         let entry = self.namespace.entry();
         let mut command = Command::new(&entry[0]);
@@ -88,8 +89,8 @@ impl LinkEnd {
         command
     }
 
-    /// Runs `work` on a thread in this namespace and waits for it. Sockets that it creates stay in
-    /// the namespace when other threads use them.
+    /// Runs `work` on a thread in this network namespace and waits for it. Sockets that it creates
+    /// stay in the namespace when other threads use them.
     ///
     /// # Errors
     /// If `setns` fails.
@@ -103,14 +104,14 @@ impl LinkEnd {
         })
     }
 
-    /// Permanently moves the calling thread, such as a Tokio worker, into this namespace.
+    /// Permanently moves the calling thread, such as a Tokio worker, into this network namespace.
     ///
     /// # Errors
     /// If `setns` fails or the caller is the main thread. The main thread's child processes would
-    /// inherit the namespace and be killed when it is removed.
+    /// inherit the network namespace and be killed when it is removed.
     pub fn join_thread(&self) -> Result<()> {
         let is_main = rustix::thread::gettid() == rustix::process::getpid();
-        ensure!(!is_main, "the main thread cannot move to an end of a link");
+        ensure!(!is_main, "the main thread must not enter the link's network namespace");
         move_into_link_name_space(self.handle.as_fd(), Some(LinkNameSpaceType::Network))
             .context("enter a network namespace")
     }
@@ -122,7 +123,7 @@ impl LinkEnd {
     /// If the device statistics cannot be read.
     pub fn overrun(&self) -> Result<u64> {
         let table = self.enter(|| fs::read_to_string("/proc/thread-self/net/dev"))??;
-        overrun_in(&table).context("find the link in the table of devices")
+        overrun_in(&table).context("find the link's device in /proc/thread-self/net/dev")
     }
 
     pub(crate) fn remove(&self) -> Result<()> {

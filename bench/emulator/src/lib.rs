@@ -5,9 +5,9 @@
 //!  10.78.0.1  link0 ──> NAT  ──> model (novacron-link) ──> link0  10.78.0.2
 //!                   <── model (its own configuration) <── NAT  <──
 //! ```
-//! Any IPv4 program can run unmodified in the namespaces, so kernel TCP and QUIC see the same link.
-//! Packets first pass an optional UDP firewall and NAT. The link model then applies rate, delay and
-//! loss to each packet, including each packet of a GSO batch.
+//! Any IPv4 program can run unmodified in the network namespaces, so kernel TCP and QUIC see the
+//! same link. Packets first pass an optional UDP firewall and NAT. The link model then applies
+//! rate, delay and loss to each packet, including each packet of a GSO batch.
 //!
 //! Run `novacron-link calibrate` and `novacron-link ceiling` to measure accuracy on a machine. In
 //! one test, the emulator, sender and receiver shared two cores. An RTT of 2 ms on an idle link was

@@ -147,7 +147,7 @@ impl Forwarder {
         while !self.shared.is_stopping.load(Ordering::SeqCst) {
             let next_due = match self.forward() {
                 Ok(next_due) => next_due,
-                // The namespace was removed, for example by the Ctrl-C handler.
+                // The network namespace was removed, for example by the Ctrl-C handler.
                 Err(error) if error.raw_os_error() == Some(Errno::BADFD.raw_os_error()) => return,
                 Err(error) => {
                     eprintln!("emulated link: failed to read a device: {error}");

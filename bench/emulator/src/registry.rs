@@ -15,7 +15,7 @@ static LIVE: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static COUNT: AtomicU32 = AtomicU32::new(0);
 static WATCHER: OnceLock<()> = OnceLock::new();
 
-/// The names of the namespaces of one link.
+/// Names of the two network namespaces that an emulated link connects.
 #[derive(Debug)]
 pub(crate) struct NamespaceNames([String; 2]);
 
@@ -34,7 +34,7 @@ impl NamespaceNames {
         &self.0[1]
     }
 
-    /// Unregisters the namespaces after they have been removed.
+    /// Unregisters the network namespaces after they have been removed.
     pub(crate) fn release(&self) {
         live().retain(|name| !self.0.contains(name));
     }

@@ -43,7 +43,7 @@ impl Tun {
         }
     }
 
-    /// Writes one frame with its virtio-net header into the namespace.
+    /// Writes one frame with its virtio-net header into the network namespace.
     pub(crate) fn send(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         rustix::io::writev(&self.fd, parts)?;
         Ok(())

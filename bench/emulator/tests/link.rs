@@ -224,8 +224,9 @@ fn orphaned_namespaces_are_swept() {
     if !runs_here() {
         return;
     }
-    // Name the namespace after the PID of an exited process, so that it looks orphaned. Reap the
-    // process only afterwards, or another test could sweep the namespace during its creation.
+    // Name the network namespace after the PID of an exited process, so that it looks orphaned.
+    // Reap the process only afterwards, or another test could sweep the namespace during its
+    // creation.
     let mut dead = std::process::Command::new("true").spawn().expect("spawn");
     let orphan = format!("nclink-{}-0a", dead.id());
     novacron_tests::lab::namespace::NetNamespace::create(&orphan).expect("root can make one");

@@ -101,7 +101,7 @@ impl WorkloadRun {
 }
 
 impl WorkloadProcess {
-    /// Starts `argv` in the namespace of `node`.
+    /// Starts `argv` in the network namespace of `node`.
     pub(super) fn start(
         node: &Node,
         argv: Vec<String>,

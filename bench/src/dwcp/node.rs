@@ -14,12 +14,12 @@ use crate::harness::program::Program;
 /// A network namespace and its IP address.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// Command prefix that enters the namespace without changing the PID.
+    /// Command prefix that enters the network namespace without changing the PID.
     pub(super) entry: Vec<String>,
     pub(super) address: IpAddr,
 }
 
-/// The namespaces of the senders and of the server.
+/// The network namespaces of the senders and of the server.
 #[derive(Debug, Clone)]
 pub(crate) struct NodePair {
     pub(super) sender: Node,
@@ -27,7 +27,7 @@ pub(crate) struct NodePair {
 }
 
 /// A private network namespace whose loopback interface has MTU 1500. A child process sleeps in the
-/// namespace, because the kernel removes a namespace that is not in use.
+/// network namespace, because the kernel removes a namespace that is not in use.
 #[derive(Debug)]
 pub(crate) struct Loopback {
     node: Node,

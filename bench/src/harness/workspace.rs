@@ -41,7 +41,7 @@ impl Workspace {
         let dir = bench.join("run");
         remove(&dir).with_context(|| format!("remove {}", dir.display()))?;
         fs::create_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
-        DIR.set(dir.clone()).ok().context("one run at a time")?;
+        DIR.set(dir.clone()).ok().context("this process has already started a benchmark run")?;
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).context("listen for signals")?;
         thread::spawn(move || {
             if let Some(signal) = signals.forever().next() {

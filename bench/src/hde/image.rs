@@ -76,7 +76,7 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
         receiver.push(bytes);
         while receiver.poll()?.is_some() {}
     }
-    ensure!(receiver.finish()? == len as u64, "the image did not arrive");
+    ensure!(receiver.finish()? == len as u64, "the received image has the wrong length");
     seconds.2 = cpu_seconds() - began;
 
     let case = json!({ "name": format!("delta {} MiB", len >> 20), "changed_blocks": count, "blocks": blocks });

@@ -165,7 +165,7 @@ impl LinkProfile {
         let first = match self {
             Self::Clean => network::host_address(1),
             // The emulated WAN has only two network namespaces, so the first host shares its
-            // namespace and IP address with the control-plane member.
+            // network namespace and IP address with the control-plane member.
             Self::Slow => network::member_address(1),
         };
         [first, network::host_address(2)]
@@ -279,7 +279,7 @@ impl Testbed {
         self.fleet.cli.run(&["vm", "migrate", VM])?;
         let took = began.elapsed();
         let bytes = self.sent_bytes()? - before;
-        self.worked = wait::until("the guest's console to follow it", LIMIT, || {
+        self.worked = wait::until("console output after the migration", LIMIT, || {
             let worked = guest::worked(&self.fleet.console(VM)?);
             Ok((worked > self.worked || self.load == GuestWorkload::Resting).then_some(worked))
         })?;
@@ -356,7 +356,7 @@ impl Testbed {
         if !is_complete {
             let _ = virsh(&source.space, &["domjobabort", plain::NAME]);
             let _ = virsh(&destination.space, &["destroy", plain::NAME]);
-            wait::for_true("libvirt to have given up", LIMIT, || {
+            wait::for_true("libvirt to abort the migration", LIMIT, || {
                 Ok(virsh(&source.space, &["domjobinfo", plain::NAME])?.contains("None"))
             })?;
         }
@@ -393,7 +393,7 @@ impl Testbed {
         let first = &self.hosts[0];
         virsh(&first.space, &["create", &text(&self.make_plain(first)?)])?;
         let console = self.plain_dir(first).join("console.log");
-        wait::for_true("the guests to be full", LIMIT, || {
+        wait::for_true("the guests to write their initial data", LIMIT, || {
             let plain = process::tail(&console, 1 << 16)?;
             Ok(self.load.is_full(&plain) && self.load.is_full(&self.fleet.console(VM)?))
         })?;

@@ -63,7 +63,7 @@ impl RawResponse {
             }
             Err(_) => ClientError::Malformed {
                 endpoint: self.endpoint,
-                detail: format!("status {} without a problem document", self.status),
+                detail: format!("HTTP status {} without valid error details", self.status),
             },
         }
     }

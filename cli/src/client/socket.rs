@@ -60,7 +60,8 @@ impl Client {
         let url = format!("{endpoint}{}{target}", api::PREFIX).replacen("https", "wss", 1);
         let mut request =
             url.into_client_request().map_err(|error| malformed(error.to_string()))?;
-        let token = HeaderValue::from_str(&self.authorization).expect("a token is plain text");
+        let token = HeaderValue::from_str(&self.authorization)
+            .expect("the token must contain only printable ASCII characters");
         request.headers_mut().insert(header::AUTHORIZATION, token);
         match tungstenite::client(request, stream) {
             Ok((socket, _)) => {

@@ -444,7 +444,7 @@ fn create(invocation: &Invocation, create: CreateVmArgs) -> CliResult {
     create.add_to(&mut file)?;
     let Some(name) = create.name.or(file.name.take()) else {
         return Err(CliError::new("the VM needs a name")
-            .hint("pass it as an argument, or set `name` in the file"));
+            .hint("pass the name as an argument, or set `name` in the file"));
     };
     complete_spec(invocation.client()?, &mut file.spec)?;
     let start = start_choice(create.stopped);

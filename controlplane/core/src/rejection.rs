@@ -84,6 +84,6 @@ pub(crate) fn check_limit(
     if len < max {
         return Ok(());
     }
-    let message = format!("this cluster holds at most {max} {plural}");
+    let message = format!("the cluster has reached the limit of {max} {plural}");
     Err(Rejection::new(RejectionCode::LimitReached, message))
 }

@@ -67,7 +67,7 @@ pub enum FilterReason {
     ResyncPending,
     /// The control plane was restored from a backup, and some hosts have not reported their VMs
     /// since. The VM may already be running on one of them.
-    #[error("the VM may already run on a host that has not resynced since the restore")]
+    #[error("the VM may already be running on a host that has not resynced since the restore")]
     MayRunAlready,
     /// The VM failed over from this host earlier, and the host has not yet removed its outdated
     /// copy of the VM.
@@ -454,9 +454,15 @@ fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore
 impl fmt::Display for ScorePart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.aspect {
-            ScoreAspect::Spread { siblings: 0 } => f.write_str("none of its siblings is here"),
-            ScoreAspect::Spread { siblings: 1 } => f.write_str("1 of its siblings is here"),
-            ScoreAspect::Spread { siblings } => write!(f, "{siblings} of its siblings are here"),
+            ScoreAspect::Spread { siblings: 0 } => {
+                f.write_str("no similarly named VM is on this host")
+            }
+            ScoreAspect::Spread { siblings: 1 } => {
+                f.write_str("1 similarly named VM is on this host")
+            }
+            ScoreAspect::Spread { siblings } => {
+                write!(f, "{siblings} similarly named VMs are on this host")
+            }
             aspect => {
                 let (percent, tenth) = (self.permille / 10, self.permille % 10);
                 write!(f, "{percent}.{tenth} % of its {aspect} stays free")

@@ -25,8 +25,10 @@ fn check_file(inner: &BlobDir, file: &ManifestFile) -> Result<(), BlobError> {
     }
     let found = Digest(*hasher.finalize().as_bytes());
     if found != file.file.digest {
-        let message =
-            format!("the {:?} has the digest {found}, not {}", file.file.role, file.file.digest);
+        let message = format!(
+            "the {:?} file has the digest {found}, not {}",
+            file.file.role, file.file.digest
+        );
         return Err(BlobError::Invalid(message));
     }
     check_disk(inner, file)
@@ -45,7 +47,7 @@ fn check_disk(inner: &BlobDir, whole: &ManifestFile) -> Result<(), BlobError> {
         return Ok(());
     }
     let message = format!(
-        "the {:?} has a virtual size of {expected}, not {}",
+        "the {:?} file has a virtual size of {expected}, not {}",
         file.role, file.virtual_size.0
     );
     Err(BlobError::Invalid(message))

@@ -100,7 +100,7 @@ struct LeaderTerm<'a> {
 }
 
 impl LeaderLoop {
-    /// Runs the controllers whenever this member is the leader. Returns when Raft stops.
+    /// Runs the controllers whenever this member is the leader. Exits when Raft stops.
     pub async fn run(self, mut inbox: mpsc::Receiver<AgentEvent>) {
         let mut status = self.raft.status();
         while status.has_changed().is_ok() {
@@ -293,7 +293,7 @@ impl LeaderTerm<'_> {
             let live = self.leader.peers.session(Peer::Host(host));
             let Some(session) = live.filter(|live| live.stable_id() == session) else { continue };
             if let Err(error) = session.try_send(TrafficClass::Lease, &ToAgent::Lease { sent }) {
-                tracing::debug!(%host, %error, "a lease was not sent");
+                tracing::debug!(%host, %error, "cannot send a lease renewal");
             }
         }
     }

@@ -72,7 +72,7 @@ pub enum RecoverError {
     WrongName { actual: Name, given: Name },
     #[error(transparent)]
     Refused(#[from] Rejection),
-    #[error("the state does not fit a snapshot: {0}")]
+    #[error("cannot encode the cluster state as a snapshot: {0}")]
     Codec(#[from] CodecError),
     #[error(transparent)]
     Contacts(#[from] BootstrapError),

@@ -195,7 +195,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         by = wait_for_removal(links) => {
             tracing::error!(%by, "this member was removed from the cluster; shutting down");
             if let Err(error) = removal::write_marker(&dir, by) {
-                tracing::error!(%error, "cannot write the removal marker; do not restart");
+                tracing::error!(%error, "cannot record the removal; do not restart this member");
             }
             None
         }

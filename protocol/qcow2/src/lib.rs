@@ -27,13 +27,13 @@ pub enum InvalidDisk {
     ExternalData,
     #[error("is encrypted")]
     Encrypted,
-    #[error("ends within its qcow2 header")]
+    #[error("has a truncated qcow2 header")]
     ShortHeader,
     #[error("has a qcow2 header with a size of 0")]
     Empty,
     #[error("has qcow2 tables that are damaged")]
     Damaged,
-    #[error("is truncated: at least {missing} are missing after its {len}")]
+    #[error("is truncated: at least {missing} are missing after the first {len}")]
     Truncated { len: ByteCount, missing: ByteCount },
 }
 

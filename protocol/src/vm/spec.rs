@@ -252,7 +252,7 @@ impl VmSpec {
         spec
     }
 
-    /// Returns when a change to the field at path `field` takes effect.
+    /// Returns the condition under which a change to the field at path `field` takes effect.
     pub fn effect_of(field: &str) -> ChangeEffect {
         match field.split('/').next().unwrap_or_default() {
             "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"

@@ -1,4 +1,4 @@
-//! A hypervisor host of the lab: its namespaces, its libvirtd and its agent.
+//! A hypervisor host of the lab: its network and mount namespaces, its libvirtd and its agent.
 
 use std::fs;
 use std::path::{Path, PathBuf};

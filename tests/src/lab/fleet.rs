@@ -158,7 +158,8 @@ impl Fleet {
         self.import_with_disk(image, guest, guest::AT_WORK)
     }
 
-    /// Imports a Linux guest with a blank disk and `more` appended to its kernel command line.
+    /// Imports the Linux test guest and a blank disk as the VM image named `image`. `more` holds
+    /// extra arguments for the kernel command line.
     ///
     /// # Errors
     /// If the CLI command fails.

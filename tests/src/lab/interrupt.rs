@@ -2,7 +2,7 @@
 //!
 //! A dedicated thread waits for the signal. After the signal, [`check`] prevents new processes from
 //! starting. A process that was just starting is still killed, because teardown kills every process
-//! in the fleet's namespaces.
+//! in the fleet's network namespaces.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};

@@ -1,9 +1,9 @@
 //! Network namespaces for tests that emulate a network link. Each end of a link has its own
-//! namespace.
+//! network namespace.
 //!
-//! A namespace's name includes the PID of the process that created it. This identifies namespaces
-//! that a killed process left behind. Such namespaces are removed when the next link is created, or
-//! by `novacron-lab down --all`.
+//! A network namespace's name includes the PID of the process that created it. This identifies
+//! namespaces that a killed process left behind. Such namespaces are removed when the next link is
+//! created, or by `novacron-lab down --all`.
 
 use std::path::Path;
 use std::process;
@@ -22,7 +22,7 @@ pub fn names(number: u32) -> [String; 2] {
 /// Removes the network namespaces of emulated links whose creating process has exited.
 ///
 /// # Errors
-/// If a namespace cannot be listed or removed.
+/// If a network namespace cannot be listed or removed.
 pub fn sweep() -> Result<()> {
     let is_orphan = |name: &str| {
         creator_pid(name).is_some_and(|maker| !Path::new("/proc").join(maker.to_string()).exists())

@@ -1,7 +1,7 @@
 //! Network and mount namespaces that isolate each host of a test fleet.
 //!
-//! To remove a namespace, this module asks the kernel for the processes in it and kills them. PID
-//! files are not used, because a stale PID could belong to an unrelated process.
+//! To remove a network namespace, this module asks the kernel for the processes in it and kills
+//! them. PID files are not used, because a stale PID could belong to an unrelated process.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -56,12 +56,12 @@ impl NetNamespace {
         &self.name
     }
 
-    /// Returns the command prefix that runs a program in this namespace without forking.
+    /// Returns the command prefix that runs a program in this network namespace without forking.
     pub fn entry(&self) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net={NETNS_DIR}/{}", self.name), "--".to_owned()]
     }
 
-    /// Runs `ip` in this namespace.
+    /// Runs `ip` in this network namespace.
     ///
     /// # Errors
     /// If an `ip` command fails.
@@ -71,7 +71,7 @@ impl NetNamespace {
         process::run("ip", &all)
     }
 
-    /// Lists the processes in this namespace.
+    /// Lists the processes in this network namespace.
     ///
     /// # Errors
     /// If an `ip` command fails.
@@ -80,10 +80,10 @@ impl NetNamespace {
         listed.split_whitespace().map(|pid| pid.parse().context("parse a pid")).collect()
     }
 
-    /// Kills all processes in the namespace and removes it. Idempotent.
+    /// Kills all processes in the network namespace and removes it. Idempotent.
     ///
     /// # Errors
-    /// If a process does not exit or the namespace cannot be deleted.
+    /// If a process does not exit or the network namespace cannot be deleted.
     pub fn remove(&self) -> Result<()> {
         let exists = || Path::new(NETNS_DIR).join(&self.name).exists();
         if !exists() {
@@ -91,11 +91,11 @@ impl NetNamespace {
         }
         let removed =
             self.kill_all(None).and_then(|()| process::run("ip", &["netns", "del", &self.name]));
-        // Another process may have removed the namespace concurrently.
+        // Another process may have removed the network namespace concurrently.
         if exists() { removed.map(drop) } else { Ok(()) }
     }
 
-    /// Kills all processes in the namespace except `spared`.
+    /// Kills all processes in the network namespace except `spared`.
     fn kill_all(&self, spared: Option<i32>) -> Result<()> {
         let others = || -> Result<Vec<i32>> {
             Ok(self.pids()?.into_iter().filter(|pid| Some(*pid) != spared).collect())
@@ -234,6 +234,6 @@ const PRIVATE_DIRS: [(&str, &str); 4] = [
 /// Timeout for mounting a test host's private directories. Mounting normally takes milliseconds,
 /// but is much slower on a loaded machine.
 const MOUNT_LIMIT: Duration = Duration::from_secs(10);
-/// Number of attempts, 20 ms apart, to kill a namespace's processes. Allows 10 s in total, because
-/// a QEMU blocked on disk I/O is slow to exit.
+/// Number of attempts, 20 ms apart, to kill a network namespace's processes. Allows 10 s in total,
+/// because a QEMU blocked on disk I/O is slow to exit.
 const KILL_ROUNDS: usize = 500;

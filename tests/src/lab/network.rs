@@ -33,7 +33,7 @@ impl Network {
         Ok(Self { net })
     }
 
-    /// Creates the host's namespace and connects it to the bridge.
+    /// Creates the host's network namespace and connects it to the bridge.
     ///
     /// # Errors
     /// If an `ip` command fails.
@@ -82,7 +82,7 @@ pub fn host_namespace_name(lab: &str, host: u8) -> String {
 }
 
 /// Returns the name of the test fleet that owns a network namespace, such as `demo` for
-/// `nc-demo-h1`. Returns `None` for unrelated namespaces.
+/// `nc-demo-h1`. Returns `None` for unrelated network namespaces.
 pub fn lab_of(namespace: &str) -> Option<&str> {
     let rest = namespace.strip_prefix("nc-")?;
     let (lab, host) = rest.split_once('-').unwrap_or((rest, "h0"));

@@ -1,4 +1,4 @@
-//! Acquires root, which namespaces, mounts and libvirtd require.
+//! Acquires root, which network namespaces, mounts and libvirtd require.
 
 use std::env;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Removes test fleets ("labs") from this machine. Removal is idempotent.
 //!
 //! The process that created a fleet may have exited. This module therefore finds the fleet's
-//! namespaces, processes and files through the kernel and the file system.
+//! network namespaces, processes and files through the kernel and the file system.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,13 +33,14 @@ pub(super) fn make_state_dir(lab: &str) -> Result<()> {
         .with_context(|| format!("make {}", dir.display()))
 }
 
-/// Removes the test fleet named `lab`, including its processes, namespaces, mounts and files.
+/// Removes the test fleet named `lab`, including its processes, network namespaces, mounts and
+/// files.
 ///
 /// # Errors
-/// If a namespace or the data directory cannot be removed.
+/// If a network namespace or the data directory cannot be removed.
 pub fn down(lab: &str) -> Result<()> {
-    // Remove the hosts' namespaces first, because their veth pairs are attached to the bridge in
-    // the fleet's main namespace.
+    // Remove the hosts' network namespaces first, because their veth pairs are attached to the
+    // bridge in the fleet's main namespace.
     let mut namespaces = NetNamespace::existing(|name| network::lab_of(name) == Some(lab))?;
     namespaces.reverse();
     for namespace in &namespaces {

@@ -270,8 +270,8 @@ impl Acp {
         self.pacer.budget(now).min(window)
     }
 
-    /// Returns when the pacer next allows sending. `None` if sending is allowed now or the window
-    /// is full.
+    /// Returns the time at which the pacer next allows sending. `None` if sending is allowed now or
+    /// the window is full.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let has_window = self.cwnd >= self.in_flight + self.mtu;
         has_window.then(|| self.pacer.ready_at()).flatten()

@@ -17,7 +17,8 @@
 //! permission for one class to send a number of bytes. It reports the bytes sent with
 //! [`Ass::handle_sent`]. If it cannot use a grant, it must call [`Ass::handle_blocked`] or
 //! [`Ass::handle_dropped`]. Otherwise it receives the same grant again. [`Ass::poll_timeout`]
-//! returns when a capped class may resume. Every call takes constant time and does not allocate.
+//! returns the time at which a capped class may resume. Every call takes constant time and does not
+//! allocate.
 
 use std::time::Duration;
 
@@ -252,7 +253,8 @@ impl Ass {
         self.resume_at = self.resume_at.filter(|at| *at > now);
     }
 
-    /// Returns when sending may resume, if a rate cap blocked the last [`Self::poll_grant`].
+    /// Returns the time at which sending may resume, if a rate cap blocked the last
+    /// [`Self::poll_grant`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.resume_at
     }

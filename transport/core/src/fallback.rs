@@ -226,7 +226,7 @@ impl Fallback {
         self.action.is_some()
     }
 
-    /// Returns when to call [`Self::handle_timeout`].
+    /// Returns the time at which to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         match self.state {
             FallbackState::Direct | FallbackState::FastPath => self.response_deadline(),

@@ -147,7 +147,7 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         None
     }
 
-    /// Returns when the next message duplicate must be sent.
+    /// Returns the time at which the next message duplicate must be sent.
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.waiting.front().map(|waiting| waiting.due_at)
     }

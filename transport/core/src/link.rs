@@ -121,7 +121,7 @@ impl ReconnectingLink {
         self.action.take()
     }
 
-    /// Returns when to call [`Self::handle_timeout`].
+    /// Returns the time at which to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         match self.state {
             LinkPhase::Waiting { until } => Some(until),

@@ -34,7 +34,7 @@ impl OutageProbe {
         self.ping_at.take_if(|at| *at <= now).is_some()
     }
 
-    /// Returns when to call [`Self::handle_timeout`].
+    /// Returns the time at which to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.ping_at
     }

@@ -158,7 +158,9 @@ impl BlockHeader {
                 bounded(len, BLOCK_BYTES_MAX)?;
                 let payload_len = bounded(reader.u32()? as usize, PAYLOAD_BYTES_MAX)?;
                 if payload_len > len + PAYLOAD_OVERHEAD_BYTES {
-                    return Err(StreamError::Malformed("payload is longer than its content"));
+                    return Err(StreamError::Malformed(
+                        "payload is longer than its uncompressed content",
+                    ));
                 }
                 let check = reader.check(checks)?;
                 Ok(match kind {

@@ -183,7 +183,7 @@ impl PathCongestion {
         self.lock().acp.handle_app_limited(self.since(now));
     }
 
-    /// Returns when the pacer next allows sending.
+    /// Returns the time at which the pacer next allows sending.
     pub(super) fn timeout(&self) -> Option<Instant> {
         let at = if self.is_tcp_paced() { None } else { self.lock().acp.poll_timeout() };
         at.map(|at| self.epoch + at)

@@ -152,7 +152,9 @@ async fn exchange_hello(
         HelloResponse::Welcome { version, software } => {
             let offered = core.options.versions;
             if !(offered.oldest..=offered.newest).contains(&version) {
-                return Err(violation(&format_args!("it chose {version}, which was not offered")));
+                return Err(violation(&format_args!(
+                    "the peer chose {version}, which was not offered"
+                )));
             }
             tracing::debug!(%addr, %version, %software, "session established");
             Ok(version)

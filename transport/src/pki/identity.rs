@@ -68,7 +68,7 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         let pair = KeyPair::try_from(key).map_err(|error| IdentityError::Key(error.to_string()))?;
         if !matches_key(certificate, &pair) {
-            return Err(IdentityError::Unusable("it is for another key".into()));
+            return Err(IdentityError::Unusable("it was issued for another key".into()));
         }
         let key = PrivatePkcs8KeyDer::from(key.to_vec());
         let certificate = CertificateDer::from(certificate.to_vec());

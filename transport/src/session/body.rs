@@ -16,8 +16,8 @@ use crate::session::reader::{CHUNK_BYTES, FrameReader, STALL_TIMEOUT};
 /// The streamed body of a request or response. Dropping it tells the sender to stop.
 #[derive(Debug)]
 pub struct Body {
-    /// First bytes of the body, which were buffered while reading the request or response that
-    /// precedes it.
+    /// Body bytes that have already been read from the stream. The body follows an RPC message on
+    /// the same stream, so reading that message can also buffer the start of the body.
     head: Bytes,
     rest: RecvStream,
     connection: Arc<PeerConnection>,

@@ -397,7 +397,8 @@ async fn close_reason_survives_a_following_stateless_reset() {
         tokio::join!(dialling.connect(network.addr, member(1)), accept_session(&serving));
     let host = host.unwrap();
     network.holding_tx.send_replace(true);
-    // The message is never acknowledged, so the host keeps retransmitting it.
+    // The proxy now holds back the member's packets, so the host gets no ACK for this message and
+    // keeps retransmitting it.
     host.send(TrafficClass::Event, &0_u64).await.unwrap();
     soon(serving.close(CloseReason::ShuttingDown)).await;
     // Keep only the newest packets, so that the host reads the close and the reset in one batch.

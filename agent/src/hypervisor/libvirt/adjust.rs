@@ -92,7 +92,7 @@ fn adjust_memory(domain: &Domain, kib: u64) -> CallResult<Option<String>> {
         }
         if Instant::now() > deadline {
             let stays = format!("the guest stays at {} MiB", memory >> 10);
-            return Ok(Some(format!("{stays}: it has no balloon driver, or is slow")));
+            return Ok(Some(format!("{stays}: its balloon driver is missing or slow")));
         }
         thread::sleep(GUEST_POLL);
     }

@@ -134,7 +134,7 @@ impl Connection {
         domain.destroy()?;
         match state? {
             (state, _) if state == DomainState::Running.into() => Ok(()),
-            _ => Err(CallError::Refused("the probe guest stopped immediately".to_owned())),
+            _ => Err(CallError::Refused("the KVM test guest stopped immediately".to_owned())),
         }
     }
 

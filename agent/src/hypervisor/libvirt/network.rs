@@ -44,7 +44,7 @@ fn within_limit(all: HostNetworks) -> Option<HostNetworks> {
     if all.count() > NETWORKS_PER_HOST_MAX {
         tracing::warn!(
             count = all.count(),
-            "too many networks to report; placement cannot check them"
+            "too many networks to report; the scheduler cannot check this host's networks"
         );
         return None;
     }

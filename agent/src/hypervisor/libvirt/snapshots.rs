@@ -48,8 +48,8 @@ impl Connection {
         }
         let now = domain.xml_desc(0)?;
         if domain.is_active()? && now.contains(PLUGGED_CPU) {
-            let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; restart or stop \
-             it first";
+            let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; \
+                       restart or stop the VM first";
             return Err(CallError::Refused(why.to_owned()));
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));

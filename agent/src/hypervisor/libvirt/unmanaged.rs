@@ -60,7 +60,7 @@ fn describe(id: VmId, domain: &Domain, kind: DomainType) -> CallResult<Unmanaged
         read(&defined, kind, &qemu_img::measure).map_err(CallError::Refused)?;
     let state = state_of(domain)?;
     let mut note = |applies: bool, why: &str| blockers.extend(applies.then(|| why.to_owned()));
-    note(!domain.is_persistent()?, "the domain is transient; define it");
+    note(!domain.is_persistent()?, "the domain is transient; define it with `virsh define`");
     note(state == VmState::Paused, "the domain is paused; resume it or shut it down");
     // Treat an error as "no managed save image", because some libvirt drivers do not support the
     // query.
@@ -70,7 +70,7 @@ fn describe(id: VmId, domain: &Domain, kind: DomainType) -> CallResult<Unmanaged
     );
     // Only the agent may start VMs. With autostart, libvirt would start the domain by itself, even
     // if the VM has since moved to another host.
-    let autostart = format!("autostart is enabled: virsh autostart --disable {id}");
+    let autostart = format!("autostart is enabled; run `virsh autostart --disable {id}`");
     note(domain.autostart()?, &autostart);
     let live = domain.xml_desc(0)?;
     note(live.contains("<mirror "), "a block copy job is running; wait for it or abort it");

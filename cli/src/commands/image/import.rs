@@ -122,7 +122,7 @@ fn open(path: &Path) -> CliResult<File> {
     let kind = file.metadata().map_err(|error| CliError::unreadable(path, &error))?.file_type();
     if !kind.is_file() {
         return Err(CliError::new(format!("{} is not a regular file", path.display()))
-            .hint("copy its content to a file first: it is read more than once"));
+            .hint("copy the data to a regular file first; the import reads it more than once"));
     }
     Ok(file)
 }

@@ -261,7 +261,7 @@ impl EditorFile {
         if !ended.is_ok_and(|status| status.success()) {
             self.discard();
             let failure = CliError::new(format!("the editor `{editor}` failed"));
-            return Err(failure.hint("choose another with EDITOR, or give a file with -f"));
+            return Err(failure.hint("set EDITOR to another editor, or pass a file with -f"));
         }
         let after = fs::read_to_string(&self.path).unwrap_or_default();
         if after == self.before {

@@ -19,7 +19,7 @@ use crate::store::Manifest;
 
 impl Lifecycle for HostSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
-        Err(Rejection::unsupported("a host is added with a join token"))
+        Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
     /// Cordons or uncordons a host. Labels in the update are ignored, because a host's labels come

@@ -15,7 +15,7 @@ use crate::store::Manifest;
 
 impl Lifecycle for ImageSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
-        Err(Rejection::unsupported("an image is added by importing it"))
+        Err(Rejection::unsupported("cannot create an image directly; use `novacron image import`"))
     }
 
     fn update(tx: &mut Transaction<'_>, old: &Image, new: &Manifest<Self>) -> ApplyResult {
@@ -47,7 +47,7 @@ impl Transaction<'_> {
         match self.image(id) {
             Some(image) if image.meta.name == new.name => {}
             Some(image) if self.image_by_name(&new.name).is_none() => {
-                return Err(conflict!("the same content is imported as {image}"));
+                return Err(conflict!("the same content is already imported as {image}"));
             }
             _ => self.resources.images.check_new(&manifest)?,
         }

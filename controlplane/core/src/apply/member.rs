@@ -29,7 +29,7 @@ pub struct RaftConfiguration {
 
 impl Lifecycle for MemberSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
-        Err(Rejection::unsupported("a member is added with a join token"))
+        Err(Rejection::unsupported("cannot create a member directly; use a join token"))
     }
 
     fn update(tx: &mut Transaction<'_>, old: &Member, new: &Manifest<Self>) -> ApplyResult {
@@ -85,7 +85,7 @@ impl Transaction<'_> {
             MemberRole::Voter if !remaining.has_quorum() => {
                 return Err(conflict!(
                     "cannot remove member {name}: only {} of {} remaining voters are \
-                     reachable, which is no quorum",
+                     reachable, too few for a quorum",
                     remaining.reachable,
                     remaining.all
                 ));

@@ -21,7 +21,8 @@ use crate::state::State;
 use crate::store::Manifest;
 
 impl Lifecycle for OperationSpec {
-    const UNSUPPORTED: Option<&str> = Some("an operation can only be cancelled");
+    const UNSUPPORTED: Option<&str> =
+        Some("operations cannot be created, updated or deleted, only cancelled");
 }
 
 impl Transaction<'_> {

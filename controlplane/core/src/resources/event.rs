@@ -82,7 +82,7 @@ pub enum EventKind {
     /// A host's agent connected to the leader.
     #[strum(to_string = "host.connected")]
     HostConnected,
-    /// A host's agent stopped sending heartbeats. Its VMs may still run.
+    /// A host's agent stopped sending heartbeats. Its VMs may still be running.
     #[strum(to_string = "host.disconnected")]
     HostDisconnected,
     /// An operator confirmed that a host is off.

@@ -390,8 +390,8 @@ fn clone_is_created_on_the_host_of_its_source() {
     let desired = lab.state.desired_set(host(1)).unwrap();
     assert_eq!((desired.vms[1].id, desired.vms[1].origin), (vm(2), DiskOrigin::Vm(vm(1))));
     let full = lab.apply(clone_of_web(3)).unwrap_err();
-    let why = "host h1 cannot take the VM: 2 CPUs wanted, 1 free; a clone is created on the host of its \
-     source";
+    let why = "host h1 cannot take the VM: 2 CPUs wanted, 1 free; a clone must be on the same \
+               host as its source";
     assert_eq!((full.code, full.message.as_str()), (RejectionCode::Infeasible, why));
     let migrate = Command::Vm(VmCommand::Migrate {
         vm: vm(1),

@@ -350,7 +350,7 @@ fn unsafe_removal_and_leadership_transfer_are_rejected() {
     let rejection = lab.apply(remove(2)).unwrap_err();
     assert_eq!(
         rejection.message,
-        "cannot remove member h2: only 1 of 2 remaining voters are reachable, which is no quorum"
+        "cannot remove member h2: only 1 of 2 remaining voters are reachable, too few for a quorum"
     );
     let lead = |to| Command::Cluster(ClusterCommand::TransferLeadership { to: Some(to) });
     for id in [learning, MemberId(3)] {

@@ -219,7 +219,7 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), ApiError> {
         return Ok(());
     }
     let failure = ApiError::new(ProblemCode::UnsupportedMediaType, "the body must be JSON");
-    Err(failure.hint("send it with the header Content-Type: application/json"))
+    Err(failure.hint("set the header Content-Type: application/json"))
 }
 
 /// Parses a JSON body. Errors locate the invalid field with a JSON pointer (RFC 6901).

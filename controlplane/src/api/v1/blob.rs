@@ -100,6 +100,6 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), ApiError> {
             ProblemCode::UnsupportedMediaType,
             "a blob must be uploaded as zstd frames",
         )
-        .hint("send it with the header Content-Type: application/zstd")),
+        .hint("set the header Content-Type: application/zstd")),
     }
 }

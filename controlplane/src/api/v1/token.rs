@@ -99,13 +99,13 @@ fn check(request: &CreateToken) -> Result<(), ApiError> {
         errors.push(("/uses", format!("must be 1 to {TOKEN_USES_MAX}")));
     }
     if request.host.is_some() && request.role != JoinRole::Host {
-        errors.push(("/role", "must be host when `host` is set".to_owned()));
+        errors.push(("/role", "must be `host` when the `host` field is set".to_owned()));
     }
     if request.host.is_some() && request.uses != 1 {
         errors.push(("/uses", "must be 1 when `host` is set".to_owned()));
     }
     if request.replaces.is_some() && request.role != JoinRole::Member {
-        errors.push(("/role", "must be member when `replaces` is set".to_owned()));
+        errors.push(("/role", "must be `member` when `replaces` is set".to_owned()));
     }
     if request.replaces.is_some() && request.uses != 1 {
         errors.push(("/uses", "must be 1 when `replaces` is set".to_owned()));

@@ -64,7 +64,7 @@ impl<T> BatchQueue<T> {
         if self.first.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns when [`Self::take`] should be called next.
+    /// Returns the time at which [`Self::take`] should be called next.
     pub(super) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         self.closed_until.or_else(|| (!self.queue.is_empty()).then_some(now))
     }

@@ -36,7 +36,7 @@ impl InFlight {
         self.queue.push_back(PendingReady { number, messages, needs_disk, changes_vote, since });
     }
 
-    /// Returns when the oldest unfinished WAL write was submitted.
+    /// Returns the time at which the oldest unfinished WAL write was submitted.
     pub(super) fn oldest_write_at(&self) -> Option<Instant> {
         self.queue.iter().find(|pending| pending.needs_disk).map(|pending| pending.since)
     }

@@ -17,8 +17,8 @@ use super::{Acp, AcpPhase};
 #[derive(Debug, Clone)]
 pub(super) struct CompeteState {
     cubic: CubicWindow,
-    /// Highest RTT since the last probe for cross traffic, with the congestion window and send rate
-    /// at that time.
+    /// Highest RTT since this flow last slowed down to test for competing traffic. Includes the
+    /// congestion window and send rate at the moment that RTT was measured.
     peak: RttPeak,
     probe: Option<CrossTrafficProbe>,
     epochs_since_probe: u32,

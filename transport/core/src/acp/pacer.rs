@@ -117,8 +117,8 @@ impl Pacer {
         self.waits_for = WaitReason::Window;
     }
 
-    /// Returns when the pacer allows the next batch of packets, or `None` if the batch may be sent
-    /// now.
+    /// Returns the time at which the pacer allows the next batch of packets, or `None` if the batch
+    /// may be sent now.
     pub(super) fn ready_at(&self) -> Option<Duration> {
         let is_missing = self.rate.is_finite() && self.quantum() - self.tokens > 1.0;
         is_missing.then(|| self.filled_at + self.due_in().max(SPAN_MIN))

@@ -91,8 +91,8 @@ impl TokenBucket {
         saved as u64 / byte_time
     }
 
-    /// Returns when the token bucket will hold `bytes` or [`Self::min_grant_bytes`], whichever is
-    /// less. Returns `None` if the rate cap blocks all traffic.
+    /// Returns the time at which the token bucket will hold `bytes` or [`Self::min_grant_bytes`],
+    /// whichever is less. Returns `None` if the rate cap blocks all traffic.
     pub(super) fn ready_at(&self, bytes: u64) -> Option<Duration> {
         let bytes = bytes.min(self.min_grant_bytes());
         let at = self.empty_at + i128::from(bytes) * i128::from(self.byte_time?);

@@ -140,7 +140,7 @@ impl DeadlineQueue {
         sent < self.ahead_to
     }
 
-    /// Returns when [`Self::check`] must next be called, in nanoseconds.
+    /// Returns the time at which [`Self::check`] must next be called, in nanoseconds.
     pub(super) const fn check_at(&self) -> u64 {
         self.check_at
     }

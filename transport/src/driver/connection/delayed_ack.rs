@@ -26,7 +26,7 @@ impl DelayedAck {
         self.has_unacked
     }
 
-    /// Returns when the delayed ACK is due.
+    /// Returns the time at which the delayed ACK is due.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.until
     }

@@ -331,7 +331,8 @@ impl SimNetwork {
         now.map(|it| self.start + it.end).max()
     }
 
-    /// Returns when a TCP tunnel started now would be established, or `None` if it fails.
+    /// Returns the time at which a TCP tunnel started now would be established, or `None` if it
+    /// fails.
     fn tcp_opens(&self, now: Instant) -> Option<Instant> {
         let rtt = self.udp[CLIENT].config().delay * 2;
         let mut tries = TCP_TRIES.into_iter().map(|after| now + after);

@@ -64,7 +64,8 @@ impl State {
     pub fn restored(mut self, params: &RestoreParams) -> Result<Self, Rejection> {
         let RestoreParams { at, member, admin, images } = params;
         if *at <= self.clock {
-            let message = "cannot restore: this machine's clock is behind the backup; correct it";
+            let message =
+                "cannot restore: this machine's clock is behind the backup's time; set the clock";
             return Err(Rejection::new(RejectionCode::Invalid, message));
         }
         let from = self.applied;

@@ -158,8 +158,8 @@ impl Transaction<'_> {
     fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
         (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
-        // The VM may now run on another host. If an operator starts this host's outdated copy by
-        // hand, the agent must stop that copy, so that the VM does not run twice.
+        // The VM may now be running on another host. If an operator starts this host's outdated
+        // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);

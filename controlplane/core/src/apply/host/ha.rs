@@ -48,7 +48,9 @@ impl Transaction<'_> {
         if is_disconnected
             && clock - host.status.connectivity_since < Millis::from(lease::EXPIRED_AFTER)
         {
-            return Err(conflict!("host {name} may still run VMs; try again in half a minute"));
+            return Err(conflict!(
+                "host {name} may still be running VMs; try again in half a minute"
+            ));
         }
         if let Some(vm) =
             self.vms_on(id).find(|vm| vm.status.host == Some(id) && self.may_be_elsewhere(vm))
@@ -139,7 +141,7 @@ impl Transaction<'_> {
     }
 
     /// Whether `vm` is migrating to an unreachable host. Such a migration may have completed
-    /// without being reported, so the VM may already run on that host.
+    /// without being reported, so the VM may already be running on that host.
     fn may_be_elsewhere(&self, vm: &Vm) -> bool {
         vm.receiver().is_some_and(|receiver| !self.is_connected(receiver))
     }

@@ -293,7 +293,7 @@ impl Transaction<'_> {
 /// Reconstructs a migration that was in progress when the control plane was restored from a backup.
 /// `held` is the source host's record of the VM.
 ///
-/// The VM may already run on the destination. In that case, the source's next status report
+/// The VM may already be running on the destination. In that case, the source's next status report
 /// advances the migration.
 fn migration_of(held: &DesiredVm) -> Option<Migration> {
     let (phase, to) = match &held.migration_role {

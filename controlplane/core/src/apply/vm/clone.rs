@@ -46,7 +46,7 @@ impl Transaction<'_> {
         if let Err(mut rejection) =
             check_feasible(host, &scheduler::reasons_against(self, &vm, host))
         {
-            rejection.message.push_str("; a clone is created on the host of its source");
+            rejection.message.push_str("; a clone must be on the same host as its source");
             return Err(rejection);
         }
         let message = format!("{vm} placed on {host} as a clone of {}", source.meta.name);

@@ -33,7 +33,7 @@ impl Transaction<'_> {
         let boot_disk = boot.and_then(ImageBoot::disk);
         let image_disk = boot_disk.map_or(ByteCount::ZERO, |disk| disk.virtual_size);
         if let Some(disk) = spec.disk.filter(|disk| *disk < image_disk) {
-            let message = format!("a disk of {disk} cannot hold the image's {image_disk}");
+            let message = format!("disk size {disk} is less than the image size {image_disk}");
             return Err(Rejection::invalid("disk", message));
         }
         if spec.disk.is_some() && boot.is_some() && boot_disk.is_none() {
@@ -218,7 +218,10 @@ fn check_no_data_loss(before: &Vm, after: &Vm) -> Result<(), Rejection> {
         }
     }
     if let Some((field, was, _)) = sizes.iter().find(|(_, was, is)| is < was) {
-        return Err(Rejection::invalid(field, format!("a disk cannot shrink; its size is {was}")));
+        return Err(Rejection::invalid(
+            field,
+            format!("a disk cannot shrink; its current size is {was}"),
+        ));
     }
     match pools.iter().find(|(_, was, is)| is != was) {
         Some((field, ..)) => {
