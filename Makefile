@@ -38,6 +38,8 @@ BUILD := $(CARGO) build --locked --workspace --test tidy \
 # One build serves both simulator programs. Only novacron-sim-bugs activates the injected bugs.
 BUILD_SIMULATOR := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
 	--features novacron-simulator/planted --bin novacron-sim --bin novacron-sim-bugs
+# Unoptimised sled would add 20 MiB to the agent's memory test (findings/sled-histogram-memory.sh).
+LONG_TESTS := --locked --workspace --tests --config profile.dev.package.sled.opt-level=2
 BUILD_RELEASE := $(CARGO) build --release --features novacron-controlplane/jemalloc \
 	--package novacron-controlplane --package novacron-agent --package novacron-cli --package novacron-bench
 
@@ -78,8 +80,8 @@ test: ## Run the unit, integration and end-to-end tests; FILTER=name selects som
 test-long: ## Run the soak tests and the cloud-init test; FILTER=name selects some
 	@packaging/setup.sh build lab test debian
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
-	$(CARGO) build --locked --workspace --bins --tests
-	$(CARGO) test --locked --workspace --tests --no-fail-fast -- $(or $(FILTER),long::)
+	$(CARGO) build $(LONG_TESTS) --bins
+	$(CARGO) test $(LONG_TESTS) --no-fail-fast -- $(or $(FILTER),long::)
 
 .PHONY: check
 check: ## Check formatting, lints, licences, source rules and systemd units
