@@ -133,7 +133,7 @@ fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(Box::pin(future));
-    // A hypervisor call that hangs must not keep the agent from ending.
+    // Do not wait for worker threads: a hung hypervisor call would keep the agent from exiting.
     runtime.shutdown_background();
     Ok(result)
 }

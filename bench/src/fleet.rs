@@ -119,7 +119,7 @@ impl ClusterBench {
         Ok(bench)
     }
 
-    /// Loads earlier results. New measurements replace matching records.
+    /// Loads earlier benchmark results from `out`. A repeated measurement replaces its old result.
     pub(crate) fn resume(&mut self, out: &Path) -> Result<()> {
         self.report.resume(out)
     }

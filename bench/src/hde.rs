@@ -43,7 +43,7 @@ pub(crate) struct HdeArguments {
     out: Option<PathBuf>,
 }
 
-/// Input sizes, compression levels and repetitions.
+/// Input sizes, zstd levels and repetitions of the compression benchmark.
 #[derive(Debug, Clone, Copy)]
 struct HdeScale {
     content_bytes_max: usize,
@@ -79,7 +79,7 @@ const ROUNDS_MAX: usize = 30;
 /// compression.
 const FINALISTS: usize = 2;
 const FINAL_SECONDS: f64 = 3.0;
-/// Repetitions of the wall-clock loopback measurement.
+/// How many times each transfer over loopback TCP is timed.
 const LOOPBACK_TURNS: usize = 12;
 /// Target maximum for the transfer time with adaptive compression, relative to the best fixed
 /// codec.

@@ -250,7 +250,7 @@ async fn read_under_writes(
             let began = Instant::now();
             reader.get(&format!("/api/v1/vms{query}")).await?;
             latencies.push(began.elapsed());
-            // Pace the reads so that they add no significant load.
+            // Pause between VM list queries, so that they add no significant load.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -58,9 +58,9 @@ pub(crate) fn run(arguments: StartArguments) -> Result<()> {
         virsh(space, &["destroy", plain::NAME])?;
         Ok(times)
     };
-    // Discard the first pair of VM starts, which run with cold caches.
+    // Warm the caches: start the guest with NovaCron and with `virsh`, and discard the times.
     round()?;
-    progress(&format!("{} starts by each", arguments.rounds));
+    progress(&format!("timing {} VM starts each with NovaCron and virsh", arguments.rounds));
     let times: Result<Vec<(Duration, Duration)>> =
         iter::repeat_with(round).take(arguments.rounds).collect();
     let (ours, theirs): (Samples, Samples) = {

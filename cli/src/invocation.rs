@@ -88,7 +88,7 @@ impl Invocation {
         }
     }
 
-    /// Formats the time since startup, such as `3.2 s`.
+    /// Formats the time since the CLI started, such as `3.2 s`.
     pub(crate) fn took(&self) -> String {
         format!("{:.1} s", self.started.elapsed().as_secs_f64())
     }

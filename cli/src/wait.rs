@@ -25,11 +25,12 @@ impl Detach {
     }
 }
 
-/// Duration of one long poll. Short, so that the progress line stays current.
+/// Duration of one long poll for an operation's status. Short, so that the progress line stays
+/// current.
 const POLL_WAIT: Duration = Duration::from_secs(2);
 
-/// Waits for `operation` and prints its result, or prints it at once with `--detach`. `done`
-/// renders the success message.
+/// Waits for `operation` and prints its result, using `done` to render the success message. With
+/// `--detach`, prints the operation without waiting.
 pub(crate) fn wait_or_detach(
     invocation: &Invocation,
     operation: JsonResponse<OperationView>,

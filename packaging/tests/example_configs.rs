@@ -27,7 +27,8 @@ fn shipped(daemon: &str) -> String {
     fs::read_to_string(workspace().join(format!("packaging/{daemon}.toml"))).unwrap()
 }
 
-/// Returns the example with every `#key = value` and `#[section]` line enabled.
+/// Returns the daemon's example configuration file, with every `#key = value` and `#[section]` line
+/// uncommented.
 fn uncommented(daemon: &str) -> String {
     let enable = |line: &str| {
         let setting = line.strip_prefix('#').filter(|rest| !rest.starts_with(' '));
@@ -69,8 +70,8 @@ fn examples_document_every_key() {
         let sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
         let sections = sections.map(|name| (format!("{name}__"), root[name].as_table().unwrap()));
         for (prefix, table) in sections.chain([(String::new(), &root)]) {
-            // To learn the valid keys of a section, set an unknown key. The daemon's error message
-            // lists the valid ones.
+            // To learn the valid keys of a configuration section, set an unknown key. The daemon's
+            // error message lists the valid ones.
             let variable = format!("NOVACRON_{prefix}unknown").to_uppercase();
             let error = check(daemon, &text, &[(&variable, "1")]).unwrap_err();
             let expected = error.split_once("expected").unwrap().1.lines().next().unwrap();

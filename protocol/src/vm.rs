@@ -38,7 +38,7 @@ pub enum StopMode {
     Graceful,
     /// Forces the VM off immediately.
     Force,
-    /// Like `Graceful`, with a custom grace period.
+    /// Requests an ACPI shutdown, and forces the VM off after the given grace period.
     Within(Millis),
 }
 
@@ -220,8 +220,8 @@ pub enum DiskRetention {
     /// migration.
     #[default]
     DetachedOnly,
-    /// The host keeps an attached disk only if that disk was originally a standalone volume. It
-    /// also keeps disks that were detached from the VM earlier.
+    /// When the VM is removed, the host keeps the disks that were attached from existing volumes,
+    /// and the disks that were detached earlier. It deletes the VM's other disks.
     Volumes,
     All,
 }

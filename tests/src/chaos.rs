@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-/// A request for one VM.
+/// A request, such as start or delete, that the chaos test sends for one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmRequest {
     pub vm: String,
@@ -71,8 +71,8 @@ struct ExpectedVm {
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     vms: BTreeMap<String, ExpectedVm>,
-    /// A request without a response may or may not have taken effect. For each VM with such a
-    /// request, this map holds the state to expect if it did.
+    /// Alternative expected state of each VM whose request got no response. The VM has this state
+    /// if the request took effect, and the state in `vms` otherwise.
     also: BTreeMap<String, ExpectedVm>,
     acknowledged: usize,
     lost: usize,
@@ -239,7 +239,7 @@ fn domain_mismatches(
     let running = |uuid: &str| domains.iter().find_map(|host| host.get(uuid)).copied();
     let mut wrong = Vec::new();
     for (name, found) in vms {
-        // A stopped VM need not have a domain.
+        // A VM without a libvirt domain counts as stopped.
         if running(&found.uuid).unwrap_or(false) != found.is_running {
             let state = running(&found.uuid);
             wrong.push(format!("{name}: listed as running={}, domain {state:?}", found.is_running));
@@ -328,7 +328,8 @@ mod tests {
         assert_eq!(model.clone().check(&found(true, 1)), Vec::<String>::new());
         let gone = ObservedFleet { operations_ended: 2, ..ObservedFleet::default() };
         assert_eq!(model.check(&gone), Vec::<String>::new());
-        // The previous check found the VM deleted, so it is now an error if the VM reappears.
+        // Once the model has seen that the VM was deleted, it must report an error if the VM
+        // reappears.
         let back = ObservedFleet { operations_ended: 2, ..found(true, 1) };
         assert_eq!(model.check(&back), ["chaos-1: should be gone"]);
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Lower bound of the pause between polls.
+/// Minimum pause between two checks of the condition that a test is waiting for.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// The pause between two polls is the duration of the previous poll times this factor. Slow polls

@@ -91,7 +91,7 @@ pub enum ConnectError {
     Violation { addr: SocketAddr, detail: String },
 }
 
-/// The outcome of an inbound connection.
+/// Result of an inbound handshake: a session, a request to join the cluster, or a rejection.
 #[derive(Debug)]
 pub enum IncomingPeer {
     Session(Session),

@@ -84,7 +84,7 @@ where
     Ok(store.replace(renewed)?)
 }
 
-/// Logs a failure and sleeps until the next attempt.
+/// Logs a failed certificate renewal and sleeps until the retry is due.
 async fn retry_later(store: &IdentityStore, error: &RenewError) {
     let (validity, now) = (store.current().info().validity(), clock::now());
     let wait = validity.retry_in(now, rand::random());

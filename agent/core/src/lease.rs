@@ -29,7 +29,8 @@ impl HostLease {
         self.last_contact = self.last_contact.max(sent);
     }
 
-    /// Renews the lease from the heartbeat sent at `sent`.
+    /// Renews the host's lease. The new lease period starts at `sent`, the send time of the
+    /// acknowledged heartbeat.
     pub fn handle_granted(&mut self, sent: Duration) {
         self.granted = self.granted.max(Some(sent));
     }

@@ -99,7 +99,7 @@ mod tests {
             Some(vm(2)),
             "a slow replication delays another VM only once"
         );
-        // A restarted agent finds a replica that was made before the restart.
+        // Simulate learning, as after an agent restart, that VM 2 has a 600 s old disk replica.
         schedule.handle_copied(at(200), vm(2), at(600));
         assert_eq!((schedule.due(at(200)), schedule.poll_timeout()), (Some(vm(1)), Some(at(160))));
         schedule.handle_copied(at(200), vm(1), at(0));

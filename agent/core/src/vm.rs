@@ -55,11 +55,11 @@ pub struct VmReconciler {
     /// The VM state to report to the control plane. It keeps its last value while the actual state
     /// is unknown.
     reported_state: VmState,
-    /// The value of the `counts` field that was last written to the journal.
+    /// The VM's restart and action counters, as last written to the journal.
     journaled: VmProgress,
     counts: VmProgress,
-    /// The value of the `counts` field that was last queued for writing to the journal. The write
-    /// may not have finished.
+    /// The VM's restart and action counters, as last queued for a journal write. The write may not
+    /// have finished.
     submitted: VmProgress,
     /// The next one-time action, such as a reset or snapshot. It runs only after the journal has
     /// recorded it as started, so that an agent crash cannot repeat it.
@@ -272,8 +272,8 @@ impl VmReconciler {
         }
     }
 
-    /// Keeps the VM stopped, using the stop mode in `hold`, or lets the VM run if `hold` is `None`.
-    /// Returns whether this setting changed.
+    /// Sets whether the VM must stay stopped because the control plane is unreachable. `hold` says
+    /// how to stop the VM, or is `None` if the VM may run. Returns whether the setting changed.
     pub fn handle_hold(&mut self, hold: Option<StopMode>) -> bool {
         if self.hold == hold {
             return false;
@@ -453,7 +453,8 @@ impl VmReconciler {
         }
     }
 
-    /// Records that `counts`, a result of [`Self::poll_progress`], has been written to the journal.
+    /// Records that the VM's restart and action counters, as returned by [`Self::poll_progress`],
+    /// are now in the journal.
     pub fn handle_progress_journaled(&mut self, counts: VmProgress) {
         self.journaled = counts;
     }
@@ -472,8 +473,8 @@ impl VmReconciler {
         }
         let mut counts = self.counts;
         if matches!(self.state, VmPhase::Defined | VmPhase::Starting) {
-            // Journal the domain's new spec revision only after the VM has started. This avoids a
-            // journal write between defining and starting the domain.
+            // Wait until the VM has started before journaling which spec revision its domain uses.
+            // Otherwise a journal write would delay the start.
             counts.defined = self.submitted.defined;
         }
         let has_changed = counts != self.submitted;
@@ -605,8 +606,8 @@ impl VmReconciler {
         let action = self.desired.action.as_ref()?;
         let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
-        // Start no action while the VM must stay stopped because the control plane is unreachable.
-        // An action could start the guest, for example by reverting to a live snapshot.
+        // One-time actions must wait while the VM is kept stopped because the control plane is
+        // unreachable. Reverting to a live snapshot, for example, would start the guest.
         (is_new && at_rest && self.hold.is_none()).then(|| action.clone())
     }
 

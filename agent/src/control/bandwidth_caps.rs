@@ -71,7 +71,8 @@ impl CappedLink {
         Self { caps, meter, path, usages: BTreeMap::new(), ticks: 0 }
     }
 
-    /// Accounts for the traffic since the last call and divides the current cap among `sessions`.
+    /// Records the control-plane traffic since the last call, and divides this host's bandwidth cap
+    /// among `sessions`.
     pub(crate) fn rebalance(&mut self, at: Timestamp, sessions: &[Session]) {
         let mut usages = Vec::new();
         let (mut sent, mut received) = (Vec::new(), Vec::new());
@@ -116,8 +117,8 @@ impl CappedLink {
     }
 }
 
-/// Divides `rate_max` among the sessions, based on the bytes that each recently `carried` in one
-/// direction.
+/// Divides the bandwidth cap `rate_max` among the control-plane sessions according to their recent
+/// traffic. `carried` holds each session's byte count in the capped direction.
 fn shares(rate_max: Option<Bitrate>, carried: &[ByteCount]) -> Vec<Option<Bitrate>> {
     let Some(rate_max) = rate_max else { return vec![None; carried.len()] };
     let carried: Vec<Bitrate> = carried.iter().map(|bytes| *bytes / REBALANCE_INTERVAL).collect();

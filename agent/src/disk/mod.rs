@@ -30,7 +30,7 @@ pub type StorageResult<T> = Result<T, StorageError>;
 pub struct DiskCopy {
     pub from: PathBuf,
     pub to: PathBuf,
-    /// The qcow2 backing image of both `from` and `to`, and its path.
+    /// The backing image that the source disk and its copy share, and the image's path.
     pub base: Option<(ImageFile, PathBuf)>,
 }
 

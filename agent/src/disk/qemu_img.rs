@@ -89,7 +89,7 @@ pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
 /// If `qemu-img` fails.
 pub fn flatten(path: &Path) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
-    // No timeout, because the duration depends on the image size.
+    // Run `qemu-img` without a timeout, because copying a large image can take very long.
     run(command.args(["rebase", "-q", "-f", "qcow2", "-b", ""]).arg(path), &|| false)
 }
 

@@ -229,8 +229,8 @@ impl ImportedDomain {
         self.blockers.extend(others.map(|tag| format!("{context}: {tag}")));
     }
 
-    /// Records a reason why the domain cannot be adopted if attribute `name` has a value that is
-    /// not in `known`.
+    /// Checks that the XML attribute `name`, if present, has one of the `known` values. Any other
+    /// value is recorded as a reason why NovaCron cannot take over the domain.
     fn expect(&mut self, context: &str, node: Node<'_, '_>, name: &str, known: &[&str]) {
         if let Some(value) = node.attribute(name).filter(|value| !known.contains(value)) {
             self.refuse::<()>(context, name, Some(value));

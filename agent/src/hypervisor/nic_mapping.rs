@@ -10,8 +10,8 @@ use roxmltree::{Document, Node};
 use crate::hypervisor::xml::{element, elements};
 use crate::hypervisor::{DomainNic, NicLink, domain_xml};
 
-/// Key of the default network in the key-value list that a migration destination sends to the
-/// source. The other entries in that list are storage paths.
+/// Key under which a migration destination reports its default network to the source. The entry is
+/// sent in the same key-value list as the destination's storage paths.
 const DEFAULT: &str = "default-network";
 /// Child elements of libvirt's `interface` element that describe the NIC's attachment to a host
 /// network.
@@ -49,12 +49,12 @@ fn default_of(places: &[(String, String)]) -> Option<NicLink> {
     name.parse().ok().map(link)
 }
 
-/// Rewrites the domain `xml` for the migration destination. `moves` gives the new network of each
-/// NIC, by MAC address.
+/// Rewrites the NICs in the domain `xml` to use the migration destination's networks. `moves` maps
+/// each NIC's MAC address to its new network.
 ///
-/// A NIC is changed only if it is currently attached to `from`, this host's default network. A NIC
-/// in `moves` can be attached elsewhere if it uses user-mode networking, or if its spec changed and
-/// the VM has not restarted yet.
+/// Only NICs that are attached to this host's default network, `from`, are rewritten. This excludes
+/// a NIC that uses user-mode networking, or that stays on another network until a spec change takes
+/// effect at the VM's next start.
 pub(crate) fn replug(
     xml: &str,
     from: &str,

@@ -74,7 +74,7 @@ impl Simulated {
         Ok(Self { options, file, sink, began: Instant::now(), domains: Mutex::new(domains) })
     }
 
-    /// Sleeps for the simulated latency, then locks the domains.
+    /// Simulates the latency of a hypervisor call, then locks the table of simulated domains.
     fn call(&self) -> MutexGuard<'_, Domains> {
         if !self.options.latency.is_zero() {
             std::thread::sleep(self.options.latency);

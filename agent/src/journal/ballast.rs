@@ -30,8 +30,8 @@ impl Ballast {
         Self { path: dir.join(FILE) }
     }
 
-    /// Restores the space-reserving ballast file to its full size, if the disk has at least twice
-    /// that size free.
+    /// Grows the file that reserves disk space for the journal back to its full size. Does nothing
+    /// unless the disk has at least twice that much space free.
     pub fn fill(&self) {
         if let Err(error) = self.try_fill() {
             // Some file systems do not support fallocate.

@@ -103,7 +103,8 @@ const STORE: &str = "store";
 const MARK: &str = "mark";
 /// sled's page cache is small because the journal is read only at startup.
 const CACHE_BYTES: u64 = 1 << 20;
-/// sled keeps a few buffers of this size; a larger record goes to a file of its own.
+/// Segment size of the journal's sled database. sled keeps a few buffers of this size in memory,
+/// and stores larger records in separate files.
 const SEGMENT_BYTES: usize = 64 << 10;
 /// Time to wait for another process to release the journal's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -74,8 +74,8 @@ pub(crate) struct CacheEntry {
     file: Arc<LargeFile>,
     /// Bytes of page data in `file`.
     len: u64,
-    /// Further pages that are cached while the VM migrates back to this host. They are addressed as
-    /// if they followed the last page in `file`.
+    /// Pages cached while the VM migrates back to this host. They are stored separately, but their
+    /// offsets continue from the end of the page data in `file`.
     extension: Arc<CacheExtension>,
 }
 
@@ -215,11 +215,10 @@ impl MigrationCache {
         }
     }
 
-    /// Turns the file at `temp_path` into the migration cache entry of `vm`. If the VM already has
-    /// an entry that is at least as large, keeps that entry instead.
+    /// Stores the file at `temp_path` as the cached pages of `vm`, unless at least as many pages of
+    /// that VM are cached already.
     ///
-    /// In both cases, returns the file's size in bytes, capped at the maximum entry size and
-    /// rounded down to whole pages.
+    /// Returns the file's cacheable size in bytes, even if the file was not stored.
     fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
         fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
         let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());
@@ -257,7 +256,8 @@ impl MigrationCache {
         fs::rename(path, self.path(vm))
     }
 
-    /// Waits until no thread is writing a migration cache entry for `vm`.
+    /// Waits until the memory and disk data of `vm` that this host caches to speed up a later
+    /// migration has been written.
     pub(crate) async fn finished(&self, vm: VmId) {
         // The channel cannot close, because `self` holds a sender.
         let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
@@ -495,7 +495,7 @@ impl Drop for StreamBatch {
     }
 }
 
-/// Builds one cache entry on a background thread.
+/// Writes the cache file that holds one migrating VM's pages. Runs on a background thread.
 struct EntryBuilder {
     migration_cache: MigrationCache,
     vm: VmId,
@@ -603,8 +603,8 @@ impl EntryBuilder {
     }
 
     fn take(&mut self, batch: &StreamBatch) -> io::Result<()> {
-        // Allow for one extra page, because this data may complete a guest page that began earlier
-        // in the stream.
+        // The stream parser may hold an incomplete guest page from the previous batch, so this
+        // batch can need one page more disk space than its own length.
         let bytes = batch.len + PAGE_BYTES;
         if self.len + bytes as u64 > self.memory_bytes_max || !self.has_space(bytes)? {
             return Ok(());
@@ -660,9 +660,8 @@ impl EntryBuilder {
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
-        // Extend this file first, so that `evict`, which adds up file sizes, makes room for the
-        // data still to come. The new size includes `growth` more bytes of pages, plus the hashes
-        // of all pages.
+        // Grow the cache file before evicting other files, so that the size limit counts the data
+        // still to be written. The extra 1/256 is for the page hashes.
         let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
         reserve(self.len + self.growth)?;
         if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
@@ -860,7 +859,8 @@ mod tests {
         cache_entry.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
         assert_eq!(end, [3; 9]);
         salvage(vm_id(2), 300);
-        // VM 2's disk is larger than the cache, so it is truncated and VM 1's entry is evicted.
+        // VM 2's disk exceeds the cache's size limit. The part that fits is cached, which evicts VM
+        // 1's pages.
         wait(|| cached(&migration_cache) == [vm_id(2)]);
     }
 

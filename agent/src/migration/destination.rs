@@ -169,9 +169,8 @@ impl MigrationDestination {
                 unavailable(NOT_CACHED)
             }
             CallRequest::CacheExtension { vm, attempt } => {
-                // Drop the `CacheEntry` here and keep only the receiver of its page hashes.
-                // `send_hashes` returns only after every clone of the entry is dropped, so keeping
-                // a clone would make it run forever.
+                // Do not hold on to the `CacheEntry` while sending its page hashes. `send_hashes`
+                // runs until every clone of the entry is dropped, so it would never return.
                 let hashes = self.cache_entry(from(vm, attempt)).map(|cached| cached.follow());
                 if let Some(hashes) = hashes {
                     let (_, writer) = call.open_channel(&CallResponse::Done).await?.split();
@@ -223,8 +222,8 @@ impl MigrationDestination {
         let default = self.resolve_links(nics).await.map_err(no_network)?;
         let mut paths = self.vms.migration_paths(vm, &self.images);
         paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
-        // This may be a repeated prepare request after a lost response. In that case reuse the
-        // cache entry that is already open, because the migration source may refer to its pages.
+        // The migration source repeats its prepare request if the response is lost. Keep the VM's
+        // cached pages open across such a retry, because the source may send references to them.
         let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
         let cache_entry = before.and_then(|before| before.cache_entry);
         let socket_dir = SocketDir::create(socket_dir)
@@ -264,8 +263,8 @@ impl MigrationDestination {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let status = self.query_loop(from, MigrationQuery::Prepare).await?;
-            // Keep waiting even if the status is `Unexpected`. The control plane's message that
-            // announces this migration may not have reached this host yet.
+            // Keep waiting even if this host does not expect the migration. The control plane's
+            // announcement of it may still be on its way.
             if status.0 == DestinationReadiness::Ready || Instant::now() >= until {
                 return Some(status);
             }
@@ -403,8 +402,8 @@ impl MigrationDestination {
         blocking::detach(move || migration_cache.remove(vm));
     }
 
-    /// Runs `access` on the state of the incoming migration attempt `from`. Returns `None` if this
-    /// host has not prepared for that attempt.
+    /// Calls `access` with this host's record of the incoming migration that `from` identifies.
+    /// Returns `None` if there is no such record.
     fn with_migration<T>(
         &self,
         from: SourceAttempt,
@@ -455,8 +454,8 @@ async fn report_consumed(
     let Some(mut consumed) = consumed.map(|consumed| consumed.subscribe()) else {
         return call.respond(&unavailable(UNEXPECTED)).await;
     };
-    // Send the first byte count immediately, because the migration source may already have
-    // exhausted its flow-control window.
+    // Send a flow-control update immediately, because the migration source may already be blocked
+    // waiting for one.
     consumed.mark_changed();
     let (_, mut writer) = call.open_channel(&CallResponse::Done).await?.split();
     let mut reported = 0;
@@ -479,7 +478,7 @@ async fn write_behind(vms: VmFiles, vm: VmId, mut consumed: watch::Receiver<u64>
     while consumed.wait_for(|consumed| consumed.abs_diff(synced) >= UNSYNCED_BYTES).await.is_ok() {
         synced = *consumed.borrow();
         let vms = vms.clone();
-        // Errors are ignored here because QEMU's final fsync reports them too.
+        // Ignore flush errors, because QEMU's own fsync at the end of the migration reports them.
         let _ = blocking::run(move || vms.write_out_disks(vm)).await;
     }
 }

@@ -25,9 +25,9 @@ pub(super) struct ConvergenceEstimator {
     session: Session,
     /// Memory dirty rate: `None` while it is being measured, zero if it cannot be measured.
     dirty_rate: Option<Bitrate>,
-    /// Elapsed time and bytes sent when the memory transfer was first observed.
+    /// The migration's elapsed time and bytes sent when it was first seen sending guest memory.
     memory_since: Option<(Millis, ByteCount)>,
-    /// Elapsed time and bytes sent when the link became saturated.
+    /// The migration's elapsed time and bytes sent when it began to saturate the network link.
     saturated_since: Option<(Millis, ByteCount)>,
     is_non_convergent: bool,
     mirror: MirrorMonitor,

@@ -126,8 +126,8 @@ async fn measure_rate(mut delivered: impl FnMut() -> ByteCount) -> Result<Bitrat
 mod tests {
     use super::*;
 
-    /// Measures a link whose delivered bytes total `totals_kb` after 0, 1, 2... seconds. Checks
-    /// that the measurement ends with the last total.
+    /// Measures the bandwidth of a fake link. `totals_kb[n]` is the total kB delivered after `n`
+    /// seconds. Asserts that the measurement reads every value.
     async fn measure(totals_kb: &[u64]) -> Result<Bitrate, String> {
         let mut totals = totals_kb.iter().map(|kb| ByteCount(kb * 1_000));
         let rate = measure_rate(|| totals.next().unwrap()).await;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use novacron_protocol::migration::MigrationSocket;
 use rustix::fs::XattrFlags;
 
-/// Parent of all socket directories; must be the same on every host.
+/// Directory with one subdirectory of Unix sockets per migration. Must be the same on every host.
 const PARENT: &str = "/run/novacron/migrations";
 const SOCKET_DIR_MODE: u32 = 0o777;
 /// The ACL `u::rwx,g::rwx,o::rwx` in Linux's xattr encoding (`posix_acl_xattr.h`). As a default

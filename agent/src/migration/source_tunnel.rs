@@ -69,7 +69,8 @@ struct SocketForwarder {
     /// Set once the connection between the libvirt daemons has ended.
     is_control_lost: Arc<AtomicBool>,
     stage: watch::Sender<TunnelStage>,
-    /// Whether the main memory connection has reached the destination's QEMU.
+    /// Whether QEMU's main migration connection (as opposed to a multifd connection) has reached
+    /// the destination's QEMU.
     is_memory_open: watch::Sender<bool>,
     /// Index of the pages in the destination's migration cache; `None` until their hashes have
     /// arrived.

@@ -209,8 +209,8 @@ impl Replicator {
         let vm = job.vm.id;
         let interval = job.interval().unwrap_or_default();
         let age = request_age(&session, vm).await?;
-        // Skip this process's first transfer if the receiving host already has a recent disk
-        // replica. That replica was sent before the agent restarted, or by the VM's previous host.
+        // If this agent process has not replicated the VM yet, the receiving host may still have a
+        // recent replica, from before an agent restart or a migration. If so, skip this transfer.
         if let Some(age) = age.filter(|age| *age < interval)
             && !self.copied.contains_key(&vm)
         {

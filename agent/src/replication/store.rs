@@ -528,8 +528,7 @@ impl StoreState {
         self.wanted.keys().filter(|vm| !self.loaded.contains(vm)).copied().collect()
     }
 
-    /// Removes obsolete VMs from `loaded`. A VM stays only if this host has a replica of its disks
-    /// or has been told to store one.
+    /// Stops tracking VMs for which this host neither has a disk replica nor must store one.
     fn forget_gone(&mut self) {
         let Self { loaded, manifests: manifest, wanted, .. } = self;
         loaded.retain(|vm| manifest.contains_key(vm) || wanted.contains_key(vm));
@@ -608,7 +607,7 @@ fn is_complete(files: &VmFiles, vm: VmId, manifest: &ReplicaManifest) -> Storage
         match files.replica_dir(vm, file.pool.as_ref()) {
             Ok(dir) if dir.join(numbered(*number, file)).exists() => {}
             Err(error @ StorageError::Unavailable(_)) => return Err(error),
-            // The pool may have been removed from the configuration.
+            // The replica file is missing, or its storage pool may no longer be configured.
             Ok(_) | Err(StorageError::Refused(_)) => return Ok(false),
         }
     }

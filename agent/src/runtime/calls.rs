@@ -134,8 +134,8 @@ impl HypervisorCalls {
         tokio::spawn(async move { then(workers.call(call).await) });
     }
 
-    /// Runs two steps for a VM. The first is the hypervisor call `task`. If it succeeds, the file
-    /// operation `rest` follows, with no timeout because it can be slow.
+    /// Runs the hypervisor call `task` for a VM and, if it succeeds, the file operation `rest`. The
+    /// file operation has no timeout, because it can be slow.
     pub(super) fn task_then(
         &self,
         vm: VmId,
@@ -162,8 +162,8 @@ impl HypervisorCalls {
         });
     }
 
-    /// Runs a host-level hypervisor call and sends `input(result)` to the event loop. A timeout
-    /// counts as an unreachable hypervisor.
+    /// Runs a host-wide hypervisor call, such as listing domains. The callback `input` converts the
+    /// result to a message for the event loop. A timeout counts as an unreachable hypervisor.
     fn query<T: Send + 'static>(
         &self,
         call: impl DriverCall<T>,
@@ -184,7 +184,7 @@ impl HypervisorCalls {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallStatus {
     Started,
-    /// The previous call of this kind is still in flight.
+    /// The hypervisor call was not started, because an earlier call of the same kind is running.
     AlreadyRunning,
 }
 

@@ -60,9 +60,8 @@ impl Executor {
         }
     }
 
-    /// Starts `action`. An action may save desired state from the control plane in the agent's
-    /// on-disk journal. The control plane's signature for that state is then taken from
-    /// `signatures` and saved too.
+    /// Starts an action that the host reconciler requested. If the action writes VM assignments to
+    /// the journal, `signatures` supplies the control plane's signature to store with them.
     pub(super) fn perform(&mut self, action: HostAction, signatures: &mut SignatureVerifier) {
         match action {
             HostAction::WriteJournal(change) => {

@@ -111,7 +111,7 @@ impl Reporter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaderSession {
     Disconnected,
-    /// The leader, term or session has changed.
+    /// The Raft leader, its term or this host's connection to it has changed.
     New,
     Same,
 }

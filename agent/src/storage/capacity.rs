@@ -23,8 +23,8 @@ use crate::storage::layout::VmFiles;
 /// Raft log entry. The reported capacity can thus be slightly too high. The space reserved for the
 /// host OS serves as a safety margin.
 const CHANGE_MIN: ByteCount = ByteCount::gib(1);
-/// Lowers the threshold for reporting capacity changes on small disks. The threshold is the smaller
-/// of [`CHANGE_MIN`] and `capacity / CHANGE_DIVISOR`.
+/// A change in disk capacity is reported if it exceeds either `capacity / CHANGE_DIVISOR` or
+/// [`CHANGE_MIN`].
 const CHANGE_DIVISOR: u64 = 100;
 
 /// Disk capacity available to VMs on this host.
@@ -143,9 +143,8 @@ fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
         let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
         for file in files.into_iter().chain(deeper) {
             if file.extension().is_some_and(|ending| ending == "qcow2") {
-                // This sum is added to the capacity that the scheduler may allocate to VMs.
-                // Internal qcow2 snapshots can make a file larger than the disk's virtual size.
-                // That excess cannot be allocated, so leave it out.
+                // Count each disk only up to its virtual size. Any excess, such as internal qcow2
+                // snapshots, is not space that the scheduler can allocate to VMs.
                 let seen = qemu_img::size_of(&file).unwrap_or_default();
                 sum += allocated_bytes(&file).min(seen.0);
             }

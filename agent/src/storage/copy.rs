@@ -180,8 +180,8 @@ impl DiskCopier {
         if let Some(source) = self.vms.copied_from(vm)
             && !self.claims.is_cloned(source)
         {
-            // An empty disk list aborts the mirror jobs of the VM being cloned. Ignore errors,
-            // because a leftover job can only delay a later migration of that VM.
+            // Abort the source VM's disk mirror jobs, by calling `copy_disks` with no disks. Ignore
+            // errors, because a leftover job can only delay a later migration of that VM.
             let _ = self.hypervisor.copy_disks(source, &[], &|| false);
         }
     }
@@ -231,9 +231,8 @@ impl DiskCopier {
     /// Cleans up after a failed attempt to clone `source` as `vm`. Aborts the disk mirror jobs of
     /// `source`, then deletes the files of `vm`.
     ///
-    /// The order matters. If the abort fails, `source` may stay paused, so the cleanup must be
-    /// retried. The agent retries only while `vm` still has the file that marks it as an unfinished
-    /// clone.
+    /// The files go last because they mark the clone as unfinished, which makes the agent retry a
+    /// failed abort. Without that retry, `source` could stay paused.
     fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
@@ -331,7 +330,7 @@ mod tests {
     }
 
     impl CopyFixture {
-        /// Returns `None` if `qemu-img` is not installed.
+        /// Creates the test fixture, or returns `None` if `qemu-img` is not installed.
         fn new() -> Option<Self> {
             Command::new("qemu-img").arg("--version").output().ok()?;
             let dir = tempfile::tempdir().unwrap();

@@ -35,7 +35,7 @@ pub struct StoragePools {
     marked: Mutex<BTreeSet<PathBuf>>,
     /// Paths on hung file systems: an access timed out and its thread is still blocked.
     hung: Arc<Mutex<BTreeSet<PathBuf>>>,
-    /// Directories that were mounted at the last check.
+    /// Storage directories that were mounted at the last check.
     mounted: watch::Sender<Vec<PathBuf>>,
 }
 
@@ -55,7 +55,7 @@ const LIST: &str = "disk-dirs";
 const MARKER: &str = ".novacron";
 /// Time allowed for a file system to respond. A busy file server can take seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between mount checks.
+/// Interval between checks of which storage directories are mounted.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl StoragePools {
@@ -98,7 +98,7 @@ impl StoragePools {
         self.pools.get(name).map(PathBuf::as_path).ok_or_else(missing)
     }
 
-    /// Returns the mounted directories with their pool names.
+    /// Returns the mounted storage directories with their pool names (`None` for the default one).
     pub fn mounted(&self) -> impl Iterator<Item = (Option<&Name>, &Path)> {
         let pools = self.pools().map(|(name, dir)| (Some(name), dir));
         iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
@@ -160,7 +160,7 @@ impl StoragePools {
         self.mounted.subscribe()
     }
 
-    /// Checks periodically which directories are mounted.
+    /// Checks periodically which storage directories are mounted.
     pub async fn monitor(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;

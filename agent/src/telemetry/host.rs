@@ -34,7 +34,7 @@ const LOOPBACK: &str = "lo";
 impl HostSampler {
     pub fn new(vms_dir: PathBuf) -> Self {
         let mut system = System::new();
-        // Take a baseline, because CPU usage is measured between two refreshes.
+        // Read the CPU counters now, because CPU usage is the difference between two readings.
         system.refresh_cpu_usage();
         Self { system, vms_dir, last: None, sample: HostSample::default() }
     }

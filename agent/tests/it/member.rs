@@ -24,7 +24,7 @@ use novacron_transport::{
 use tokio::time::timeout;
 use uuid::Uuid;
 
-/// Timeout for each expected message; generous enough for a loaded machine.
+/// How long a test waits for a message from the agent; long enough for a loaded machine.
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(30);
 const CERTIFICATE_TTL: Duration = Duration::from_secs(3600);
 const ME: MemberId = MemberId(1);
@@ -123,7 +123,7 @@ impl Agent {
         self.send(ToAgent::Desired(signed)).await;
     }
 
-    /// Receives messages until `wanted` returns `Some`.
+    /// Receives messages from the agent until `wanted` returns `Some`.
     pub(crate) async fn receive<T>(&self, wanted: impl Fn(FromAgent) -> Option<T>) -> T {
         let received = async {
             loop {

@@ -145,7 +145,7 @@ impl Emulator {
     }
 
     fn pump(&self, direction: Direction) -> &Pump {
-        let pumps = self.pumps.as_ref().expect("pumps exist until the emulator is dropped");
+        let pumps = self.pumps.as_ref().expect("forwarding threads exist until drop");
         &pumps[direction.index()]
     }
 }

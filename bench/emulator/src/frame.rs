@@ -19,7 +19,7 @@ pub(crate) struct Frame {
     /// If this frame is a GSO batch, the length of the IPv4 and TCP or UDP headers that its packets
     /// share. Otherwise, the length of the whole frame.
     header_bytes: usize,
-    /// Payload length of every segment but the last, or 0 if the frame is not segmented.
+    /// Payload length of each packet of a GSO batch except the last, or 0 if the frame is no batch.
     segment_bytes: usize,
     /// The frame's virtio-net header.
     offload: VirtioNetHeader,
@@ -241,7 +241,7 @@ impl PacketRun {
         let frame = &*self.frame;
         let ip_bytes = frame.ip_bytes();
         let total =
-            u16::try_from(header.len() + payload_bytes).expect("a run is no longer than its frame");
+            u16::try_from(header.len() + payload_bytes).expect("a packet range fits in its frame");
         let transport_bytes =
             total - u16::try_from(ip_bytes).expect("an IPv4 header has at most 60 bytes");
         set(header, IP_LENGTH, total);

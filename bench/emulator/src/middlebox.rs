@@ -23,14 +23,14 @@ pub struct NatMapping {
     pub port_shift: u16,
 }
 
-/// NAT rule for one direction.
+/// NAT rule for one direction of the emulated link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Translation {
     #[default]
     None,
-    /// Rewrites the source of packets from end A.
+    /// Rewrites the source address and port of packets sent by link end A.
     Source(NatMapping),
-    /// Rewrites the destination of packets to end A, whose real address is `address`.
+    /// Rewrites the destination of packets sent to link end A, from `alias` to its real `address`.
     Target { alias: NatMapping, address: Ipv4Addr },
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Middlebox {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DropReason {
     Blocked,
-    /// The destination matches no current NAT mapping.
+    /// The packet's destination matches no current NAT mapping.
     Unmapped,
 }
 

@@ -129,7 +129,7 @@ struct Forwarder {
     to: Arc<Tun>,
     buffer: Vec<u8>,
     runs: Vec<PacketRun>,
-    /// Moving average of the timer wakeup latency.
+    /// Moving average of how late the forwarding thread wakes from a timed sleep.
     wake_delay: Duration,
     /// If an incoming packet woke the forwarding thread, the estimated time at which that packet
     /// reached the TUN device.

@@ -96,7 +96,7 @@ fn bytes_cross_a_bad_link_unchanged() {
     assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
     let traffic = link.traffic(Direction::AToB);
     assert!(traffic.link.lost > 0 && traffic.link.duplicated > 0, "{traffic:?}");
-    // Without offloads, each read returns one packet. The batch size depends on TCP's rate.
+    // Fewer TUN reads than packets shows that GSO works. The exact ratio depends on TCP's rate.
     assert!(traffic.reads < traffic.link.entered, "offloads work: {traffic:?}");
 }
 
@@ -291,7 +291,7 @@ fn ctrl_c_takes_the_link_down() {
         .spawn()
         .expect("spawn");
     let mut output = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-    // The program prints two lines and then waits for a signal.
+    // `novacron-link` prints two lines and then waits for a signal.
     let line = output.nth(1).expect("two lines of output").expect("it is text");
     let ours = format!("nclink-{}-", child.id());
     assert!(line.contains(&ours), "{line}");

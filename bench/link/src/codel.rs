@@ -25,7 +25,7 @@ pub(crate) struct CoDel {
 }
 
 impl CoDel {
-    /// Starts a dequeue operation.
+    /// Resets CoDel's per-dequeue state. Call this at the start of each dequeue operation.
     pub(crate) fn begin(&mut self) {
         self.has_just_started = false;
     }

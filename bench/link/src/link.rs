@@ -15,7 +15,7 @@ use crate::wire::Wire;
 #[derive(Debug, Clone)]
 pub struct Link<T> {
     config: LinkConfig,
-    /// Time up to which the model has been advanced.
+    /// The link's current simulated time.
     now: Duration,
     backlog: Backlog<T>,
     sending: Option<Sending<T>>,

@@ -78,8 +78,8 @@ impl Rate {
         None
     }
 
-    /// Returns the rate in bit/s at `at` and the time of its next change (times in ns), or `None`
-    /// if unlimited.
+    /// Returns the link rate in bit/s at the time `at`, and the time at which the rate next
+    /// changes. Times are in nanoseconds. Returns `None` if the rate is unlimited.
     fn at(&self, at: u128) -> Option<(u64, u128)> {
         match self {
             Self::Unlimited => None,

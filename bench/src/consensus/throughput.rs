@@ -31,9 +31,9 @@ const CASES: [(RequestKind, ClientProtocol); 5] = [
     (RequestKind::Read, ClientProtocol::Http2),
     (RequestKind::Read, ClientProtocol::Http1),
 ];
-/// Client count that does not saturate the CPUs.
+/// Number of concurrent benchmark clients for a moderate load, which does not saturate the CPUs.
 const SOME_CLIENTS: usize = 16;
-/// Client count that saturates the CPUs.
+/// Number of concurrent benchmark clients at which the CPUs are saturated.
 const MANY_CLIENTS: usize = 64;
 const TURN: Duration = Duration::from_secs(1);
 /// Duration of the warm-up load before each one-second measurement. NovaCron and etcd are measured

@@ -108,7 +108,8 @@ pub(super) const PERCENTILES: [(usize, &str); 8] = [
     (100, "one_way_max"),
 ];
 
-/// Paths as (Mbit/s, RTT in ms, loss in %, queue in BDP). `--quick` uses only the first.
+/// Emulated links to measure, as (Mbit/s, RTT in ms, loss in %, queue size in bandwidth-delay
+/// products). `--quick` measures only the first link.
 const CELLS: [(f64, u64, f64, f64); 6] = [
     (100.0, 40, 0.0, 1.0),
     (100.0, 40, 1.0, 1.0),
@@ -120,8 +121,7 @@ const CELLS: [(f64, u64, f64, f64); 6] = [
 const IDLE: Duration = Duration::from_secs(3);
 const ALONE: Duration = Duration::from_secs(3);
 /// Time for which the latency of small messages is measured during a bulk transfer. It yields 1,000
-/// samples, enough for a p99 estimate: ten samples lie above that percentile. With `--quick`, only
-/// three do.
+/// samples, enough to estimate the p99. `--quick` takes only 300 samples.
 const BESIDE: Duration = Duration::from_secs(20);
 const QUICK_BESIDE: Duration = Duration::from_secs(6);
 /// Warm-up time before the latency of small messages is measured. The first messages are slower,

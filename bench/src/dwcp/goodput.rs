@@ -88,7 +88,7 @@ fn measure(
 const RATES_MBPS: [f64; 3] = [20.0, 100.0, 500.0];
 const RTTS_MS: [u64; 4] = [2, 50, 150, 300];
 const LOSSES_PERCENT: [f64; 4] = [0.0, 0.1, 1.0, 5.0];
-/// Paths for `--quick`: a clean path, a typical lossy WAN path, and a path with heavy loss.
+/// Emulated links that `--quick` measures, as (Mbit/s, RTT in ms, loss in %).
 const QUICK: [(f64, u64, f64); 3] = [(100.0, 50, 0.0), (100.0, 150, 1.0), (100.0, 50, 5.0)];
 const WINDOW: Duration = Duration::from_secs(8);
 const QUICK_WINDOW: Duration = Duration::from_secs(3);

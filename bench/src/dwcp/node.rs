@@ -19,7 +19,7 @@ pub(crate) struct Node {
     pub(super) address: IpAddr,
 }
 
-/// The network namespaces of the senders and of the server.
+/// The network namespaces of the benchmark's clients and of its server.
 #[derive(Debug, Clone)]
 pub(crate) struct NodePair {
     pub(super) sender: Node,

@@ -141,7 +141,7 @@ impl Carrier for HostSender {
     type Incoming = Responses;
 
     async fn bulk(&self, feed: Feed) -> Result<()> {
-        // The server ignores the request's contents.
+        // Opening a channel requires a request. The benchmark server ignores its contents.
         let request = CallRequest::Blob { digest: Digest([0; 32]) };
         // Start sending the bulk data before the server has accepted the request. Live migration
         // also skips this wait, and the benchmark should behave like it.
@@ -154,7 +154,7 @@ impl Carrier for HostSender {
             anyhow::Ok(())
         };
         let ((), (_, mut reader)) = tokio::try_join!(write, async { Ok(response.await?) })?;
-        // The server closes its side once it has received all data.
+        // Wait for the server to close the channel, which shows that all bulk data has arrived.
         while reader.chunk().await?.is_some() {}
         Ok(())
     }

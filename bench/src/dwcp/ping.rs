@@ -138,6 +138,6 @@ impl Ping {
 
 const DATAGRAM_BYTES: usize = 64;
 const PING_EVERY: Duration = Duration::from_millis(20);
-/// Response timeout, longer than any queueing delay in the benchmark.
+/// Timeout for a ping reply, longer than any queueing delay in the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const START_LIMIT: Duration = Duration::from_secs(20);

@@ -70,10 +70,10 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
         cells.worst("share of the link, loss 5 %", "%", "goodput", "share", |case| {
             (get(case, "loss_percent") > 1.0).then_some(AtLeast(90.0))
         }),
-        cells.worst_ratio("goodput to the best peer", "goodput", "goodput", &PEERS, |_| {
+        cells.worst_ratio("goodput / best baseline", "goodput", "goodput", &PEERS, |_| {
             Some(AtLeast(0.97))
         }),
-        cells.worst_ratio("goodput to TCP CUBIC", "goodput", "goodput", &["tcp-cubic"], |case| {
+        cells.worst_ratio("goodput / TCP CUBIC", "goodput", "goodput", &["tcp-cubic"], |case| {
             let is_it = rtt(case) == 150.0 && get(case, "loss_percent") == 1.0;
             (is_it && get(case, "rate_mbps") == 100.0).then_some(AtLeast(20.0))
         }),
@@ -87,11 +87,17 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
         cells.worst("command round trip, p99", "ms", "command", "round_trip_p99", |case| {
             (get(case, "loss_percent") == 1.0).then(|| AtMost(2.5 * rtt(case) + 10.0))
         }),
-        cells.worst_of_itself("bulk beside commands", "command", "bulk_beside", "bulk_alone", 0.95),
-        cells.worst("round trip under bulk, p95", "ms", "queueing", "rtt_p95", |case| {
+        cells.worst_of_itself(
+            "bulk goodput with / without commands",
+            "command",
+            "bulk_beside",
+            "bulk_alone",
+            0.95,
+        ),
+        cells.worst("RTT during bulk transfer, p95", "ms", "queueing", "rtt_p95", |case| {
             Some(queue_bound(case))
         }),
-        cells.worst("share of the link with long buffers", "%", "queueing", "share", |_| {
+        cells.worst("link utilization with large queues", "%", "queueing", "share", |_| {
             Some(AtLeast(95.0))
         }),
         cells.worst("Jain's index beside TCP CUBIC", "", "fairness", "jain", |case| {
@@ -107,11 +113,13 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
             "time_to_share",
             |case| Some(AtMost(rtt(case) / 100.0)),
         ),
-        cells.worst("share of a trace's capacity", "%", "trace", "share", |_| Some(AtLeast(90.0))),
-        cells.worst_ratio("loopback goodput to quinn", "loopback", "goodput", &QUINN, |case| {
+        cells.worst("link utilization on bandwidth traces", "%", "trace", "share", |_| {
+            Some(AtLeast(90.0))
+        }),
+        cells.worst_ratio("loopback goodput / quinn", "loopback", "goodput", &QUINN, |case| {
             (!case.contains_key("class")).then_some(AtLeast(1.5))
         }),
-        cells.worst_ratio("loopback CPU per GB to quinn", "loopback", "cpu", &QUINN, |case| {
+        cells.worst_ratio("loopback CPU per GB / quinn", "loopback", "cpu", &QUINN, |case| {
             (!case.contains_key("class")).then_some(AtMost(1.0))
         }),
     ];

@@ -47,7 +47,7 @@ pub(crate) struct ClusterOptions {
 /// Hypervisor driver for benchmark hosts. Neither driver runs real guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum Hypervisor {
-    /// The agent's simulated driver.
+    /// The agent's built-in simulated hypervisor.
     #[default]
     Simulated,
     /// libvirt's `test://` driver, which exercises real libvirt calls.
@@ -216,7 +216,7 @@ fn prepare_agent(dir: &Path, number: u32, hypervisor: Hypervisor) -> Result<Path
 /// Joins all agents to the cluster, a few at a time. Returns the first error.
 fn enrol(agent: &Path, configs: &[PathBuf], token: &str) -> Result<()> {
     let left = Mutex::new(configs.iter());
-    let next = || left.lock().expect("no enroller panics with the lock").next();
+    let next = || left.lock().expect("the lock is not poisoned").next();
     let enrol_some = || {
         while let Some(config) = next() {
             run_to_completion(agent, &["join", "--config", &text(config), token])?;

@@ -50,7 +50,7 @@ fn measure(bench: &mut ClusterBench, via: Via) -> Result<()> {
     let warm_up = OpenLoop::lasting(RATE, WARM_UP).run(|number| create("warm", number));
     let warmed = collect(&ended, &warm_up)?.done;
 
-    progress(&format!("create via {via_name}: {RATE} a second for {:?}", bench.scale.create_for));
+    progress(&format!("create via {via_name}: {RATE} VMs/s for {:?}", bench.scale.create_for));
     let disturbance = BackgroundLoad::begin(&cluster.pids())?;
     let cpu_before = cpu_seconds(&cluster, None)?;
     let began = Instant::now();

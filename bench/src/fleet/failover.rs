@@ -52,7 +52,7 @@ impl Quorum for Cluster {
 
     fn cut_off(&self, at: Option<usize>) -> Result<()> {
         let switch =
-            self.switch.as_ref().context("cannot partition a cluster that has no switch")?;
+            self.switch.as_ref().context("cannot partition a cluster that has no UDP relay")?;
         switch.isolate(at.map(|at| self.sites[at].quic));
         Ok(())
     }
@@ -71,7 +71,7 @@ enum LeaderFault {
 struct Trial {
     loss: LeaderFault,
     rounds: usize,
-    /// RTT between members.
+    /// RTT injected between the Raft members.
     rtt: Duration,
     goal_ms: f64,
 }
@@ -99,7 +99,7 @@ pub(super) fn run(bench: &mut ClusterBench) -> Result<()> {
 /// Measures Raft failover for the `consensus` benchmark. Covers a killed, a frozen and a
 /// partitioned leader, a planned leadership transfer, and a killed leader with WAN latency.
 pub(crate) fn run_all_faults(bench: &mut ClusterBench, rounds: usize, out: &Path) -> Result<()> {
-    progress("failover: starting 3 members behind a switch");
+    progress("failover: starting 3 members behind a UDP relay");
     let switch = Some(Switch::default());
     let options = ClusterOptions { hosts: 1, switch, ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(bench, "failover", options)?;

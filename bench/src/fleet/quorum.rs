@@ -15,6 +15,6 @@ pub(crate) trait Quorum {
     fn pids(&self) -> Vec<u32>;
     /// Partitions member `at` from the others. `None` heals the partition.
     fn cut_off(&self, _at: Option<usize>) -> Result<()> {
-        bail!("cannot partition a cluster that has no switch")
+        bail!("cannot partition a cluster that has no UDP relay")
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// Request rate and total request count.
+/// Load generator that sends `count` requests at a fixed rate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OpenLoop {
     pub(crate) per_second: u32,
@@ -50,12 +50,12 @@ impl OpenLoop {
                         thread::sleep(due.saturating_duration_since(Instant::now()));
                         let response = call(number);
                         let exchange = TimedRequest { due, answered: Instant::now(), response };
-                        done.lock().expect("no worker panics with the lock").push(exchange);
+                        done.lock().expect("the lock is not poisoned").push(exchange);
                     }
                 });
             }
         });
-        done.into_inner().expect("no worker panics with the lock")
+        done.into_inner().expect("the lock is not poisoned")
     }
 
     fn offset(self, number: usize) -> Duration {

@@ -59,7 +59,7 @@ impl Report {
         Section { report: self, case, system: system.to_owned() }
     }
 
-    /// Loads earlier results. New measurements replace matching entries.
+    /// Loads earlier benchmark results from `path`. A repeated measurement replaces its old result.
     pub(crate) fn resume(&mut self, path: &Path) -> Result<()> {
         let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
         for line in text.lines() {

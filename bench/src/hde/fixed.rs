@@ -65,7 +65,7 @@ fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
     let link = LinkEstimate { bytes_per_s: 1e9, queued_bytes: 0 };
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the sender")?;
+        sender.push(rest.split_to(take)).context("push input to the encoder")?;
         if rest.is_empty() {
             sender.finish();
         }
@@ -80,7 +80,7 @@ fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
         while let Some(piece) = receiver.poll()? {
             ensure!(
                 matches!(piece, DecodedPiece::Bytes(_)),
-                "fixed codec produced a non-literal piece"
+                "data from a fixed codec decoded to a fill or copy instead of plain bytes"
             );
         }
         let decompress_seconds = cpu_seconds() - before;

@@ -31,7 +31,7 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let mut changed = base.to_vec();
     let blocks = len / BLOCK;
     let picks = noise(2, 8 * blocks);
-    // Change each block independently with probability 1/100.
+    // Change each block of the disk image independently with probability 1/100.
     let picked = picks.chunks_exact(8).enumerate().filter(|(_, pick)| {
         u64::from_le_bytes((*pick).try_into().expect("chunks of eight")) % 100 == 0
     });
@@ -59,7 +59,7 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let mut rest = changed.clone();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity()).min(1 << 20);
-        sender.push(rest.split_to(take)).context("push input to the sender")?;
+        sender.push(rest.split_to(take)).context("push input to the encoder")?;
         if rest.is_empty() {
             sender.finish();
         }
@@ -119,7 +119,7 @@ fn code_only(content: &Bytes) -> Result<(f64, usize)> {
     let began = cpu_seconds();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the sender")?;
+        sender.push(rest.split_to(take)).context("push input to the encoder")?;
         if rest.is_empty() {
             sender.finish();
         }

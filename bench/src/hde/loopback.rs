@@ -57,7 +57,7 @@ fn code(
     let mut rest = content.clone();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the sender")?;
+        sender.push(rest.split_to(take)).context("push input to the encoder")?;
         if rest.is_empty() {
             sender.finish();
         }
@@ -103,7 +103,7 @@ fn read(mut input: TcpStream, len: u64, began: Instant) -> Result<(f64, f64)> {
     while !receiver.is_finished() {
         buffer.resize(READ_BYTES, 0);
         let read = input.read(&mut buffer)?;
-        ensure!(read > 0, "the stream was cut off");
+        ensure!(read > 0, "the connection closed before the end of the compressed stream");
         receiver.push(buffer.split_to(read).freeze());
         while receiver.poll()?.is_some() {}
     }

@@ -60,7 +60,7 @@ pub(crate) fn adaptive(content: &Bytes, bytes_per_s: f64) -> Result<TransferCost
     let mut received = 0;
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the sender")?;
+        sender.push(rest.split_to(take)).context("push input to the encoder")?;
         if rest.is_empty() {
             sender.finish();
         }
@@ -105,7 +105,7 @@ fn drain(receiver: &mut StreamDecoder) -> Result<usize> {
 struct Pipeline {
     /// Link rate in bytes per second, also given to the encoder as its bandwidth estimate.
     bytes_per_s: f64,
-    /// Time at which the compressor becomes free.
+    /// Simulated time at which the compressor can start its next block.
     now: f64,
     /// Compressed bytes queued for transmission at time `now`.
     queue: f64,

@@ -56,7 +56,7 @@ pub(super) fn of_processes(
             ..host()
         };
         last = traffic;
-        // Add a few ms of jitter, as a real timer would.
+        // Add a few ms of jitter to the batch's timestamp, as the agent's timer would.
         let late = u64::from(now.subsec_micros() / 100 % 5);
         batches.push(SampleBatch {
             at: Timestamp(BEGIN_MS + STEP_MS * at as u64 + late),

@@ -55,7 +55,7 @@ impl Trace {
         }
         anyhow::ensure!(
             !training_runs.is_empty() && !test_runs.is_empty(),
-            "trace needs an odd and an even run of at least {RUN_SECONDS_MIN} s"
+            "trace needs an odd- and an even-numbered recording of at least {RUN_SECONDS_MIN} s"
         );
         Ok(Self { name: name.to_owned(), training_runs, test_runs })
     }

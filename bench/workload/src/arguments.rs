@@ -43,7 +43,7 @@ pub struct SendArguments {
     pub commands: Vec<Span>,
 }
 
-/// Transport tuning options.
+/// Tuning options for the transport under test.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Tuning {
     /// Set the size of flow control windows and send buffers, in bytes [default: chosen by the

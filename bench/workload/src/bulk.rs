@@ -1,4 +1,4 @@
-//! Bulk streams: a header identifying the sender, followed by random data.
+//! Data for throughput measurements: a header that identifies the client, then random bytes.
 
 use bytes::Bytes;
 use rand_xoshiro::SplitMix64;

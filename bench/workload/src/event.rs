@@ -14,7 +14,7 @@ pub enum Event {
     Listening { address: SocketAddr },
     /// The benchmark client has connected and starts sending.
     Connected { at_us: u64 },
-    /// Bulk bytes that the server read from `flow` since the previous event.
+    /// Bulk bytes that the server received from the client `flow` since its previous report.
     Bytes { at_us: u64, flow: u8, bytes: u64 },
     /// The client received the response to a command message and measured its latency.
     Command { sent_us: u64, one_way_us: u64, round_trip_us: u64 },

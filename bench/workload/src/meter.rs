@@ -45,7 +45,7 @@ impl Meter {
         meter
     }
 
-    /// Creates the counter for a new bulk stream.
+    /// Creates a counter for the bytes received on one stream of bulk data.
     pub fn counter(&self) -> Counter {
         Counter { meter: self.clone(), header: Vec::with_capacity(HEADER_BYTES) }
     }

@@ -69,8 +69,8 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
         let (outgoing, incoming) = carrier.messages().await?;
         let (due_tx, due_rx) = mpsc::unbounded_channel();
         let (made_tx, made_rx) = mpsc::unbounded_channel();
-        // Each new latency probe is announced on both channels, in array order. `made_tx` must come
-        // first, so that `emit_responses` knows of the probe before its response can arrive.
+        // `make_commands` sends each latency probe to `made_tx` before `due_tx`, so that
+        // `emit_responses` knows of the probe before its response can arrive.
         tasks.spawn(make_commands(began, arguments.commands.clone(), [made_tx, due_tx]));
         tasks.spawn(send_commands(outgoing, due_rx));
         tasks.spawn(emit_responses(incoming, made_rx));

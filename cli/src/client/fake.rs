@@ -48,7 +48,7 @@ pub(crate) enum FakeResponse {
     },
     /// Closes the connection without responding.
     HangUp,
-    /// Sends the text as an event stream, then drops the connection.
+    /// Sends this string as a stream of server-sent events, then drops the connection.
     Stream(String),
 }
 
@@ -115,7 +115,7 @@ impl FakeAuthority {
 
     /// Returns an endpoint that refuses connections.
     pub(crate) fn closed_endpoint() -> Endpoint {
-        // Fake members listen on 127.0.0.1, where one of them may get the same port.
+        // Avoid 127.0.0.1, where another test's fake API server could reuse the freed port.
         let address = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap();
         format!("https://{address}").parse().unwrap()
     }

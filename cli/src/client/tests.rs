@@ -219,7 +219,8 @@ fn event_stream_fails_over_without_gaps_or_duplicates() {
     let client = client(&authority, &[&first.endpoint, &second.endpoint]);
     client.preferred.store(0, Ordering::Relaxed);
     let seen = {
-        // Make the client reconnect to the second member when the first member's stream breaks.
+        // The test client knows two servers. It must switch to `second` when the event stream from
+        // `first` breaks.
         let calls = first.requests.clone();
         let turn = &client;
         let seen = Mutex::new(Vec::new());

@@ -54,7 +54,7 @@ pub(crate) struct ApplyArgs {
     label: Vec<String>,
 }
 
-/// The action that makes one resource match the manifests.
+/// What `novacron apply` does to one resource to make it match the manifest files.
 #[derive(Debug, Serialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 enum ApplyAction {

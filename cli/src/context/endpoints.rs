@@ -48,7 +48,7 @@ fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>
     Ok((changed, added))
 }
 
-/// Replaces the file atomically, preserving its permissions.
+/// Atomically replaces the file at `path` with `text`, preserving its permissions.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     // Follow symlinks, so that the target is replaced rather than the link.
     let path = fs::canonicalize(path)?;

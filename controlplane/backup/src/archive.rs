@@ -20,7 +20,7 @@ const BLOCK_BYTES: usize = 512;
 const END_BYTES: usize = 2 * BLOCK_BYTES;
 /// Newest version of the backup format that this release writes and reads.
 pub const FORMAT: u32 = 1;
-/// Size limit for `about.json`. A typical manifest has 600 bytes.
+/// Size limit for the backup's manifest, `about.json`, which is typically 600 bytes.
 const ABOUT_BYTES_MAX: u64 = 64 << 10;
 
 /// Backup metadata, stored as `about.json`.
@@ -32,7 +32,7 @@ pub struct BackupManifest {
     pub cluster: ClusterId,
     pub name: Name,
     pub taken_at: UtcTime,
-    /// Earliest log index to which the cluster can be restored.
+    /// Earliest Raft log index to which this backup can restore the cluster.
     pub first_index: LogIndex,
     /// Index of the last Raft log entry in the backup. This is the latest possible restore point.
     pub last_index: LogIndex,
@@ -139,7 +139,7 @@ pub struct Archive<R> {
 }
 
 impl<R: Read> Archive<R> {
-    /// Opens an archive and reads its manifest.
+    /// Opens a backup archive and reads its manifest, `about.json`.
     ///
     /// # Errors
     /// If the manifest is missing, malformed or has a newer format.

@@ -14,7 +14,7 @@ use crate::key::BackupKey;
 pub(crate) struct DecryptingReader<R> {
     stream: StreamReader<EofTracker<R>>,
     at_eof: Rc<Cell<bool>>,
-    /// Plaintext bytes returned so far, which is close to the offset in the file.
+    /// Number of decrypted bytes returned so far. Approximates the offset in the encrypted file.
     offset: u64,
 }
 

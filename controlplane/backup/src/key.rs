@@ -131,7 +131,7 @@ impl BackupKey {
             let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
             let recipients: Vec<_> = keys.map(parse_recipient).collect::<Result<_, _>>()?;
             if recipients.is_empty() {
-                return Err(invalid("all keys are commented out"));
+                return Err(invalid("all public keys in the file are commented out"));
             }
             return Ok(Self { recipients, identities: Vec::new() });
         }

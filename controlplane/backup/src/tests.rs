@@ -104,7 +104,7 @@ fn truncation_and_trailing_bytes_are_detected() {
     assert!(verify(&[&backup[..], b"x"].concat(), &key).is_err());
 }
 
-/// Uses incompressible content, so that the backup has several chunks.
+/// The content is incompressible, so that the backup spans several of `age`'s encrypted chunks.
 #[test]
 fn missing_reordered_and_repeated_chunks_are_detected() {
     let mut noise = vec![0; 200 << 10];

@@ -44,7 +44,7 @@ pub enum FilterReason {
     #[error("it has reached the limit of {VMS_PER_HOST_MAX} VMs")]
     VmLimit,
     /// Adding the VM would make the host's desired-state message too large for one protocol frame.
-    #[error("the VM's spec needs {wanted} in the host's desired set, {free} free")]
+    #[error("its desired-state message is full: the VM needs {wanted}, {free} free")]
     DesiredSetFull { wanted: ByteCount, free: ByteCount },
     #[error("it has no pool {0}")]
     PoolMissing(Name),
@@ -63,11 +63,11 @@ pub enum FilterReason {
     #[error("other hosts cannot reach its agent")]
     NoAddress,
     /// The host has not reported its VMs since the control plane was restored.
-    #[error("it has not resynced since the cluster was restored")]
+    #[error("it has not reported its VMs since the cluster was restored")]
     ResyncPending,
     /// The control plane was restored from a backup, and some hosts have not reported their VMs
     /// since. The VM may already be running on one of them.
-    #[error("the VM may already be running on a host that has not resynced since the restore")]
+    #[error("the VM may be running on a host that has not reported its VMs since the restore")]
     MayRunAlready,
     /// The VM failed over from this host earlier, and the host has not yet removed its outdated
     /// copy of the VM.
@@ -110,7 +110,7 @@ pub enum ScoreAspect {
     Spread { siblings: u32 },
 }
 
-/// How well a host suits a VM; more is better.
+/// The scheduler's rating of a host for a VM. Higher is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostScore {
     /// The host's overall placement score from 0 to 1000: the weighted mean of `parts`.
@@ -125,7 +125,7 @@ pub enum HostEvaluation {
     Infeasible(Vec<FilterReason>),
 }
 
-/// The evaluation of all hosts for one VM, best host first.
+/// The scheduler's rating of every host for one VM, best host first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlacementExplanation {
     /// The VM's current host, or `None` if it is unplaced.
@@ -253,7 +253,8 @@ pub fn why_no_replica(state: &State, vm: &Vm) -> String {
     rejections(state, vm, |host| reasons_against_replica(state, vm, host))
 }
 
-/// The highest-scoring host that passes the filter.
+/// Returns the highest-scoring host for `vm` among those for which `reasons` returns no reason to
+/// reject the host.
 fn best(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> Option<HostId> {
     let siblings = state.siblings(vm);
     let feasible = state.hosts().filter(|host| reasons(host).is_empty());
@@ -384,10 +385,9 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
         reasons.push(FilterReason::VmLimit);
     }
-    // The message that tells the host which VMs to run must fit in one protocol frame. It also has
-    // an entry for each VM that failed over from this host and still needs cleanup. Count only the
-    // fixed overhead of those entries. Their VM specs use the margin between `DESIRED_BYTES_MAX`
-    // and the frame size limit.
+    // The host's desired state must fit in one protocol frame. It still lists VMs that failed over
+    // from this host, until their old copies are deleted. Their specs are not counted here, because
+    // `DESIRED_BYTES_MAX` leaves spare room in the frame for them.
     let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
     let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
     if wanted.desired_set_bytes > free {

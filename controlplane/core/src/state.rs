@@ -92,7 +92,8 @@ impl State {
         self.clock
     }
 
-    /// The cluster version, which all members support ([`crate::controllers::upgrade`]).
+    /// Returns the protocol version that all control-plane members use. See
+    /// [`crate::controllers::upgrade`].
     pub fn version(&self) -> Version {
         self.version
     }
@@ -393,7 +394,7 @@ impl State {
         hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.plus(usage));
     }
 
-    /// Subtracts `usage` from a host's allocation.
+    /// Subtracts `usage` from the resources reserved on `host`.
     pub(crate) fn release(&mut self, host: HostId, usage: &ResourceUsage) {
         let hosts = &mut self.resources.hosts;
         hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.minus(usage));

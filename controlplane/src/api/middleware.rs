@@ -23,10 +23,12 @@ use super::http::extract::{BufferedBody, QueryParams, bad_header};
 use super::http::problem::ApiError;
 use super::random;
 
-/// The checks that run before a route's handler.
+/// A route's required permission and request handling options, which the middleware applies before
+/// it calls the handler.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct AccessRule {
-    /// The action to authorize, or `None` for a public route.
+    /// The kind of access that the route needs, and the policy that gives the minimum role for it.
+    /// `None` for a public route.
     pub(crate) permission: Option<(AccessVerb, KindPolicy)>,
     /// Whether the handler streams the request body instead of having it buffered.
     pub(crate) streams_body: bool,
@@ -34,8 +36,8 @@ pub(crate) struct AccessRule {
     pub(crate) conditional: bool,
 }
 
-/// A handler with its access rule. This is not a tower layer, because axum clones the layer stack
-/// for every request.
+/// A request handler and the access checks that run before it. The checks are not a tower layer,
+/// because axum clones the layer stack for every request.
 #[derive(Clone)]
 pub(crate) struct GuardedHandler {
     pub(crate) rule: AccessRule,

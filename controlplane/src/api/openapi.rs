@@ -60,7 +60,8 @@ fn operation(group: &RouteGroup, route: &Route) -> Value {
     operation
 }
 
-/// Returns a route's own parameters, followed by the common ones that it does not describe itself.
+/// Lists a route's OpenAPI parameters: those that the route declares, then any missing common ones,
+/// such as `Idempotency-Key`.
 fn parameters(group: &RouteGroup, route: &Route) -> Vec<Value> {
     let mut all = route.operation["parameters"].as_array().cloned().unwrap_or_default();
     let mut add = |location: &str, name: &str, description: &str, schema: &Value| {

@@ -51,7 +51,7 @@ impl FromRequestParts<SharedApi> for RequestContext {
         let path = RawPathParams::from_request_parts(parts, api).await;
         let path = path.map_err(|_| ApiError::invalid_path())?;
         let Some((caller, params)) = parts.extensions.remove::<(Caller, QueryParams)>() else {
-            return Err(ApiError::internal("a public route tried to extract the caller"));
+            return Err(ApiError::internal("a public route's handler needs an authenticated user"));
         };
         let target = path.iter().next().map_or("", |(_, value)| value).to_owned();
         let expected = if parts.method == Method::GET { None } else { if_match(&parts.headers)? };
@@ -98,7 +98,8 @@ impl RequestContext {
         Ok(AppliedChange { outcome, state: state.map_err(|e| ApiError::from(e).hint(hint))? })
     }
 
-    /// Like [`Self::change`], but a dry run applies the command to a temporary copy of the state.
+    /// Proposes a command like [`Self::change`]. If `dry_run` is set, applies the command only to a
+    /// temporary copy of the cluster state.
     pub(crate) async fn submit(
         &self,
         command: impl Into<Command>,

@@ -35,7 +35,7 @@ pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) path: String,
     pub(crate) handler: GuardedHandler,
-    /// The OpenAPI operation object, without the parts that all routes share.
+    /// This route's OpenAPI description, without the errors and parameters common to all routes.
     pub(crate) operation: Value,
     /// The JSON schemas that this route's OpenAPI description refers to, each with its name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
@@ -64,7 +64,7 @@ impl Route {
     }
 
     fn from_document(mut document: OpenApi, handler: GuardedHandler) -> Self {
-        let (path, item) = document.paths.paths.pop_first().expect("a handler has a path");
+        let (path, item) = document.paths.paths.pop_first().expect("the route has an OpenAPI path");
         let methods = [Method::GET, Method::POST, Method::PUT, Method::DELETE].into_iter();
         let mut methods = methods.zip([item.get, item.post, item.put, item.delete]);
         let (method, operation) = methods.find(|it| it.1.is_some()).expect("a path has a method");
@@ -78,7 +78,7 @@ impl Route {
         self
     }
 
-    /// Declares that the handler reads the request body itself.
+    /// Declares that the handler streams the request body, so the middleware must not buffer it.
     pub(crate) fn streamed(mut self) -> Self {
         self.handler.rule.streams_body = true;
         self
@@ -93,7 +93,8 @@ impl Route {
 
 /// Routes that share an OpenAPI tag and an access policy.
 pub(crate) struct RouteGroup {
-    /// The OpenAPI tag. For a resource kind this is its plural name.
+    /// OpenAPI tag of the routes in this group. A resource kind uses its plural name, such as
+    /// `vms`.
     pub(crate) tag: &'static str,
     pub(crate) routes: Vec<Route>,
     /// Singular name of the resource kind that this route group serves, if any.

@@ -41,7 +41,7 @@ enum CopyError {
     Timeout,
     #[error(transparent)]
     Blob(#[from] BlobError),
-    #[error("cannot record the new replica: {0}")]
+    #[error("cannot register this member as a holder of the image: {0}")]
     Announce(#[from] ClusterError),
 }
 

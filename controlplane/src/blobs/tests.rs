@@ -126,7 +126,7 @@ async fn blob_is_kept_after_an_io_error() {
     let (directory, store) = store();
     let digest = put_content(&store, b"content").await;
     let path = store.inner.path(&digest);
-    // Reading a directory fails with an OS error, like reading from a failing disk.
+    // Simulate a disk error: replace the blob's file with a symlink to a directory, so reads fail.
     fs::remove_file(&path).unwrap();
     std::os::unix::fs::symlink(directory.path(), &path).unwrap();
     assert!(matches!(store.inner.content(&digest), Err(BlobError::Disk(_))));

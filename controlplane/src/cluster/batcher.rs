@@ -71,8 +71,8 @@ struct PendingRequests<S: BatchService> {
     /// Number of queued requests to wait for before sending the next batch. The wait times out
     /// after `LINGER`.
     target_size: usize,
-    /// Wakes the task that is waiting to send the next batch. The signal is given by dropping this
-    /// sender, once the queue holds `target_size` requests.
+    /// Dropped when `target_size` requests are queued, which wakes the task that sends them as a
+    /// batch.
     filled_tx: Option<oneshot::Sender<()>>,
 }
 

@@ -189,7 +189,8 @@ impl ClusterHandle {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let mut started = Ok(());
         while Instant::now() < deadline {
-            // A rejection is retried too: a new leader may not have heard from the target yet.
+            // Retry even if the leader rejects the leadership transfer. A newly elected leader may
+            // not know yet that the target member is reachable.
             started = match seen.is_leader() {
                 true => self
                     .start_leadership_transfer(to)
@@ -520,11 +521,13 @@ fn unavailable(reason: String) -> ClusterError {
     ClusterError::Unavailable { reason, retry_after: RETRY_AFTER }
 }
 
-/// Generates a random idempotency key. Its fingerprint is left as zeros. A fingerprint only detects
-/// two different requests with the same key, which cannot happen with a random key.
+/// Generates a unique idempotency key.
 ///
-/// The keys are ordered by time, so that a batch of writes copies one path of the state's
-/// copy-on-write key index instead of one path per write.
+/// The request fingerprint is left as zeros. It serves only to detect a key that is reused for a
+/// different request, which cannot happen here.
+///
+/// Keys are time-ordered UUIDs. Consecutive keys are thus neighbours in the cluster state's
+/// copy-on-write tree, so inserting them copies few nodes.
 pub fn fresh_key() -> RequestKey {
     RequestKey { id: RequestId::from_uuid(Uuid::now_v7()), fingerprint: Digest([0; 32]) }
 }

@@ -92,7 +92,7 @@ struct LeaderTerm<'a> {
     /// For each host, the desired state that was last sent, as (session id, generation of the
     /// state).
     last_sent: BTreeMap<HostId, (u64, Generation)>,
-    /// The pending quorum check of leadership, if any.
+    /// The running task, if any, that asks a Raft quorum whether this member is still the leader.
     confirming: JoinSet<bool>,
     /// Set when an agent's message requires the controllers to run. A heartbeat that only renews a
     /// lease does not set it.

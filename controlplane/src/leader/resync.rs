@@ -94,8 +94,8 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     }
 }
 
-/// Returns the host's id and `session` if the peer is a host whose VM records have not been merged
-/// since the restore. This includes any host that is missing from the restored cluster state.
+/// Selects the sessions of hosts that need a resync after the cluster was restored from a backup. A
+/// host needs one if it is marked `needs_resync` or is missing from the restored state.
 fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     let Peer::Host(id) = session.peer() else { return None };
     state.host(id).is_none_or(|host| host.status.needs_resync).then_some((id, session))

@@ -95,7 +95,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = Arc::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
-    // Open the log first, so that a locked or unsupported data directory is left untouched.
+    // Open the Raft log before writing any file. If the log is locked or has an unsupported format,
+    // startup then fails without changing the data directory.
     let store = SegmentStore::open(&bootstrap::log_path(&dir))?;
     // Run Raft and the QUIC connections to other members on the same thread. An incoming Raft
     // message can then be handled without waking another thread.

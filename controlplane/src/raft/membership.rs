@@ -64,7 +64,7 @@ impl MembershipChange {
     }
 }
 
-/// Decodes the membership change from the context of a configuration entry.
+/// Decodes a membership change from the `context` field of a Raft log entry.
 pub(super) fn change_from_context(context: &[u8]) -> Result<eraftpb::ConfChangeV2, CodecError> {
     if context.is_empty() {
         return Ok(eraftpb::ConfChangeV2::default());

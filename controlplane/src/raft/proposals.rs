@@ -77,7 +77,7 @@ pub(super) type ReadReply = oneshot::Sender<Result<LogIndex, ReadRejection>>;
 pub(super) struct ProposalResponses {
     reply: ProposeReply,
     each: Vec<Option<Result<WriteResult, ProposeRejection>>>,
-    /// The commands that are still waiting to be applied, as indexes into `self.each`.
+    /// Positions in the result list `each` of the commands that have not been applied yet.
     open: VecDeque<usize>,
 }
 

@@ -215,8 +215,8 @@ impl SessionServer {
                         self.metrics.push(host, batch);
                         continue;
                     }
-                    // Skip this batch of samples. It was delta-encoded against an earlier batch,
-                    // which the agent dropped from its full send queue.
+                    // These metric samples cannot be decoded. They are a delta against earlier
+                    // samples, which the agent dropped because its send queue was full.
                     Err(BatchError::OutOfSync) => continue,
                     Err(error) => return violation(session, &error.to_string()),
                 },

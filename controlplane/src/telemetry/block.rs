@@ -13,7 +13,7 @@ const ZSTD_LEVEL: i32 = 1;
 #[derive(Debug)]
 pub(super) struct SampleBlock {
     pub(super) last: Timestamp,
-    /// Number of VM samples in the block.
+    /// Number of VM metric samples in this compressed block.
     pub(super) samples: usize,
     packed: Box<[u8]>,
 }
@@ -34,7 +34,7 @@ impl SampleBlock {
         codec::decode(&plain, RECORD_BYTES_MAX).expect("`pack` encoded these batches")
     }
 
-    /// Returns the block's memory use in bytes.
+    /// Returns the memory used by this block of compressed metric samples, in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Self>() + self.packed.len()
     }

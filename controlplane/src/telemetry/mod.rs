@@ -22,7 +22,7 @@ use series::HostSeries;
 
 pub use sweep::sweep;
 
-/// Retention period of samples.
+/// How long host and VM metric samples are kept.
 pub const RETENTION: Millis = Millis(3_600_000);
 /// Memory limit for all stored metric samples, enough for 10,000 VMs sampled every 10 s. Once the
 /// limit is reached, storing a host's new samples deletes the oldest samples of the same host.

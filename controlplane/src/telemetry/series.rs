@@ -58,8 +58,7 @@ impl HostSeries {
             }
             at += 1;
         };
-        // `take` keeps the first metric report that it sees, and then one in every `stride`.
-        // Iterate newest first, so that the newest report is always kept.
+        // Downsample from newest to oldest, so that the newest metric report is always kept.
         self.tail.iter().rev().filter(|batch| batch.at >= since).cloned().for_each(&mut take);
         for block in blocks.rev() {
             let unpacked = block.unpack();
@@ -92,7 +91,7 @@ impl HostSeries {
         self.blocks.is_empty() && self.tail.is_empty()
     }
 
-    /// Returns the series' memory use in bytes.
+    /// Returns the memory used by this host's metric samples, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use fixture::{AckedWrite, MemberFleet, WriteLoad, eventually, writes_done};
 use serde_json::json;
 
-/// Returns the write rate. The default suits CI; set `NOVACRON_WRITES=500` for more load.
+/// Returns how many API writes per second the test clients send. The default suits CI; set
+/// `NOVACRON_WRITES=500` for more load.
 fn writes_per_second() -> u64 {
     std::env::var("NOVACRON_WRITES").map_or(40, |text| text.parse().unwrap())
 }
@@ -147,7 +148,8 @@ fn members_can_join_a_restored_cluster() {
     fleet.restore(2, &backup, &key);
     fleet.add(3, None);
     fleet.add(4, None);
-    // Wait until both have applied the last promotion. Until then, their quorum includes member 2.
+    // Wait until members 3 and 4 both know that member 4 is a voter. Until then, they cannot form a
+    // quorum without member 2.
     for number in [4, 3] {
         fleet.client.only(fleet.api(number));
         fleet.client.call("GET", "/members", None);

@@ -26,7 +26,7 @@ pub enum RecordError {
     PreRelease,
     #[error("record is corrupt: checksum is {found:08x}, expected {expected:08x}")]
     Checksum { expected: u32, found: u32 },
-    #[error("format version {found}; this program reads up to {newest}: install a newer release")]
+    #[error("record has format version {found}, newer than {newest}; install a newer release")]
     Version { found: u16, newest: u16 },
     #[error(transparent)]
     Codec(#[from] CodecError),

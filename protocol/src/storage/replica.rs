@@ -54,7 +54,7 @@ pub enum ReplicaStatus {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReplicaFile {
     pub role: ReplicaFileRole,
-    /// Storage pool for this file after a failover, when the VM starts from its disk replica.
+    /// Storage pool in which to place this replicated file if the VM fails over.
     pub pool: Option<Name>,
 }
 

@@ -105,7 +105,7 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Returns the next value, saturating at `u64::MAX`.
+            /// Returns this counter plus one, saturating at `u64::MAX`.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))

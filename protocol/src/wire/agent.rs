@@ -46,7 +46,7 @@ pub enum FromAgentError {
     Codec(#[from] CodecError),
     #[error("message lists {count} {items}; the limit is {max}")]
     TooMany { items: &'static str, count: usize, max: usize },
-    #[error("report is not sorted or lists a VM twice")]
+    #[error("the agent's report is not sorted by VM id or lists a VM twice")]
     Unsorted,
     #[error("bandwidth cap {0} is below the minimum of {CAP_MIN}")]
     RateTooLow(Bitrate),
@@ -150,8 +150,8 @@ pub enum ToAgent {
     /// The Raft term and leader as known to the sending member. Sent when the agent connects and on
     /// every change, in traffic class `command`.
     Leadership { term: Term, leader: Option<MemberId> },
-    /// The members that the agent should connect to. Sent on connect and on change, in traffic class
-    /// `command`.
+    /// The members that the agent should connect to. Sent on connect and on change, in traffic
+    /// class `command`.
     Members(Vec<MemberAddress>),
     /// The host's complete desired state, signed with the cluster CA's key. Sent by the leader, in
     /// traffic class `command`.

@@ -118,9 +118,9 @@ pub enum CallRequest {
     /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
     /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
-    /// Asks the migration destination to report the guest memory pages that it has cached since it
-    /// answered [`Self::MigrationCache`]. The destination streams one hash (8 bytes, big-endian)
-    /// per page as it adds the pages.
+    /// Asks the migration destination for the hash of each page that it caches during this
+    /// migration, so that the source need not send the same data twice. The hashes follow the
+    /// response on the stream, each as a big-endian `u64`.
     CacheExtension { vm: VmId, attempt: u32 },
 }
 
@@ -130,9 +130,8 @@ pub enum DestinationStatus {
     /// The migration destination has created the VM's disks and can receive the VM. A disk with a
     /// base image starts as an empty qcow2 overlay.
     ///
-    /// Storage paths may differ between hosts. The list therefore maps the name of each storage
-    /// location to its path on the destination. One more entry may name the destination's default
-    /// network.
+    /// Holds (storage location name, path on the destination) pairs, because paths may differ
+    /// between hosts. An additional pair may give the name of the destination's default network.
     Ready(Vec<(String, String)>),
     /// The destination is still preparing; the source should retry shortly.
     Preparing,
@@ -171,7 +170,7 @@ pub enum CallResponse {
     /// can skip those blocks. The data is cached guest memory or a file of a disk replica. The
     /// compression crate `novacron-hde` defines the format.
     DeltaSignature { signature_len: u64 },
-    /// The queried VMs that still exist.
+    /// The ids from the request whose VMs still exist in the cluster.
     ExistingVms(Vec<VmId>),
     /// The screenshot follows this response on the stream, in PNG format.
     Screenshot,
@@ -211,7 +210,7 @@ pub struct HostState {
 
 /// Error validating a [`HostState`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the host's desired set is unsorted, too large, invalid or lacks VM states")]
+#[error("the host's reported VM list is unsorted, too large, invalid or lacks VM states")]
 pub struct HostStateError;
 
 impl HostState {

@@ -87,7 +87,7 @@ pub enum JoinRejection {
     Expired,
     #[error("the token has no uses left; create a new one with `novacron token create`")]
     UsedUp,
-    #[error("the token is for another role")]
+    #[error("the join token is for the other node role (host or member)")]
     WrongRole,
     #[error("the certificate request is not valid: {0}")]
     BadRequest(String),

@@ -83,7 +83,8 @@ impl FromStr for JoinToken {
             URL_SAFE_NO_PAD.decode(body).map_err(|_| JoinTokenError("truncated or corrupted"))?;
         let token: Self = codec::decode(&bytes, HELLO_BYTES_MAX)
             .map_err(|_| JoinTokenError("truncated or corrupted"))?;
-        // bincode accepts integers that are longer than necessary, which no valid token contains.
+        // Require the canonical encoding. bincode also decodes overlong varints, which only a
+        // corrupted join token can contain.
         if codec::encode(&token) != Ok(bytes) {
             return Err(JoinTokenError("truncated or corrupted"));
         }

@@ -122,8 +122,9 @@ fn huge_length_prefix_never_panics() {
                 inflated.push(253);
                 inflated.extend(u64::MAX.to_le_bytes());
                 inflated.extend(&valid[at + 1..]);
-                // Either result is acceptable: if the replaced byte was an integer field rather
-                // than a length prefix, the message may still be valid.
+                // Check only that the decoder does not panic. It need not reject the message,
+                // because the huge value may have replaced an integer field rather than a length
+                // prefix.
                 let _ = decoder.try_on(&inflated);
             }
         }

@@ -35,7 +35,7 @@ fn write_rows(
 ) {
     let fields: BTreeMap<_, _> = object["properties"].as_object().into_iter().flatten().collect();
     for (name, field) in fields {
-        // An optional field's schema is `oneOf` null and the actual type.
+        // The JSON schema of an `Option<T>` field is `oneOf: [null, T]`. Extract `T`.
         let mut variants = field["oneOf"].as_array().into_iter().flatten();
         let field = variants.find(|variant| variant["type"] != "null").unwrap_or(field);
         let is_list = field["type"] == "array";

@@ -51,7 +51,7 @@ use novacron_protocol::{
 };
 use uuid::Uuid;
 
-/// Sample values with their names.
+/// Named example values of a protocol type, for the encoding tests.
 pub(crate) type Samples<T> = Vec<(&'static str, T)>;
 
 macro_rules! samples {

@@ -19,7 +19,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-/// Asserts that a decoded state round-trips.
+/// Asserts that a cluster state round-trips through the Raft snapshot encoding.
 fn check(state: &State) {
     let again = State::from_snapshot(&state.to_snapshot().expect("encodes")).expect("decodes");
     assert_eq!(again.to_snapshot(), state.to_snapshot());

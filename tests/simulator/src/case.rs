@@ -70,7 +70,8 @@ impl TestCase {
         Self { length: length.max(WARM_UP + QUIET_PERIOD), ..self.clone() }.within_length()
     }
 
-    /// The time at which faults and new requests stop.
+    /// Returns the simulation time after which no faults are injected and clients start no
+    /// requests.
     pub fn quiet_at(&self) -> Duration {
         self.length - QUIET_PERIOD
     }

@@ -60,10 +60,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum pause between two requests when a simulated client sends several in quick succession.
 const BURST_PAUSE: Duration = Duration::from_millis(5);
-/// Clients often delay a request to the next multiple of this many seconds, so that their requests
-/// race.
+/// Interval, in seconds, between the instants at which simulated clients send requests together to
+/// provoke races.
 const SYNC_INTERVAL_S: u64 = 2;
-/// Maximum delay before a retry.
+/// Maximum delay before a simulated client retries a request.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A client with at most one request in flight.
@@ -97,12 +97,12 @@ struct PendingRequest {
     started: Duration,
 }
 
-/// A client's next step.
+/// The action that a simulated client takes when it is polled.
 #[derive(Debug)]
 pub enum ClientStep {
     /// Sends a request to `member`. The client retries if no reply has arrived by the time `until`.
     Send { member: usize, payload: ClientRequest, until: Duration },
-    /// The client has finished.
+    /// The client sends no more requests, because the simulation is about to end.
     Stop,
     /// The request timed out.
     GiveUp { name: String, record: RequestRecord },
@@ -115,7 +115,7 @@ pub struct CompletedRequest {
     /// The request's timing and result, for the linearizability checker. `None` unless the request
     /// was to create, delete or look up a user.
     pub record: Option<RequestRecord>,
-    /// The result and idempotency key of a write.
+    /// The request's result and idempotency key, if it was a write to the cluster state.
     pub written: Option<(WriteResult, RequestId)>,
 }
 
@@ -135,7 +135,7 @@ impl Client {
         self.pending.is_none()
     }
 
-    /// The purpose of the request in flight.
+    /// Returns the intended effect of the client's pending request, if there is one.
     pub fn intent(&self) -> Option<&ClientIntent> {
         self.pending.as_ref().map(|pending| &pending.intent)
     }

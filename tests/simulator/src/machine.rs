@@ -36,7 +36,7 @@ pub struct Machine {
     /// The agent's start count (`incarnation`) when the host last lost power. Used to discard
     /// asynchronous work that began before the power cut.
     power_cut_in: u32,
-    /// Whether the host is permanently off.
+    /// Whether the simulated host has lost power permanently.
     is_lost: bool,
     agent: Option<Agent>,
 }
@@ -178,8 +178,8 @@ impl Machine {
         let Some(agent) = &mut self.agent else { return };
         match message {
             ToAgent::Leadership { term, leader } => agent.reporter.receive_leadership(term, leader),
-            // Ignore the result. A desired state can arrive after a newer one, and the agent is
-            // right to reject it.
+            // Ignore errors: the host's desired states may arrive out of order, and the agent
+            // correctly rejects the outdated ones.
             ToAgent::Desired(set) => drop(
                 agent
                     .core

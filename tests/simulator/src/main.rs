@@ -110,8 +110,8 @@ fn report_failure(case: &TestCase, failure: &Failure, is_first: bool) {
     let smaller = shrink(case, failure, SHRINKING);
     let shown = match run(&smaller, TraceLog::enabled()) {
         Err(failure) => failure,
-        // The rerun can pass if the bug is nondeterministic. Report the original failure in that
-        // case.
+        // If the bug is nondeterministic, the minimized test case may pass this time. Report the
+        // original failure instead.
         Ok(_) => failure.clone(),
     };
     println!("  smaller: {smaller}");

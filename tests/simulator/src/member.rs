@@ -40,7 +40,7 @@ pub struct Member {
     options: DriverOptions,
     sizes: LogSizes,
     rng: SimRng,
-    /// The process is suspended until this time.
+    /// Simulation time until which an injected fault suspends the member's process.
     pub paused_until: Duration,
     /// Number of times that the process has started.
     pub incarnation: u32,
@@ -201,7 +201,7 @@ impl MemberProcess {
         ToAgent::Leadership { term: status.term, leader: status.leader }
     }
 
-    /// Whether the term or leader has changed since the last call.
+    /// Returns whether the Raft term or leader has changed since this method was last called.
     pub fn take_leadership_change(&mut self) -> bool {
         let status = *self.handle.status().borrow();
         let before = std::mem::replace(&mut self.leadership_message, (status.term, status.leader));

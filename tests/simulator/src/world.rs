@@ -42,7 +42,7 @@ pub struct World {
     active: Vec<(usize, usize)>,
     checks: Checks,
     trace_log: TraceLog,
-    /// A hash of all event times, for detecting nondeterminism.
+    /// Hash of the times of all simulation events. Runs with the same seed must have the same hash.
     trace: u64,
     events: u64,
 }

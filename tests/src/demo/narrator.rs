@@ -66,7 +66,7 @@ impl Narrator {
         }
     }
 
-    /// Finishes the current step with a summary.
+    /// Finishes the current demo step and prints `summary` with the step's duration.
     pub fn done(&mut self, summary: &str) {
         let Some(step) = self.step.take() else { return };
         let took = self.faint(&format!("{:.1} s", step.started.elapsed().as_secs_f64()));

@@ -224,7 +224,7 @@ fn quoted(path: &Path) -> Result<String> {
 
 const NETNS_DIR: &str = "/run/netns";
 const MOUNTED: &str = "mounted";
-/// Per-host directories and their mount points.
+/// Directories of which each test host has a private copy, as (subdirectory name, mount point).
 const PRIVATE_DIRS: [(&str, &str); 4] = [
     ("etc", "/etc/libvirt"),
     ("lib", "/var/lib/libvirt"),

@@ -162,8 +162,8 @@ fn observe(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Observe
     for vm in fleet.vms()? {
         let uuid = vm.meta.id.to_string();
         let is_running = vm.state == VmStatus::Running;
-        // A running guest's boot must be observed, or the next round could stop the guest before it
-        // prints its boot marker.
+        // Count the guest's boots in its console log. For a running VM, the log must be readable.
+        // Otherwise the test could go on and stop the guest before its boot is logged.
         let console = fleet.console(vm.meta.name.as_str());
         let console = if is_running { Some(console?) } else { console.ok() };
         let boots = console.map(|console| guest::boots(&console, &uuid));

@@ -35,8 +35,8 @@ fn guest_pauses_on_full_disk_without_data_loss() -> Result<()> {
             let rejection =
                 fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
             let text = format!("{rejection:#}");
-            // Once the host has reported its reduced capacity, the scheduler rejects the clone
-            // before the agent sees it.
+            // The scheduler may reject the clone before the agent does, if the host has already
+            // reported its lack of disk space. Accept either error message.
             let is_infeasible = verb[1] == "clone" && text.contains("disk wanted");
             ensure!(is_infeasible || text.contains(&vms), "error does not name the cause: {text}");
         }

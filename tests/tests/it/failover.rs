@@ -26,7 +26,7 @@ enum HostFault {
     /// The host is partitioned and its agent is killed, so the separate fencing daemon must stop
     /// the VM.
     AgentCrashAndPartition,
-    /// The agent is stopped with SIGSTOP.
+    /// The host is partitioned, and its agent is suspended with SIGSTOP.
     AgentHangAndPartition,
 }
 

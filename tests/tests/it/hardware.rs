@@ -90,7 +90,7 @@ fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
         let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
         ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
 
-        // The console log moved with the VM, so it includes the first boot.
+        // The console log migrates with the VM, so it must still show the boot on the source host.
         let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
         wait::for_true("the console log from the source host", LIMIT, || Ok(boots()? == 1))?;
         fleet.cli.run(&["vm", "restart", VM, "--force"])?;

@@ -29,7 +29,7 @@ fn a_guest_boots_survives_its_libvirtd_and_is_gone_with_the_lab() -> Result<()> 
         let read = || tail(&console, 1 << 16);
         wait::for_true("the boot marker", BOOT, || Ok(guest::boots(&read()?, UUID) == 1))?;
 
-        // A host sees its own domains only.
+        // Each test host has its own libvirtd, so only the host that created the domain lists it.
         let domains = lab.hosts[0].domains()?;
         assert_eq!(domains.len(), 1);
         assert!(domains[0].is_running && domains[0].uuid == UUID, "{domains:?}");

@@ -182,8 +182,9 @@ fn non_convergent_migration_requires_auto_converge() -> Result<()> {
 
         let from = host_of(&fleet.vm(VM)?)?;
         limit_bandwidth(lab, &from, 8)?;
-        // Check the figure of the first dry run, because the second shares the link with data that
-        // the first left queued. A busy machine may not saturate the link.
+        // Check the bandwidth estimate now, because later dry runs compete with probe data that is
+        // still queued on the link. The lower bound is loose, since a busy machine may not saturate
+        // the link.
         let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
         let link = plan.progress.bandwidth;
         ensure!(
@@ -245,7 +246,8 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         let destination = lab.hosts[usize::from(from == "h1")].number;
         lab.network.cut(destination)?;
         assert_never_twice_for(lab, CUT)?;
-        // A session has a longer idle timeout if connecting was slow.
+        // The migration aborts when the agents' QUIC connection times out. That can take longer
+        // than `CUT`, because a slow handshake increases the idle timeout.
         wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(VM)?.operation.is_none()))?;
         lab.network.heal(destination)?;
         wait_settled(&fleet, VM)?;
@@ -256,7 +258,7 @@ fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
         wait_settled(&fleet, VM)?;
         let to = host_of(&fleet.vm(VM)?)?;
         ensure!(to != from);
-        // Migrate the VM back to its first host. This tests deduplication: a memory page is not
+        // Migrate the VM back to its original host. This tests deduplication: a memory page is not
         // sent if the same data was already sent as a disk block.
         limit_bandwidth(lab, &to, 100)?;
         fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
@@ -399,7 +401,7 @@ fn host_of(vm: &VmView) -> Result<String> {
 /// incomplete lines.
 fn ticks(console: &str) -> Vec<u64> {
     let whole = console.rsplit_once('\n').map_or("", |(whole, _)| whole);
-    // The console tail may start in the middle of a line.
+    // Skip the first line, which may be cut off because `console` is only the end of the log.
     let lines = whole.lines().skip(1);
     lines.filter_map(|line| line.trim().strip_prefix(guest::TICK)?.trim().parse().ok()).collect()
 }
@@ -410,7 +412,8 @@ fn wait_worked(fleet: &Fleet, rounds: u64) -> Result<()> {
     })
 }
 
-/// Waits for one more round of work. The count starts over if a fault made the guest restart.
+/// Waits until the guest completes another iteration of its write-and-verify workload. Allows for a
+/// guest restart, which resets the iteration counter.
 fn wait_working(fleet: &Fleet) -> Result<()> {
     let before = worked(&fleet.console(VM)?);
     wait::for_true("another round of work", LIMIT, || {
@@ -419,7 +422,7 @@ fn wait_working(fleet: &Fleet) -> Result<()> {
     })
 }
 
-/// Collects the values of a log field from each agent in turn. `field` includes the `=`.
+/// Returns all values of the numeric log field `field`, such as `sent_bytes=`, in the agents' logs.
 fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
     let mut found = Vec::new();
     for host in &lab.hosts {
@@ -430,7 +433,7 @@ fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
     Ok(found)
 }
 
-/// Generous timeout for an emulated guest on a loaded machine.
+/// Timeout of each wait in these tests, long enough for an emulated guest on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// After a partition interrupts a disk transfer, a retry sends only the missing data.
@@ -464,7 +467,7 @@ fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
         let args = ["-c", &command, &file.to_string_lossy()];
         process::output(&mut origin.space.command("qemu-io", &args)?)?;
 
-        // Slow the transfer down, so that the partition comes well before its end.
+        // Limit the bandwidth, so that the test can cut the network in the middle of the disk copy.
         limit_bandwidth(lab, &from, 64)?;
         fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
         let has_half = || {
@@ -484,7 +487,8 @@ fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
         })?;
 
         fleet.cli.run(&["vm", "migrate", OFF])?;
-        // The destination's report can complete the operation before the source logs the result.
+        // Poll the log, because `vm migrate` may return before the source agent logs the bytes
+        // sent.
         let sent = wait::until("the source to log the bytes sent", LIMIT, || {
             Ok(Some(logged(lab, "sent_bytes=")?).filter(|sent| !sent.is_empty()))
         })?;
@@ -615,7 +619,7 @@ fn assert_never_twice_for(lab: &Lab, duration: Duration) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < duration {
         assert_never_twice(lab)?;
-        // Leave CPU time for the migration itself.
+        // Sleep between checks, so that this loop does not take CPU time from the migration.
         std::thread::sleep(Duration::from_millis(100));
     }
     Ok(())

@@ -65,7 +65,8 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
 
         let restored = fleet.via(1);
         wait::for_true("all hosts to be back", LIMIT, || all_connected(&restored))?;
-        // Until a host has resynced, its VMs are listed as they were in the backup.
+        // The restored control plane lists outdated VM states from the backup until it has fetched
+        // each host's current state.
         wait::for_true("all hosts to resync", LIMIT, || {
             let after = settled(&restored, 15)?;
             ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
@@ -173,7 +174,8 @@ fn all_connected(fleet: &Fleet) -> Result<bool> {
 fn settled(fleet: &Fleet, count: usize) -> Result<Vec<(String, String, String, VmStatus)>> {
     wait::until("all VMs to reach a steady state", LIMIT, || {
         let vms = fleet.vms()?;
-        // The target matters because a VM is also reported as stopped while it starts.
+        // Compare each VM's state with its target state, because a VM that is starting is also
+        // reported as stopped.
         let rests = |vm: &VmView| match vm.target {
             TargetState::Stopped => vm.state == VmStatus::Stopped,
             _ => vm.state == VmStatus::Running,

@@ -144,7 +144,8 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     wait_all(fleet, cases, state)
 }
 
-/// Runs each case's VM action and checks that it succeeds or is rejected as the golden table says.
+/// Runs the VM action (start, stop and so on) of each test case, and checks the outcome against the
+/// golden table of allowed actions.
 fn run_verbs(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     in_parallel(cases, |case| {
         for mut args in commands(lab, case)? {
@@ -220,7 +221,8 @@ fn power_off_guests(host: &Host) -> Result<()> {
 fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let untouched = match state {
         VmStatus::Deleting => None,
-        // These VMs end up stopped, because `leave()` has powered off their guests.
+        // VMs that were held in `stopping` end up stopped, because the test powered their guests
+        // off.
         VmStatus::Stopping => Some(VmStatus::Stopped),
         state if is_steady(state) || state == VmStatus::Failed => Some(state),
         _ => Some(VmStatus::Running),
@@ -291,8 +293,8 @@ fn words(words: &[&str]) -> Vec<String> {
 
 const IMAGE: &str = "sector";
 const SNAPSHOT: &str = "before";
-/// Example cause of a VM failure that appears in the expected error messages. The VMs in this test
-/// fail with a different cause, so the test strips this text before it compares messages.
+/// Placeholder for the cause of a VM failure in the expected error messages. The real cause
+/// differs, so the test removes this text before it compares messages.
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);

@@ -120,7 +120,8 @@ fn console(fleet: &Fleet) -> Result<()> {
     wait_shown(&format!("connected to {VM}"))?;
     wait_shown(guest::TICK)?;
     keys.write_all(b"echo test\r")?;
-    // A heartbeat line, which has no lower-case letters, may interrupt the echo.
+    // The guest's periodic heartbeat line may appear in the middle of the echoed input. That line
+    // has no lower-case letters, so filter it out by keeping only those.
     wait::for_true("the echo on the terminal", BOOT, || {
         let mut text = shown.lock().expect(NO_PANIC).clone();
         text.retain(|c| c.is_ascii_lowercase());
@@ -420,7 +421,8 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
         let domain = vm.meta.id.to_string();
         virsh(space, &[done, &domain])?;
         if done == "undefine" {
-            // Destroy last, or the agent could restart the domain between the two commands.
+            // Run `virsh destroy` after `virsh undefine`. In the opposite order, the agent could
+            // restart the domain between the two commands.
             virsh(space, &["destroy", &domain])?;
         }
         wait::for_true(&format!("the agent to {correction} the domain"), BOOT, || {

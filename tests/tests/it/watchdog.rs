@@ -76,8 +76,8 @@ struct MachineRun {
 }
 
 impl MachineRun {
-    /// Boots a machine that runs the shell script `scenario`, which stops at the first failing
-    /// command.
+    /// Boots a QEMU VM and runs the shell script `scenario` in it. The script stops at the first
+    /// failing command.
     fn of(scenario: &str) -> Result<Self> {
         let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;

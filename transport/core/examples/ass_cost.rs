@@ -17,8 +17,8 @@ struct Case {
     name: &'static str,
     policy: SchedulerPolicy,
     busy: &'static [TrafficClass],
-    /// Number of scheduler decisions between two telemetry messages with a deadline; `None` queues
-    /// no such messages.
+    /// The benchmark queues a telemetry message with a deadline once per this many scheduler
+    /// decisions, or never if `None`.
     deadline_every: Option<u32>,
 }
 

@@ -105,7 +105,8 @@ enum AcpPhase {
         until: Duration,
     },
     Steady,
-    /// Sending at the fraction `gain` of the estimated rate to measure the base RTT.
+    /// Measuring the path's minimum RTT. The flow sends at `gain` times its estimated bandwidth, so
+    /// that the bottleneck queue drains.
     ProbingRtt {
         until: Duration,
         gain: f64,
@@ -246,9 +247,9 @@ impl Acp {
         self.epoch.handle_app_limited();
     }
 
-    /// Restarts the path model after the local or remote address changed.
+    /// Discards the RTT and loss estimates after the local or remote address changed.
     ///
-    /// Startup resumes from a fraction of the previous rate, because the new path is rarely an
+    /// Slow start resumes from a fraction of the previous rate, because the new path is rarely an
     /// order of magnitude slower.
     pub fn handle_path_changed(&mut self, now: Duration) {
         self.base.forget();
@@ -365,7 +366,7 @@ impl Acp {
         self.base() >= PACED_RTT_MIN || self.transit.is_queued()
     }
 
-    /// Updates the congestion window and the pacer from the path model.
+    /// Recomputes the congestion window and pacing rate from the bandwidth and RTT estimates.
     fn apply(&mut self, now: Duration) {
         let window = self.window().max((WINDOW_MIN * self.mtu) as f64).min(WINDOW_MAX);
         self.cwnd = window as u64;
@@ -396,8 +397,8 @@ const RTT_INITIAL: Duration = Duration::from_millis(100);
 /// resolution would limit the send rate. Packets are then sent as ACKs arrive. As an exception,
 /// pacing stays enabled while ACKs are delayed by a queue on the return path.
 const PACED_RTT_MIN: Duration = Duration::from_micros(1_000);
-/// Headroom for delayed and aggregated ACKs: the congestion window is enlarged by the bytes sent in
-/// this time at the current rate.
+/// ACK delay that the congestion window allows for. The window is enlarged by `rate * SLACK` bytes,
+/// so that delayed or aggregated ACKs do not stall the sender.
 const SLACK: Duration = Duration::from_millis(4);
 /// Decay factor per control interval for the size of the largest recent ACK burst. A burst is
 /// forgotten after about ten intervals.

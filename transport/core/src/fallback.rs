@@ -61,7 +61,7 @@ pub enum FallbackAction {
     GoDirect,
 }
 
-/// State of a session's transport selection.
+/// Whether a session currently uses UDP, uses a TCP tunnel, or is trying to open a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallbackState {
     Direct,

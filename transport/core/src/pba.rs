@@ -55,7 +55,7 @@ use seconds::SampleAggregator;
 pub enum LimitedBy {
     /// The application had no more data, so path capacity may be higher.
     App,
-    /// The path was saturated.
+    /// The network limited the rate, so the rate reflects the path's capacity.
     Network,
 }
 
@@ -260,7 +260,8 @@ impl Pba {
     }
 }
 
-/// Prediction without any data: the assumed bandwidth with an unbounded interval.
+/// Prediction for a path without measurements or history: the default bandwidth [`ASSUMED`], with
+/// an unbounded prediction interval.
 const UNKNOWN: Prediction = Prediction {
     bandwidth: ASSUMED,
     low: Bitrate::ZERO,

@@ -228,7 +228,7 @@ impl StreamDecoder {
                 let zstd = self.zstd_at(position).ok_or(StreamError::Corrupt)?;
                 (decompress_zstd(zstd, &payload, len).ok_or(StreamError::Corrupt)?, check)
             }
-            _ => unreachable!("other blocks have no payload"),
+            _ => unreachable!("only LZ4 and zstd blocks are decompressed"),
         };
         match check {
             Some(check) if crc32c::crc32c(&content) != check => Err(StreamError::Corrupt),

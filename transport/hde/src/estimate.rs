@@ -37,7 +37,7 @@ struct KalmanFilter {
     /// The Kalman filter's measurement noise: the variance of measurements from one compressed
     /// block to the next.
     noise: f64,
-    /// Initial value of `covariance`.
+    /// The Kalman filter's covariance matrix before any measurement.
     prior_covariance: &'static Covariance,
 }
 
@@ -49,7 +49,7 @@ const CONTENT_STD_DEV: f64 = 1.5;
 /// How quickly the codec estimates forget old measurements. Each measurement moves the Kalman
 /// filter's covariance this fraction of the way back to its initial value.
 const FORGETTING_RATE: f64 = 0.01;
-/// Initial value of [`KalmanFilter::noise`].
+/// Variance that the Kalman filter initially assumes for measurements of a codec's performance.
 const NOISE: f64 = 0.1;
 const NOISE_MIN: f64 = 0.01;
 const NOISE_MAX: f64 = 0.5;
@@ -70,9 +70,9 @@ fn seconds_by_odds(codec: Codec) -> f64 {
 static SECONDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
 static ODDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| {
     covariance(|codec| match codec {
-        // Each value says how much a codec's compression ratio may deviate from that of the next
-        // faster codec. Two zstd levels deviate most. Level -7 follows LZ4, a different algorithm.
-        // Level 2 has a larger window than level 1.
+        // Standard deviation of the difference in compression between this codec and the next
+        // faster one. It is largest for zstd level -7, whose neighbour LZ4 is a different
+        // algorithm, and for level 2, which has a larger window than level 1.
         Codec::Zstd(-7 | 2) => 0.3,
         Codec::Zstd(-3..=1) => 0.1,
         _ => 0.03,

@@ -26,9 +26,9 @@ pub(crate) enum BlockTask {
     /// Compress the block with both codecs to compare their output sizes. Only the first codec's
     /// output is sent.
     Compare(Codec, Codec),
-    /// Compress a high-entropy block in case it duplicates earlier data.
+    /// Try to compress a random-looking block, because it may repeat earlier data.
     TryCompress(Codec),
-    /// Send an incompressible block raw.
+    /// Send the block uncompressed, because it looks incompressible.
     PassThrough,
     Fill {
         len: usize,
@@ -105,7 +105,8 @@ impl Compressor {
             Codec::Lz4 => {
                 let bound = lz4_flex::block::get_maximum_output_size(len);
                 if self.out.len() < bound {
-                    // A fresh zeroed allocation uses no physical memory until it is written.
+                    // Allocate a new buffer instead of resizing. Newly allocated zeros use no
+                    // physical memory until they are overwritten.
                     self.out = vec![0; bound];
                 }
                 let payload_len = lz4_flex::block::compress_into(content, &mut self.out).ok()?;

@@ -58,7 +58,7 @@ pub(crate) struct BlockPlanner {
     options: EncoderOptions,
 }
 
-/// Position of the encoder in its stream.
+/// How much input the encoder has compressed, how much remains, and which codec is in use.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamProgress {
     pub(crate) content_bytes: u64,
@@ -69,7 +69,8 @@ pub(crate) struct StreamProgress {
     pub(crate) active_codec: Option<Codec>,
 }
 
-/// Candidate block sizes. The smallest lets transmission start quickly on any link.
+/// Sizes of the blocks in which input may be compressed. The smallest lets transmission start
+/// quickly on any link.
 pub(crate) const BLOCK_SIZES: [usize; 5] =
     [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// Minimum block size for measuring a codec's speed and compression ratio. Smaller blocks give

@@ -80,7 +80,7 @@ impl Buf for Rope {
         }
     }
 
-    /// Avoids copying if the first buffer holds all `len` bytes.
+    /// Removes and returns the first `len` bytes. Copies them only if they span several buffers.
     fn copy_to_bytes(&mut self, len: usize) -> Bytes {
         assert!(len <= self.len, "cannot take {len} of {} bytes", self.len);
         self.len -= len;

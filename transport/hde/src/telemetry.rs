@@ -23,7 +23,7 @@ use range::{BitCoder, BitModel, RangeDecoder, RangeEncoder};
 #[derive(Debug, Clone, Default)]
 pub struct BatchEncoder {
     state: Box<BatchState>,
-    /// Sequence number of the next message.
+    /// Sequence number of the next telemetry message.
     number: u8,
 }
 
@@ -31,7 +31,8 @@ pub struct BatchEncoder {
 #[derive(Debug, Clone, Default)]
 pub struct BatchDecoder {
     state: Box<BatchState>,
-    /// Expected sequence number, or `None` while waiting for a keyframe.
+    /// Sequence number expected on the next telemetry message, or `None` while the decoder waits
+    /// for a self-contained message (keyframe).
     number: Option<u8>,
 }
 
@@ -219,7 +220,7 @@ impl BatchState {
         }
     }
 
-    /// Returns a 16-bit checksum of all values.
+    /// Returns a 16-bit checksum of the telemetry batch's timestamp and its host and VM metrics.
     fn check(&self) -> [u8; 2] {
         let host = self.host.iter();
         let numbers = host.chain(self.vms.iter().flat_map(|vm| &vm.row));

@@ -47,7 +47,7 @@ pub(super) use handle::Connecting;
 pub(crate) use handle::QuicConnection;
 pub(crate) use stream::{ReadError, RecvStream, SendStream, WriteError};
 
-/// The services that a connection needs from its endpoint.
+/// Interface through which a QUIC connection sends packets and reports events to its endpoint.
 pub(super) trait ConnectionOwner: Send + Sync + std::fmt::Debug {
     /// Returns the destination for outgoing packets.
     fn router(&self) -> &PacketRouter;
@@ -95,9 +95,10 @@ pub(super) struct ConnectionState {
     pub(super) quic: quinn_proto::Connection,
     pub(super) epoch: Instant,
     pub(super) path: Arc<PathCongestion>,
-    /// The peer address that `path` belongs to.
+    /// The peer's last known address. The congestion state in `path` applies to this address.
     remote: SocketAddr,
-    /// Client side only: chooses between UDP and TCP.
+    /// State machine that chooses between UDP and TCP, and the connector that opens TCP tunnels.
+    /// Only the client side of a connection has them.
     pub(super) fallback: Option<(Fallback, TunnelConnector)>,
     /// The TCP tunnel that this connection opened.
     pub(super) tunnel: Option<Arc<Tunnel>>,
@@ -131,7 +132,8 @@ pub(super) struct ConnectionState {
     driver: Option<Waker>,
     /// The runtime that the driver task should move to.
     moving_to: Option<runtime::Handle>,
-    /// The driver should yield before sending, so that other tasks can add data.
+    /// Whether the driver task should yield before sending, so that small writes from other tasks
+    /// can share packets.
     coalescing: bool,
     /// Deadline of the driver's timer.
     armed: Option<Instant>,

@@ -37,7 +37,7 @@ struct EndpointGuard {
 /// An incoming connection attempt.
 #[derive(Debug)]
 pub(crate) struct Incoming {
-    /// `None` once the attempt has been accepted, retried or refused.
+    /// quinn-proto's connection attempt, or `None` once it has been accepted, retried or refused.
     quic: Option<quinn_proto::Incoming>,
     endpoint: Arc<EndpointShared>,
 }
@@ -49,7 +49,7 @@ struct EndpointShared {
     router: PacketRouter,
     /// Wakes tasks that wait to accept a connection, when a client connects or the endpoint closes.
     arrived: Notify,
-    /// Notified when the last connection is removed.
+    /// Notified when the endpoint has no connections left.
     idle: Notify,
     /// Notified when the last handle or the last connection is dropped.
     released: Notify,
@@ -200,7 +200,7 @@ impl Incoming {
     pub(crate) fn accept(mut self) -> Result<Connecting, ConnectionError> {
         let mut response = Vec::new();
         let mut state = self.endpoint.lock();
-        let quic = self.quic.take().expect("an attempt is handled only once");
+        let quic = self.quic.take().expect("a connection attempt is handled only once");
         match state.quic.accept(quic, Instant::now(), &mut response, None) {
             Ok((handle, quic)) => {
                 Ok(Connecting(self.endpoint.admit(&mut state, handle, quic, None)))
@@ -219,7 +219,7 @@ impl Incoming {
     pub(crate) fn retry(mut self) {
         let mut response = Vec::new();
         let mut state = self.endpoint.lock();
-        let quic = self.quic.take().expect("an attempt is handled only once");
+        let quic = self.quic.take().expect("a connection attempt is handled only once");
         let transmit = match state.quic.retry(quic, &mut response) {
             Ok(transmit) => transmit,
             Err(error) => state.quic.refuse(error.into_incoming(), &mut response),
@@ -228,7 +228,7 @@ impl Incoming {
     }
 
     fn quic(&self) -> &quinn_proto::Incoming {
-        self.quic.as_ref().expect("the attempt has not been handled yet")
+        self.quic.as_ref().expect("the connection attempt has not been handled yet")
     }
 }
 
@@ -504,7 +504,7 @@ mod tests {
         let endpoint =
             QuicEndpoint::new(EndpointConfig::default(), None, config::socket(any).unwrap());
         let endpoint = endpoint.unwrap();
-        // Simulate the TCP connection to a peer that lost power.
+        // Create a TCP tunnel whose send queue is full and never drains, as if the peer lost power.
         let (addr, tunnel) =
             (([127, 0, 0, 1], 9).into(), Arc::new(Tunnel::new(any, TunnelMode::Tls)));
         tunnel.try_send(&[0; 128 << 10], 1_200).unwrap();

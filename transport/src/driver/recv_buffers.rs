@@ -18,7 +18,7 @@ use quinn_proto::{Chunks, ReadError};
 /// Out-of-order data is exempt, so that the peer can keep sending during loss recovery. Only the
 /// per-connection limit applies to that data.
 const READY_BYTES_MAX: usize = 24 << 20;
-/// Bytes handed to a reader per call.
+/// A stream read stops collecting received chunks once it has this many bytes.
 const READ_BYTES: usize = 64 << 10;
 /// Received chunks shorter than this are copied if they must wait to be read. Otherwise a small
 /// slice would keep a whole packet buffer allocated.
@@ -61,7 +61,7 @@ pub(super) enum RecvEnd {
 /// The result of reading from a stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ReadOutcome {
-    /// At least one chunk was read.
+    /// Some of the stream's data was read.
     Data,
     Ended(RecvEnd),
     /// No data is available. The reader is woken when some arrives.

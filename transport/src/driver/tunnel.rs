@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use crate::notify::wait_for;
 
-/// ALPN name of a tunnel.
+/// ALPN protocol name of a TLS connection that tunnels QUIC packets over TCP.
 pub(super) const ALPN_TUNNEL: &[u8] = b"novacron-tunnel/1";
 
 /// Magic bytes with which a client starts a plain TCP tunnel (the fast path).

@@ -30,7 +30,7 @@ const HANDSHAKES_MAX: usize = 512;
 const UNVALIDATED_HANDSHAKES_MAX: usize = 128;
 /// Time limit for the TLS handshake and the first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for a rejection to be delivered before closing.
+/// Maximum wait for a rejected client to receive our response before we close the connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Task that accepts an endpoint's inbound connections and runs their handshakes.

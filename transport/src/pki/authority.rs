@@ -232,7 +232,7 @@ pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
-/// Whether a certificate is for this key.
+/// Returns whether `certificate` (DER) contains the public key of `key`.
 pub(crate) fn matches_key(certificate: &[u8], key: &KeyPair) -> bool {
     use rcgen::PublicKeyData as _;
     use x509_parser::prelude::{FromDer, X509Certificate};

@@ -18,7 +18,8 @@ use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, T
 use crate::pki::revocation::RevokedSet;
 use crate::{Identity, IdentityStore, clock};
 
-/// The peer's current certificate, and the serial number of the one from the handshake.
+/// The peer's latest certificate, which changes when the peer renews it. Also keeps the serial
+/// number of the certificate that the peer presented in the TLS handshake.
 #[derive(Debug)]
 pub(crate) struct PeerCredentials {
     identity: Arc<IdentityStore>,

@@ -33,7 +33,8 @@ struct OutboxQueue {
     sender: Arc<ClassSender>,
 }
 
-/// A queued frame. Its share of the queue's capacity is released once it is written.
+/// An encoded message in a send queue. It counts towards the queue's size limit until it is written
+/// to the QUIC stream.
 #[derive(Debug)]
 struct QueuedFrame {
     frame: Bytes,
@@ -63,7 +64,7 @@ struct ClassSenderState {
 #[derive(Debug)]
 struct ClassStream {
     writer: SendStream,
-    /// Number of messages written, which is the next sequence number.
+    /// Number of messages written to the stream, which is also the next message's sequence number.
     count: u64,
 }
 

@@ -41,7 +41,8 @@ async fn each_direction_finishes_independently() {
     our_writer.write(chunk.clone()).await.unwrap();
     our_writer.finish();
     assert_eq!(read_all(&mut their_reader).await, chunk.len());
-    // The other direction stays open, and carries more than one flow control window.
+    // After we finish writing, the peer can still write to us. It sends 60 MB, which exceeds the
+    // stream's flow control window.
     let sent = tokio::spawn(async move {
         for _ in 0..600 {
             their_writer.write(chunk.clone()).await.unwrap();

@@ -182,7 +182,8 @@ async fn messages_received_before_close_are_delivered() {
     pair.host.send(TrafficClass::Command, &vec![1_u8]).await.unwrap();
     pair.host.send(TrafficClass::Command, &vec![2_u8]).await.unwrap();
     soon(pair.member.recv()).await.unwrap();
-    // Complete an RPC round trip before closing, so that the second message has reached the member.
+    // Complete an RPC round trip before closing, so that the unread message `[2]` has reached the
+    // member.
     let member = pair.member.clone();
     tokio::spawn(
         async move { member.accept_call().await.unwrap().respond(&CallResponse::Done).await },

@@ -68,7 +68,7 @@ impl Cluster {
     }
 }
 
-/// Returns an arbitrary request.
+/// Returns an RPC request for tests in which the request's content does not matter.
 pub(crate) fn any_request() -> CallRequest {
     CallRequest::Blob { digest: Digest([1; 32]) }
 }

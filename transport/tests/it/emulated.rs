@@ -64,8 +64,8 @@ impl EmulatedPair {
         let link = Arc::new(Setup::symmetric(path, 1).create().unwrap());
         let cluster = Cluster::new();
         let runtimes = [false, true].map(|far| {
-            // Use a weak reference, so that a thread leaked by a failure does not keep the link
-            // alive.
+            // Use a weak reference, so that the emulated link is removed even if a failed test
+            // leaks a runtime thread.
             let link = Arc::downgrade(&link);
             let end = move || {
                 let link = link.upgrade().expect("the link outlives thread startup");

@@ -44,7 +44,7 @@ struct FaultyProxy {
 
 impl FaultyProxy {
     async fn to(member: SocketAddr) -> Self {
-        // A free TCP port may be in use for UDP.
+        // The proxy needs the same port number for TCP and UDP. Retry until both binds succeed.
         let (tcp, udp, addr) = loop {
             let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let addr = tcp.local_addr().unwrap();
@@ -169,7 +169,8 @@ async fn carry_tcp(
             let Ok(mut member) = TcpStream::connect(member).await else { return };
             tokio::select! {
                 _ = tokio::io::copy_bidirectional(&mut host, &mut member) => {}
-                // Keep both sockets open but stop forwarding.
+                // Simulate a firewall that silently drops the TCP connection's packets: keep both
+                // sockets open but stop forwarding.
                 _ = forget_rx.changed() => std::future::pending().await,
             }
         });
@@ -207,7 +208,7 @@ impl ProxiedPair {
     }
 }
 
-/// Binds a member to a port that is also free for TCP.
+/// Starts a control-plane member's endpoint that listens on the same port for UDP and TCP.
 async fn serving(cluster: &Cluster) -> Endpoint {
     loop {
         let options = EndpointOptions { tcp: TcpListen::Enabled, ..EndpointOptions::default() };
@@ -370,7 +371,7 @@ async fn outage_shorter_than_idle_timeout_loses_no_message() {
     let setup = ProxiedPair::new(|_| ()).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
         setup.network.block_udp();
-        // This sleep is the duration of the outage.
+        // Keep UDP blocked for two seconds, which is less than the session's idle timeout.
         tokio::time::sleep(Duration::from_secs(2)).await;
         setup.network.open_udp();
     })
@@ -401,14 +402,15 @@ async fn close_reason_survives_a_following_stateless_reset() {
     // keeps retransmitting it.
     host.send(TrafficClass::Event, &0_u64).await.unwrap();
     soon(serving.close(CloseReason::ShuttingDown)).await;
-    // Keep only the newest packets, so that the host reads the close and the reset in one batch.
+    // Discard all but the last two withheld packets. The host must later receive the member's
+    // `CONNECTION_CLOSE` and stateless reset in one batch.
     let held = {
         let mut packets = network.held.lock().unwrap();
         let older = packets.len().saturating_sub(2);
         packets.drain(..older);
         packets.len()
     };
-    // The member has dropped the session, so it responds with a stateless reset.
+    // Wait for the member to answer the host's retransmission with a stateless reset.
     until(|| network.held.lock().unwrap().len() > held).await;
     network.holding_tx.send_replace(false);
     let end = soon(host.closed()).await;

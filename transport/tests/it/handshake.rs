@@ -184,8 +184,8 @@ async fn incompatible_peer_receives_supported_versions() {
 async fn an_unreachable_port_does_not_harm_the_endpoint() {
     let cluster = Cluster::new();
     let host = endpoint(cluster.host(1));
-    // A socket that is connected to itself reserves its port, and the kernel still answers other
-    // senders with "port unreachable".
+    // Reserve a UDP port that appears closed. The socket is connected to itself, so the kernel
+    // answers all other senders with ICMP "port unreachable".
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let closed_port = socket.local_addr().unwrap();
     socket.connect(closed_port).unwrap();

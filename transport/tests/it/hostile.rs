@@ -90,7 +90,8 @@ async fn random_first_bytes_never_take_the_member_down() {
             for bytes in [bytes.clone(), frame(&bytes)] {
                 let connection = soon(client.begin_with(harness.server.local_addr(), &bytes)).await;
                 let reason = soon(raw::close_reason(&connection)).await;
-                // Random bytes may decode as a hello from an unknown cluster.
+                // Accept `WrongCluster` too, because random bytes may happen to decode as a session
+                // handshake message with an unknown cluster ID.
                 assert!(matches!(reason, CloseReason::Violation(_) | CloseReason::WrongCluster));
             }
         }

@@ -97,8 +97,8 @@ async fn secret_is_not_sent_to_server_with_wrong_ca() {
         let addr = server.local_addr();
         let refused = soon(join(addr, &token, &request)).await.unwrap_err();
         assert!(matches!(&refused, JoinError::WrongCluster { .. }), "{refused}");
-        // Prove that the impostor received no join request: the first connection that it accepts
-        // must be this ordinary session.
+        // Check that the server with the wrong CA received no join request: the first connection
+        // that it accepts must be this ordinary session.
         let pair = SessionPair::between(endpoint(impostor.host(1)), server).await;
         assert_eq!(pair.member.peer(), Peer::Host(host_id(1)));
     }

@@ -27,7 +27,7 @@ pub(crate) struct RawClient {
 }
 
 impl RawClient {
-    /// Creates a client with the certificate of host 9.
+    /// Creates a QUIC client with a valid host certificate from `cluster`. Its host ID is 9.
     pub(crate) fn of(cluster: &Cluster) -> Self {
         let key = rcgen::KeyPair::generate().unwrap();
         let csr = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
@@ -172,7 +172,8 @@ impl AsyncUdpSocket for ResetFilter {
         let count = ready!(self.0.poll_recv(context, buffers, metas))?;
         let ids = connection_ids();
         for (packet, meta) in buffers.iter().zip(metas).take(count) {
-            // A reset has a short header with random bytes in place of the connection ID.
+            // Drop QUIC stateless resets, recognized by a short header and an invalid connection
+            // ID.
             let id = ConnectionId::new(&packet[1..=ids.cid_len()]);
             if packet[0] & 0x80 == 0 && ids.validate(&id).is_err() {
                 meta.len = 0;

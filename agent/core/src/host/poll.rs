@@ -20,7 +20,8 @@ pub(super) struct HypervisorPoller {
 
 /// Idle poll interval, which bounds the delay caused by a lost libvirt event.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between polls, so that a burst of events causes only one.
+/// Minimum time between two reads of all domain states from the hypervisor. Hypervisor events
+/// trigger these reads, and the delay lets a burst of events share one read.
 const SPACING: Duration = Duration::from_millis(10);
 /// Initial and maximum retry delay while the hypervisor is unreachable.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));

@@ -391,8 +391,8 @@ impl HostModel {
             let asked = self.restarts_asked.entry(vm.id).or_default();
             *asked += restarts / 2;
             vm.restarts = *asked;
-            // Each new reset request needs a higher sequence number. `generation` increases with
-            // every update, so reuse it.
+            // Each reset request needs a higher sequence number than the last. Use the version
+            // number of the VM assignments (`generation`), which always increases.
             let number = u32::try_from(generation).unwrap();
             vm.action =
                 (restarts % 2 == 1).then_some(OneShotAction { number, kind: OneShotKind::Reset });

@@ -90,8 +90,8 @@ impl MirrorMonitor {
             _ => (now.disk_left, 0),
         };
         self.least = Some((least, stalled_windows));
-        // A disk mirror backlog prevents the memory transfer from starting. After that transfer has
-        // started, the backlog only adds to downtime, so a small one is tolerated.
+        // QEMU starts sending memory only after the disk mirror has caught up. From then on,
+        // unmirrored disk data only adds to downtime, so a small amount is tolerated.
         let blocks_memory = now.memory_sent == ByteCount::ZERO;
         if added.0 <= sent.0 / 2 || !(blocks_memory || now.disk_left > sent) {
             self.lags = self.lags.saturating_sub(1);
@@ -229,9 +229,11 @@ mod tests {
         assert_eq!(first(MirrorLag::Started, 256, |_| (0, 1)), None);
     }
 
-    /// Simulates a migration over a 10 MiB/s link, with two progress samples per second. Returns
-    /// the index of the sample that triggers write-blocking mode. `disk` and `memory` are sizes in
-    /// MiB. `each` returns the KiB that the guest writes during a sample.
+    /// Simulates a migration over a 10 MiB/s link, sampling its progress twice per second. Returns
+    /// the index of the sample at which the disk mirror switches to write-blocking mode.
+    ///
+    /// `disk` and `memory` are sizes in MiB. The callback `each` returns the KiB that the guest
+    /// writes to disk during a given sample.
     fn first_trigger(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
         let (mut trigger, mut written) = (WriteBlockingTrigger::default(), ByteCount::gib(7));
         let link = ByteCount::mib(10) / Duration::from_secs(1);

@@ -25,16 +25,17 @@ pub(super) struct DriftTracker {
     /// The power state that was set outside NovaCron, and the time at which the agent will accept
     /// it as the VM's desired state.
     found: Option<(TargetState, Duration)>,
-    /// The externally set power state that [`Self::poll_override`] last returned for saving. It has
-    /// two uses:
+    /// The last power state that was set outside NovaCron and accepted by [`Self::poll_override`].
     ///
-    /// - It stands in for the VM's desired power state until the journal write finishes.
-    /// - It helps to recognize a control-plane update that merely confirms this state.
+    /// Later outside changes are compared with this state, because the VM's desired state is
+    /// updated only after a journal write. While this field is set, a control-plane update that
+    /// changes only the revision number counts as a confirmation, not as a new request.
     submitted: Option<TargetState>,
 }
 
 impl DriftTracker {
-    /// Records that a VM with no task in flight changed to `state` outside NovaCron.
+    /// Records that something outside NovaCron, such as `virsh`, put the VM into `state`. Called
+    /// only while the agent runs no task for the VM.
     pub(super) fn handle_change(
         &mut self,
         now: Duration,
@@ -64,9 +65,9 @@ impl DriftTracker {
     /// NovaCron.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
         if before.revision == next.revision {
-            // The revision is unchanged, so any new target power state was set on this host, not by
-            // the control plane. If the target now equals the state that was set outside NovaCron,
-            // that state has been accepted and needs no more tracking.
+            // This update was made locally, because the control plane would have changed the
+            // revision. Stop tracking a power state that was set outside NovaCron once it has
+            // become the VM's target state.
             self.found.take_if(|(found, _)| *found == next.target);
             return;
         }

@@ -104,8 +104,8 @@ impl Handover {
         matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
     }
 
-    /// Returns whether a migration has just made this host the VM's owner. The source keeps its
-    /// copy of the disks until this host reports the VM's state to the control plane.
+    /// Returns whether this host has just become the VM's owner through an incoming migration. The
+    /// migration source may still have its copy of the disks.
     pub(super) fn was_received(&self, role: &MigrationRole) -> bool {
         *role == MigrationRole::Received || self.inbound == InboundState::Owned
     }

@@ -97,7 +97,7 @@ pub enum VmGoal {
     Resume,
     /// Tell the migration destination that it now owns the VM.
     Confirm,
-    /// Take no step, because another host owns the VM.
+    /// Leave the VM alone, because the other host of its migration owns it.
     Idle,
     /// Pause the guest. A stopped VM stays stopped.
     Pause,

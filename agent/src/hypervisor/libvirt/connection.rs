@@ -195,9 +195,9 @@ impl Connection {
         };
         let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
         if defined.contains(&escape(&path.to_string_lossy())) {
-            // The domain already stores its UEFI variables at `path`, so no copy is needed. If
-            // libvirt's default directory `dir` has a file for this domain name, that file is left
-            // over from an earlier domain.
+            // The domain already stores its UEFI variables at `path`. Do not import them from
+            // libvirt's default directory: a file there would belong to an older domain with the
+            // same name.
             return Ok(());
         }
         let held = dir.join(format!("{}_VARS.fd", domain.name()?));

@@ -186,7 +186,8 @@ unsafe extern "C" fn on_event(stream: sys::virStreamPtr, _events: c_int, opaque:
             Ok(len @ 1..) => screen.show(&chunk[..len]),
             Err(_) if len == WOULD_BLOCK => {}
             _ => {
-                // Disable the callback, or the hangup event would fire forever.
+                // The console stream has ended. Disable its callback, or libvirt would report the
+                // hangup forever.
                 sys::virStreamEventUpdateCallback(stream, 0);
                 let _ = screen.socket.shutdown(Shutdown::Both);
             }

@@ -134,10 +134,9 @@ fn begin_mirrors_paused(
     copy_pauses: &CopyPauses,
     should_abort: &dyn Fn() -> bool,
 ) -> CallResult<()> {
-    // The guest is paused below while the mirror jobs start, so they must start quickly. If a
-    // target file has no backing image, QEMU first zeroes the file, and spends most of that time
-    // allocating qcow2 tables. Start and end a throwaway mirror job now, so that the tables already
-    // exist.
+    // Run throwaway mirror jobs first, to shorten the guest's pause while the real jobs start. When
+    // a job starts, QEMU zeroes its target file unless the file has a backing image. Zeroing is
+    // slow only the first time, because it must allocate the qcow2 tables.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
     await_started(domain, &bare, || check_not_cancelled(should_abort))?;

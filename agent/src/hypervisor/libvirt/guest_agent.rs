@@ -164,9 +164,9 @@ fn shut_down_via_agent(uri: &str, domain: &Domain) -> Result<(), Error> {
         own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)
     })?;
     match own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT) {
-        // The shutdown call failed, but the domain id has changed, which proves that the guest did
-        // stop. Report success. After an error the caller would press the ACPI power button, which
-        // could shut down a guest that has since restarted.
+        // Despite the error, the guest did shut down, because its libvirt domain id has changed.
+        // Report success, or the caller would fall back to the ACPI power button and could shut
+        // down a guest that has since restarted.
         Err(_) if find()?.id() != own.id() => Ok(()),
         other => other,
     }

@@ -229,8 +229,8 @@ impl Connection {
         }
         domain.suspend()?;
         if self.guest_location(vm)? != GuestLocation::Switchover {
-            // The migration had already ended when `suspend` paused the guest. The code that
-            // resumes the guest after a migration may have run already, so undo the pause here.
+            // The migration ended just before the guest was paused above. Resume the guest here,
+            // because the migration's own cleanup may have finished already.
             domain.resume()?;
             return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
@@ -241,9 +241,9 @@ impl Connection {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
-            // Do not report `Destination` if QEMU's dirty page tracking is unreliable. In that case
-            // the `send` method pauses the guest for the whole migration. Only that method knows
-            // the resulting downtime, so it must be the one to report the completion.
+            // If QEMU's dirty page tracking is unreliable, `send` pauses the guest for the whole
+            // migration and measures that downtime. Do not report such a guest as moved, so that
+            // the caller waits for `send` and gets the correct downtime.
             reason if was_sent(reason) && !self.misses_writes(&domain.xml_desc(0)?)? => {
                 GuestLocation::Destination
             }

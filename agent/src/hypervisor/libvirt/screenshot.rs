@@ -74,7 +74,7 @@ fn read_ppm(picture: &[u8]) -> Option<(u32, u32, &[u8])> {
         rest = &digits[len..];
     }
     let [width, height, max_value] = numbers;
-    // A single whitespace byte separates the header from the pixels.
+    // In a PPM image, one whitespace byte separates the header from the pixels.
     let pixels = rest.get(1..)?;
     let len = u128::from(width) * u128::from(height) * 3;
     let is_whole = width > 0 && height > 0 && max_value == 255 && pixels.len() as u128 == len;

@@ -28,8 +28,8 @@ impl DiskPages {
         Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }
     }
 
-    /// Returns the next non-zero pages, or `None` after the last file. The qcow2 files need no
-    /// parsing, because they store guest data at page-aligned offsets.
+    /// Reads the next pages from the VM's disk files, skipping all-zero pages. Returns `None` when
+    /// done. The qcow2 format needs no parsing, because its guest data is page-aligned.
     pub(super) fn next_pages(&mut self) -> Option<Vec<&[u8]>> {
         self.part.resize(PART_BYTES, 0);
         loop {

@@ -37,9 +37,10 @@ pub(super) struct CacheExtension {
 }
 
 impl CacheExtension {
-    /// Creates an empty store for pages received during an incoming migration. The store
-    /// supplements the VM's existing cache entry, whose size is `entry_bytes`. `hasher` must be the
-    /// same hash function that the existing entry uses.
+    /// Creates an empty store for the pages that arrive during an incoming migration.
+    ///
+    /// `entry_bytes` is the size of the VM's previously cached pages, and `hasher` must be the hash
+    /// function that was used for them.
     pub(super) fn new(
         migration_cache: &MigrationCache,
         entry_bytes: u64,

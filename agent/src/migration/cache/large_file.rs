@@ -26,7 +26,7 @@ impl Deref for LargeFile {
 impl Drop for LargeFile {
     fn drop(&mut self) {
         let file = self.0.take();
-        // If no thread can be started, the file is closed here.
+        // If spawning the background thread fails, the file is closed on the current thread.
         let _ = thread::Builder::new().name("migration-cache".to_owned()).spawn(move || drop(file));
     }
 }

@@ -15,7 +15,8 @@ const BUFFER_BYTES: usize = 256 * PAGE_BYTES;
 #[derive(Debug)]
 pub(super) struct PageFile {
     file: File,
-    /// Write buffer of [`BUFFER_BYTES`], beginning at the page-aligned offset `start`.
+    /// Holds pages until they are written. Only [`BUFFER_BYTES`] bytes from index `start` are used,
+    /// because `O_DIRECT` needs page-aligned memory.
     buffer: Box<[u8]>,
     start: usize,
     filled: usize,

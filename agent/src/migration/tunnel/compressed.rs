@@ -33,7 +33,7 @@ use crate::migration::cache::{CacheEntry, CacheWriter};
 const COMPRESSOR_BYTES: usize = 16 << 20;
 /// Maximum consecutive reads from QEMU's socket before the buffered data is compressed.
 const READS_MAX: usize = 8;
-/// Read buffer size, shared by many small reads.
+/// Size of the buffer for reading migration data from QEMU. Many small reads share one buffer.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum wait before checking again whether a busy link can take more migration data.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -187,8 +187,8 @@ impl StreamReader {
     async fn fill(&mut self, sender: &mut StreamEncoder, backlog_bytes: usize) -> io::Result<()> {
         for _ in 0..READS_MAX {
             let is_backlog = self.consumed.is_some() && sender.pending_bytes() >= backlog_bytes;
-            // Require room in the compressor for two reads. Page deduplication may have withheld
-            // bytes from the previous read, and outputs them together with the next one.
+            // Read from QEMU only if the compressor has room for twice the read size. Page
+            // deduplication can output leftover bytes of the previous read along with the new data.
             if is_backlog || sender.input_capacity() < 2 * PIECE_BYTES {
                 break;
             }
@@ -311,9 +311,9 @@ impl RateEstimate {
             0 => (self.bytes_per_s * GROWTH).clamp(measured, BYTES_PER_S_MAX.max(measured)),
             _ => measured,
         };
-        // The compressor delays its output while `queued_bytes` is high. Count only this stream's
-        // queue, not those of other migration streams. Otherwise their bulk data would delay small
-        // messages on this stream, such as an NBD handshake.
+        // Report only this stream's send queue to the compressor, which pauses while the queue is
+        // long. Counting all migration streams would let their bulk data delay this stream's small
+        // messages, such as an NBD handshake.
         LinkEstimate { bytes_per_s: self.bytes_per_s, queued_bytes: remote.queued_bytes() }
     }
 }
@@ -376,7 +376,7 @@ mod tests {
         [vec![0; 9 << 20], text, noise, vec![0; 12_345]].concat()
     }
 
-    /// Two connected hosts.
+    /// Test fixture with both ends of a session between a migration source and its destination.
     struct Hosts {
         near: Session,
         far: Session,
@@ -421,7 +421,7 @@ mod tests {
             let mut found = Vec::new();
             let (_, _, received, _) = tokio::join!(
                 async {
-                    // The write fails if the receiver has aborted.
+                    // Ignore write errors, which occur if the tunnel's receiving end has failed.
                     let _ = guest.write_all(stream).await;
                     let _ = guest.shutdown().await;
                 },
@@ -606,8 +606,8 @@ mod tests {
             sent as f64 / changed.len() as f64
         };
         assert!(bring().await > 0.5);
-        // `send_hashes` runs until its watch channel closes. Give it a channel that holds the page
-        // hashes but has no sender, so that it sends them once and returns.
+        // Copy the page hashes into an already closed watch channel, so that `send_hashes` sends
+        // them once and returns instead of waiting for more.
         let (_, hashes) = watch::channel(hashes.borrow().clone());
         let (opened, agreed) = hosts.open_channel().await;
         let ((receiving, _), (_, sending)) = (opened.split(), agreed.split());

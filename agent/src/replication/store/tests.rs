@@ -112,8 +112,8 @@ fn replica_is_replaced_atomically_across_restarts() {
     assert_eq!(fixture.timestamp(&store), None, "the replica is not committed yet");
     store.publish(vm, Timestamp(1), &both).unwrap();
     fixture.send(&store, "a", "second").unwrap();
-    // Restart the agent while the second version of disk `a` is received but not committed. The
-    // next transfer sends only disk `b`, so `a` must still hold its first version.
+    // Restart the agent before the update of disk `a` is committed. The update must be discarded,
+    // even though a later transfer commits an update of disk `b`.
     store = fixture.store();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
     store.begin(vm).unwrap();

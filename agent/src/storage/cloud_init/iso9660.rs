@@ -4,11 +4,12 @@
 //! Section numbers refer to ECMA-119.
 
 const SECTOR: usize = 2048;
-/// The volume descriptors start after the 16-sector system area.
+/// Sector of the ISO 9660 primary volume descriptor. Sectors 0 to 15 are reserved.
 const PRIMARY: usize = 16;
 const JOLIET: usize = 17;
 const END: usize = 18;
-/// Each directory tree has a little-endian and a big-endian path table.
+/// First sector of the primary ISO 9660 path table (directory index). The table is stored twice:
+/// little-endian, then big-endian.
 const PRIMARY_PATHS: usize = 19;
 const JOLIET_PATHS: usize = 21;
 const PRIMARY_ROOT: usize = 23;
@@ -174,7 +175,8 @@ mod tests {
         u32::from_le_bytes(bytes[..4].try_into().unwrap()) as usize
     }
 
-    /// Reads file names and contents through the volume descriptor in `sector`.
+    /// Returns the name and content of each file in an ISO 9660 image. `sector` selects the primary
+    /// or the Joliet volume descriptor.
     fn read(image: &[u8], sector: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
         let descriptor = &image[sector * SECTOR..][..SECTOR];
         assert_eq!(&descriptor[1..6], b"CD001");

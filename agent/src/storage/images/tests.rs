@@ -212,7 +212,8 @@ async fn only_unused_files_are_collected() {
     assert!(store.dir.join("not-ours").exists());
 }
 
-/// A cancelled download finishes its pending writes before the next one starts.
+/// A cancelled image download must finish its pending writes before another download of the same
+/// file starts.
 #[test]
 fn two_fetches_of_a_file_never_write_to_it_at_once() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();

@@ -149,7 +149,7 @@ fn adopted_disk_is_never_moved_or_deleted() {
     assert!(!file.exists(), "an empty disk took its place");
     fs::rename(&away, &file).unwrap();
 
-    // A bare qcow2 header, which qemu-img cannot resize.
+    // Replace the disk with a bare qcow2 header, so that `qemu-img resize` fails.
     let mut header = vec![0; 104];
     header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     fs::write(&file, &header).unwrap();

@@ -16,7 +16,7 @@ use crate::emulator::Emulator;
 use crate::end::LinkEnd;
 use crate::priority::{self, ThreadPriority};
 
-/// Parameters of a datagram probe.
+/// Constant-rate UDP traffic that is sent to measure the emulated link.
 #[derive(Debug, Clone, Copy)]
 pub struct DatagramStream {
     /// Send rate, including IP headers.
@@ -28,7 +28,7 @@ pub struct DatagramStream {
     pub length: Duration,
 }
 
-/// Result of a datagram probe.
+/// Packet counts and timing measured by sending a [`DatagramStream`] over the emulated link.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeResult {
     pub sent: u64,

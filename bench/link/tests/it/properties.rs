@@ -62,8 +62,8 @@ fn any_packets() -> impl Strategy<Value = Vec<(u64, usize)>> {
     prop::collection::vec((0_u64..2_000, 40_usize..1_500), 1..200)
 }
 
-/// Sends `packets`, polling `polls` times between them. Returns the arrival order and final
-/// counters.
+/// Sends `packets` over a link, polling the link `polls` times before each packet. Returns the
+/// packets' arrival order and the link's final counters.
 fn drive(config: &LinkConfig, packets: &[(u64, usize)], polls: u64) -> (Vec<usize>, Counters) {
     let mut link = Link::new(config.clone(), 3);
     let (mut now, mut arrived) = (Duration::ZERO, Vec::new());

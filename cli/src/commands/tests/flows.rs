@@ -169,7 +169,8 @@ fn edit_rejects_the_spec_file_of_another_vm() {
 /// SIGINT to the test.
 #[test]
 fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
-    // The editor stays open until all threads of the test have handled the signal and sleep again.
+    // The fake editor sends SIGINT to the test process, then waits until all of that process's
+    // threads sleep again, which shows that the signal was handled.
     const EDITOR: &str =
         "kill -INT $PPID; while grep -q '^State:.[RD]' /proc/$PPID/task/*/status; do :; done; cat";
     const DRAFTS: &str = "NOVACRON_TEST_DRAFTS";
@@ -522,7 +523,7 @@ fn repeated_import_uploads_only_missing_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let (path, content) = disk(dir.path());
     let line = format!("image import tiny --disk {path}");
-    // The fake member panics on a duplicate upload.
+    // Give the fake API server the disk's first chunk. It panics if that chunk is uploaded again.
     let there = BTreeSet::from([Digest::of(&content[..1 << 20])]);
     let (member, blobs) = storing(&authority, there, None);
     assert_eq!(run(&authority, &[&member], &line).1, Ok(()));

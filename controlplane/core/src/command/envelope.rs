@@ -47,7 +47,7 @@ impl Envelope {
         Self::from_actor(at, Actor::System, command)
     }
 
-    /// Wraps a command issued by `actor`.
+    /// Builds the Raft log entry content for a command that `actor` issued at time `at`.
     pub fn from_actor(at: Timestamp, actor: Actor, command: Command) -> Self {
         Self { version: command.version(), at, actor, request: None, command }
     }

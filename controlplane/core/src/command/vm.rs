@@ -31,7 +31,8 @@ pub enum VmCommand {
     },
     /// Assigns a VM to the host that the scheduler chose, if that is still feasible.
     Place { vm: VmId, host: HostId },
-    /// Assigns a VM's replica to the host that the scheduler chose, if that is still feasible.
+    /// Assigns a VM's disk replica to the host that the scheduler chose, if that host can still
+    /// store it.
     PlaceReplica { vm: VmId, host: HostId },
     /// Updates a VM's desired power state after an operator started or stopped the VM on its host
     /// with `--local`.

@@ -52,9 +52,8 @@ pub struct FleetController {
     reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
     reports: BTreeMap<HostId, HostReport>,
-    /// Operators can start or stop a VM directly on its host (`--local`). This set holds the
-    /// requests of that kind that this leader has already proposed to Raft. Each entry is a VM and
-    /// the version of its desired state at the time of the request.
+    /// VM start and stop requests made on a host (`--local`) that this leader has already proposed
+    /// to Raft. Each is identified by the VM and the version of its desired state at the time.
     adopted: BTreeSet<(VmId, Generation)>,
     /// Hosts whose latest VM report may not be recorded in the replicated state yet.
     unsettled: BTreeSet<HostId>,
@@ -311,8 +310,8 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
 /// Chooses hosts for the VMs that have none: highest priority first, then oldest first. Reserves
 /// capacity for them in `plan`, a scratch copy of the cluster state.
 fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
-    // VMs that did not fit on any host. This function never frees capacity, so it can skip any
-    // later VM that needs at least as many resources as one of these.
+    // VMs that did not fit on any host. Placement is skipped for later VMs that have the same
+    // constraints and need at least as many resources.
     let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
         // Always try to place a VM that has a fully synced disk replica. The VM reuses the

@@ -13,12 +13,13 @@ use crate::state::State;
 /// learner can close such a gap within one heartbeat.
 const CAUGHT_UP_WITHIN: u64 = 100;
 
-/// The next change to the Raft group.
+/// A Raft membership change or leadership transfer for the leader to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipStep {
     AddLearner(MemberId),
     Promote(MemberId),
-    /// Promotes `new` and removes `old` in one joint configuration change.
+    /// Promotes the learner `new` to voter and removes the member `old`, using Raft joint
+    /// consensus.
     Replace {
         old: MemberId,
         new: MemberId,
@@ -28,7 +29,7 @@ pub enum MembershipStep {
     TransferLeadership(MemberId),
 }
 
-/// How the leader sees one member of the Raft group.
+/// One Raft member's reachability and replication progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberProgress {
     pub member: MemberId,
@@ -75,9 +76,9 @@ impl RaftGroup<'_> {
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
             }
-            // If this voter joined to replace an old member that is still in the Raft group, remove
-            // the old member now. Normally the promotion to voter also removes the old member. That
-            // is impossible if the old member is the leader and no other voter can take over.
+            // Remove the member that this voter replaces, if it is still in the Raft group. This
+            // separate step is needed if the old member was the leader and had no other voter to
+            // transfer leadership to.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
             (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,

@@ -19,15 +19,15 @@ use crate::state::State;
 pub(crate) struct ReplicaPlacer {
     since: BTreeMap<HostId, Duration>,
     next_scan: Duration,
-    /// The last VM for which replica placement was attempted. The next scan resumes after it, so
-    /// that no VM is starved.
+    /// The last VM for whose disk replica a host was sought. The next scan of the VMs resumes after
+    /// it, so that every VM gets a turn.
     tried: Option<VmId>,
 }
 
 /// How long a host may be unreachable or cordoned before the VM disk replicas that it stores are
 /// assigned to other hosts.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// Interval between scans of all replicated VMs, of which there may be 50,000.
+/// Interval between checks of all VMs' disk replicas. One check may visit 50,000 VMs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of VMs for which one call to [`ReplicaPlacer::placements`] tries to find a disk
 /// replica host.
@@ -51,8 +51,8 @@ impl ReplicaPlacer {
             .replicated()
             .filter(|vm| self.is_due(now, plan, vm))
             .partition(|vm| Some(vm.meta.id) <= self.tried);
-        // Search for hosts for at most `PER_ROUND` VMs. A search that finds no host counts too,
-        // because it takes just as long.
+        // Limit the work per call: choose disk replica hosts for at most `PER_ROUND` VMs. Count
+        // failed attempts too, because they take just as long.
         let due: Vec<Vm> = after.into_iter().chain(before).take(PER_ROUND).cloned().collect();
         self.tried = due.last().map(|vm| vm.meta.id);
         let place = |vm: Vm| {
@@ -63,7 +63,7 @@ impl ReplicaPlacer {
         due.into_iter().filter_map(place).collect()
     }
 
-    /// Whether the next scan of all replicated VMs is due.
+    /// Whether it is time to check the disk replicas of all VMs again.
     pub(crate) fn is_scan_due(&self, now: Duration) -> bool {
         now >= self.next_scan
     }

@@ -17,7 +17,7 @@ pub enum Actor {
     },
     Host(HostId),
     Member(MemberId),
-    /// The bearer of a join token.
+    /// A joining node, identified by the join token that it presented.
     Token(TokenId),
     /// An unauthenticated client.
     Unknown {

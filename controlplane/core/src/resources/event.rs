@@ -20,14 +20,14 @@ pub struct Event {
     /// To resume reading events, a client passes the last index whose events it has received in
     /// full.
     pub index: LogIndex,
-    /// Position among the events of the same log entry, from 0.
+    /// Position of this event among those emitted by the same Raft log entry, counted from 0.
     pub ordinal: u32,
     pub at: Timestamp,
     pub kind: EventKind,
     /// The resource that the event concerns, or `None` for the cluster.
     pub object: Option<ResourceId>,
     pub actor: Actor,
-    /// Human-readable description.
+    /// Human-readable description of the event.
     pub message: String,
 }
 
@@ -167,7 +167,7 @@ pub enum EventKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventScope {
     Everything,
-    /// Only actions of users.
+    /// Selects only the events that record user actions.
     Audit,
 }
 

@@ -20,7 +20,7 @@ pub type Host = Object<HostSpec>;
 /// The settings of a host that operators control.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostSpec {
-    /// The reason why the host is excluded from placement, if it is.
+    /// Why the host is cordoned (closed to new VMs), or `None` if it is not.
     pub cordon: Option<String>,
 }
 
@@ -174,7 +174,8 @@ impl Host {
         capacity.disk.saturating_sub(self.disk_on(capacity.file_system, used) + volume_bytes)
     }
 
-    /// Sums the disk space in `usage` that is located on `file_system`.
+    /// Returns how much of the disk space in `usage` is on the file system with id `file_system`.
+    /// File system 0 holds the default disk directory.
     pub(crate) fn disk_on(&self, file_system: u32, usage: &ResourceUsage) -> ByteCount {
         let shared = if file_system == 0 { usage.disk } else { ByteCount::ZERO };
         let pools = usage.pools.iter().filter(|(pool, _)| self.is_on(file_system, Some(pool)));

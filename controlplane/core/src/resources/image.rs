@@ -19,7 +19,7 @@ pub struct ImageSpec {
     pub size: ByteCount,
 }
 
-/// The replication status of an image.
+/// Tracks which control-plane members store an image's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageStatus {
     /// The members that have all blobs of the image, sorted.

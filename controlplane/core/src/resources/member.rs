@@ -11,7 +11,7 @@ use crate::store::{Object, Spec};
 /// A control-plane server.
 pub type Member = Object<MemberSpec>;
 
-/// The addresses and key with which a member joined.
+/// A control-plane member's network addresses and public key hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberSpec {
     pub addresses: MemberAddresses,
@@ -46,9 +46,9 @@ pub enum MemberRole {
     /// The member's join request was accepted, but the member is not yet in the Raft configuration.
     #[default]
     Joining,
-    /// Receives the log but does not vote.
+    /// The member receives the Raft log but does not vote.
     Learner,
     Voter,
-    /// Being removed from the Raft group.
+    /// The member is being removed from the Raft group.
     Leaving,
 }

@@ -121,7 +121,7 @@ impl Operation {
 }
 
 impl OperationKind {
-    /// How long an operation of this kind may stay open.
+    /// Returns the time after which an unfinished operation of this kind fails.
     pub const fn timeout(self) -> Millis {
         match self {
             Self::MigrateVm | Self::CloneVm => MIGRATION_TIMEOUT,

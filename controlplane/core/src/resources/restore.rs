@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreInfo {
     pub at: Timestamp,
-    /// Index of the last log entry that was restored.
+    /// Index of the last Raft log entry retained from the old cluster.
     pub from: LogIndex,
     /// Lowest valid member id after the restore. Lower ids were issued before the restore, and
     /// members that use them are rejected.

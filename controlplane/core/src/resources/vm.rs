@@ -74,7 +74,8 @@ pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSp
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredVmStatus {
-    /// The files of the VM's image. `None` for an adopted VM.
+    /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an
+    /// existing libvirt domain.
     pub boot: Option<ImageBoot>,
     /// The image in the CD-ROM drive.
     pub iso: Option<ImageBoot>,
@@ -85,7 +86,7 @@ pub struct StoredVmStatus {
     /// The power state that the agent must reach.
     pub target: TargetState,
     pub stop_mode: StopMode,
-    /// Number of restarts requested so far.
+    /// Number of restarts requested for this VM so far.
     pub restarts: u32,
     /// Number of one-shot actions, such as resets and snapshots, requested for this VM so far.
     pub actions: u32,
@@ -103,7 +104,7 @@ pub struct StoredVmStatus {
     pub lease_generation: Generation,
     /// The agent's latest report, if any.
     pub seen: Option<VmReport>,
-    /// The value of `revision` when the VM's virtual hardware was last edited.
+    /// Version of the VM's desired state (`revision`) in which its virtual hardware last changed.
     pub hardware_revision: Generation,
     /// The VM's previous memory size, which stays reserved on the host after a reduction until the
     /// guest releases the memory. Zero if no reduction is pending.
@@ -194,7 +195,7 @@ pub enum ObservedState {
         at: Timestamp,
         reason: String,
     },
-    /// The host has been unreachable since `since`. `last` is the last reported state.
+    /// The VM's host has been unreachable since `since`. `last` is the VM's last reported state.
     Unknown {
         since: Timestamp,
         last: Option<VmState>,
@@ -202,7 +203,7 @@ pub enum ObservedState {
 }
 
 impl Vm {
-    /// The VM's known state, given its assigned `host`.
+    /// Derives the VM's state from its latest status report and the connectivity of its `host`.
     pub fn observed(&self, host: Option<&Host>) -> ObservedState {
         if let Some(host) = host.filter(|host| host.status.connectivity == Connectivity::Down) {
             let (state, reason) = (VmState::Stopped, format!("{host} is down"));
@@ -304,7 +305,7 @@ impl Vm {
         }
     }
 
-    /// The source VM of a clone in progress.
+    /// If this VM is an unfinished clone, returns the VM from which its disks are being copied.
     pub fn source(&self) -> Option<VmId> {
         match self.status.origin {
             DiskOrigin::Vm(source) => Some(source),
@@ -381,7 +382,7 @@ impl Vm {
         VmKey::NameStem(stem.trim_end_matches('-').into())
     }
 
-    /// The volumes that the spec attaches.
+    /// Returns the ids of the volumes that the VM uses as data disks.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.spec.disks.iter().filter_map(|disk| disk.volume)
     }

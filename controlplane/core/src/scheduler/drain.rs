@@ -31,14 +31,14 @@ pub enum DrainAction {
     Blocked(String),
 }
 
-/// The next step of a drain.
+/// The next step in migrating all VMs off a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DrainStep {
     Migrate(Vec<(VmId, HostId)>),
     Wait,
     /// The host has no VMs left.
     Done,
-    /// The remaining VMs cannot migrate, for the given reason.
+    /// The VMs still on the host cannot migrate, for the given reason.
     Stuck(String),
 }
 
@@ -51,9 +51,8 @@ const DURATION_SAMPLES: usize = 3;
 /// A host drain finds its recent migrations in the history of finished operations. It examines at
 /// most this many history entries.
 const OPERATIONS_SCANNED: usize = 256;
-/// Length of the id suffix that identifies a host being drained. The operation id of each migration
-/// that the drain starts ends with this suffix. The drain uses it to tell those migrations from
-/// others.
+/// Length of the host id hash that ends the operation id of each migration started by a host drain.
+/// The drain recognizes its own migrations by this suffix.
 const TAG_BYTES: usize = 4;
 /// Maximum number of VMs listed in the message of a blocked drain.
 const NAMED_MAX: usize = 5;
@@ -187,7 +186,7 @@ pub fn operation_id(host: HostId, vm: &Vm, at: Timestamp) -> OperationId {
     OperationId::from_uuid(Builder::from_unix_timestamp_millis(at.0, &random).into_uuid())
 }
 
-/// The suffix of all operation ids created by drains of `host`.
+/// Returns the suffix that marks the operation id of each migration started to drain `host`.
 fn host_tag(host: HostId) -> [u8; TAG_BYTES] {
     *Digest::of(host.as_bytes()).0.first_chunk().expect("a digest has 32 bytes")
 }

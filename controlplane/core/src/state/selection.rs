@@ -27,8 +27,9 @@ pub enum VmFilter<'a> {
 const GATHERED_MAX: usize = 2_000;
 
 impl State {
-    /// Candidate VMs with ids above `after`, in id order. Only the most selective of `filters` is
-    /// applied, so the caller must still check each VM.
+    /// Returns the VMs that may match `filters` and have ids above `after`, in id order.
+    ///
+    /// Only the most selective filter is applied, so the caller must still check each VM.
     pub fn vms_like<'a>(
         &'a self,
         filters: &[VmFilter<'_>],

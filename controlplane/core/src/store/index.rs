@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 
-/// Maps each key to the non-empty set of ids that have it.
+/// A secondary index: maps a key, such as a label, to the ids of the resources with that key. Keys
+/// without resources are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Index<K: Ord, Id: Ord>(OrdMap<K, OrdSet<Id>>);
 

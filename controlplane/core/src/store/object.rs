@@ -46,7 +46,7 @@ pub trait Spec: StoredData {
     /// and names are not indexed.
     const IS_NAMED: bool = true;
 
-    /// The keys under which the store indexes an object.
+    /// Returns a resource's secondary index keys, such as a VM's host.
     fn keys(_object: &Object<Self>) -> Vec<Self::Key> {
         Vec::new()
     }

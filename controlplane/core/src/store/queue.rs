@@ -17,7 +17,7 @@ const CHUNK: usize = 128;
 pub(crate) struct Queue<T> {
     /// The queue's items in fixed-size chunks, oldest first. All chunks except the last are full.
     chunks: Arc<VecDeque<Chunk<T>>>,
-    /// Number of popped items at the start of the first chunk.
+    /// Number of items that were popped from the queue but still occupy its oldest chunk.
     popped: usize,
     len: usize,
 }
@@ -135,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    /// An operation on one of two queues.
+    /// A step of the property test, applied to test queue 0 or 1.
     #[derive(Debug, Clone)]
     enum Step {
         Push(usize, usize),

@@ -30,7 +30,7 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Applies the controller's commands until it is idle, and returns them.
+/// Runs the fleet controller and applies its commands until it has no more. Returns the commands.
 fn settle(lab: &mut Fixture, fleet: &mut FleetController, now: Duration) -> Vec<Command> {
     let mut all = Vec::new();
     for _ in 0..10 {

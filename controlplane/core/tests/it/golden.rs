@@ -45,7 +45,8 @@ use crate::fixture::{
 /// Named sample values whose encodings are compared with golden files.
 type Samples<T> = Vec<(&'static str, T)>;
 
-/// Defines one sample per variant. The `match` has no wildcard, so a new variant needs a sample.
+/// Defines a function that returns a sample value for each variant of an enum. A variant without a
+/// sample is a compile error.
 macro_rules! samples {
     ($function:ident: $type:ty { $($name:literal: $pattern:pat => $value:expr,)+ }) => {
         fn $function() -> Samples<$type> {
@@ -497,7 +498,8 @@ fn snapshot_has_not_changed_and_round_trips() {
     insta::assert_snapshot!(snapshot_of(&lab.state));
 }
 
-/// Checks a snapshot round trip, and returns the uncompressed bytes as lines of hex.
+/// Checks that `state` survives a round trip through a Raft snapshot. Returns the state's
+/// uncompressed encoding as lines of hex.
 fn snapshot_of(state: &State) -> String {
     assert_eq!(State::from_snapshot(&state.to_snapshot().unwrap()).as_ref(), Ok(state));
     tagged::encode(state).unwrap().chunks(32).map(hex).collect::<Vec<_>>().join("\n")

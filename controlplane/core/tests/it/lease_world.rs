@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct SimRng {
     source: SplitMix64,
-    /// Whether long delays and lost proposals are injected.
+    /// Whether the simulation injects long delays and drops Raft proposals.
     pub(crate) faulty: bool,
 }
 
@@ -78,7 +78,7 @@ impl DriftingClock {
 struct Leader {
     fleet: FleetController,
     clock: DriftingClock,
-    /// The last state that a deposed leader applied.
+    /// The cluster state at the moment this leader was deposed. `None` while it still leads.
     frozen: Option<State>,
     /// Two simulation times in milliseconds: when this leader lost its leadership, and when it
     /// learns of the loss.
@@ -105,9 +105,9 @@ pub(crate) struct World {
     pub(crate) rng: SimRng,
     pub(crate) now: u64,
     lab: Fixture,
-    /// All leaders so far, in term order.
+    /// The current and all former Raft leaders of the simulation, in term order.
     leaders: Vec<Leader>,
-    /// Proposals of the current leader, with their commit times.
+    /// Pending Raft proposals, each with the simulation time at which it will commit.
     log: Vec<(u64, Command)>,
     packets: Vec<(u64, Packet)>,
     machines: Vec<Machine>,

@@ -26,7 +26,7 @@ use proptest::prelude::*;
 
 use crate::fixture::{self, Fixture, host, operation, vm};
 
-/// One host's copy of the guest.
+/// The simulated libvirt domain and disk of the test VM on one host.
 #[derive(Debug, Clone, Copy, Default)]
 struct GuestCopy {
     domain: Option<DomainState>,
@@ -64,8 +64,8 @@ enum Event {
     Report(usize),
     Persist(usize),
     Poll(usize),
-    /// Advances the given host's VM task by one step. The second field is random; a failure is
-    /// injected if `value % 8 == 1`.
+    /// `Work(host, random)` runs one step of the agent's current task on `host`, such as a
+    /// migration. A failure is injected if `random % 8 == 1`.
     Work(usize, u8),
     /// Restarts the given host's agent. Guests keep running, but a migration in progress is
     /// interrupted.
@@ -74,7 +74,7 @@ enum Event {
     PowerCut(usize),
     Pass(u16),
     Write,
-    /// Renews a host's lease.
+    /// Renews the given host's lease to run HA VMs.
     Lease(usize),
 }
 
@@ -229,7 +229,7 @@ impl World {
         self.lab.apply(HostCommand::Observe { host, generation, vms: report.vms }).unwrap();
     }
 
-    /// Restarts an agent from its journal, and drops its work in progress.
+    /// Restarts the agent of host `at` from its on-disk state, dropping its unfinished tasks.
     fn restart_agent(&mut self, at: usize) {
         let machine = &mut self.machines[at];
         machine.agent = HostReconciler::new(self.now, machine.journal.clone());
@@ -439,7 +439,7 @@ impl World {
         Err("the link broke".to_owned())
     }
 
-    /// Runs without faults until the system is idle.
+    /// Runs the simulation without faults, so that the agents finish their pending work.
     fn settle(&mut self) {
         self.act();
         for _ in 0..80 {

@@ -59,7 +59,7 @@ fn lab(hosts: u128) -> (Fixture, FleetController) {
     (lab, fleet)
 }
 
-/// Applies the controller's commands until it is idle.
+/// Runs the fleet controller and applies its commands until it has no more.
 fn settle(lab: &mut Fixture, fleet: &mut FleetController, now: Duration) {
     loop {
         let commands = fleet.reconcile(now, lab.clock(), &lab.state);

@@ -45,7 +45,8 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
             && self.labels.first_missing_in(labels).is_none()
     }
 
-    /// Responds with a page of the matching `objects`, which must start after the page's cursor.
+    /// Responds with one page of the `objects` that match the name and label filters. `objects`
+    /// must start after the last item of the previous page.
     pub(crate) fn respond<'a, S: ApiKind<Id = Id>>(
         &self,
         ctx: &RequestContext,

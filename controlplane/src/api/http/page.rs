@@ -30,7 +30,8 @@ impl<I: FromStr + Display> PageRequest<I> {
         Ok(Self { after, limit, list })
     }
 
-    /// Builds a page from `items`, which must start after [`Self::after`].
+    /// Builds one page of a list response. `items` must start after the last item of the previous
+    /// page ([`Self::after`]).
     pub(crate) fn collect<'a, T: 'a, V>(
         &self,
         items: impl Iterator<Item = &'a T>,
@@ -54,7 +55,7 @@ impl<I: FromStr + Display> PageRequest<I> {
 fn invalid_token() -> ApiError {
     let detail = "the page token was issued for a different list or different filters";
     ApiError::new(ProblemCode::InvalidPageToken, detail)
-        .on("?page_token", "not issued by this list")
+        .on("?page_token", "does not belong to this list query")
         .hint("restart the listing without page_token")
 }
 

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::problem::ApiError;
 use crate::cluster::StateView;
 
-/// Initial buffer size, enough for most single-object responses.
+/// Initial size of a response body buffer, enough for the JSON of a typical resource.
 const USUAL_BODY_BYTES: usize = 1 << 10;
 const USUAL_HEADERS: usize = 8;
 

@@ -69,8 +69,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let state = &read.state;
     let host = find::host_id(state, host.as_deref())?;
-    // The VM indexes avoid a full scan but can return VMs that do not match, so each filter is
-    // checked again.
+    // `vms_like` uses indexes to avoid scanning all VMs, but may return false positives. Its
+    // results must therefore be filtered again.
     let mut keys: Vec<_> = host.map(VmFilter::Host).into_iter().collect();
     keys.extend(status.map(index_key));
     keys.extend(query.labels.iter().map(|(key, value)| VmFilter::Label(key, value)));
@@ -82,8 +82,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     Ok(query.respond(&ctx, &read, vms))
 }
 
-/// Returns the index key for finding VMs with `status`. The lookup may also return VMs with another
-/// status.
+/// Converts `status` to a filter for looking up VMs in the cluster state. The filter is
+/// approximate: it may also match VMs with another status.
 fn index_key<'a>(status: VmStatus) -> VmFilter<'a> {
     match status {
         VmStatus::Unknown => VmFilter::Unreachable,

@@ -214,8 +214,8 @@ async fn change_volume(
         VolumeRequest::Grow { id, .. } => (*id, None),
         VolumeRequest::Delete { id } => (*id, Some(*id)),
     };
-    // Record the request in the cluster state before calling the host. For a deletion, the record
-    // stops VMs from attaching the volume in the meantime.
+    // Record the volume change in the cluster state before asking the host to make it. If the
+    // change is a deletion, this stops VMs from attaching the volume in the meantime.
     ctx.change(HostCommand::RecordVolume { host, description, deleted }).await?;
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {

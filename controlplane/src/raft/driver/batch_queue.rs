@@ -21,8 +21,7 @@ const BATCH_MAX: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct BatchQueue<T> {
     queue: Receiver<T>,
-    /// A request that `poll_ready` has already removed from `queue`. It becomes the first request
-    /// of the next batch.
+    /// The first request of the next batch, if `poll_ready` has already taken it from `queue`.
     first: Option<T>,
     /// While a batch of Raft requests is in flight, new requests are held back until this time at
     /// the latest. `None` if the next batch may start immediately.

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::LogIndex;
 
-/// Maximum wait for an append before the commit index is sent on its own.
+/// How long the leader waits for an append message that can carry a new commit index. After this
+/// delay, it sends the commit index to the followers in a separate message.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// Tracks whether the leader still has to send its commit index to the followers.

@@ -106,7 +106,7 @@ impl<O: Outbound> Driver<O> {
             self.metrics.leader_changes.inc();
             match now.leader {
                 Some(leader) => tracing::info!(%term, %leader, "leader elected"),
-                // The loss of the leader was already logged when this member started an election.
+                // A candidate has already logged that the leader is unreachable.
                 None if is_candidate => {}
                 None => tracing::info!(%term, "cluster has no leader"),
             }

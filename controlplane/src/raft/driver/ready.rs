@@ -41,8 +41,8 @@ impl<O: Outbound> Driver<O> {
             }
             self.apply(committed)?;
             self.node.advance_apply();
-            // This raft-rs `Ready` may have had no data to write, in which case no fsync will
-            // complete it later. Check now whether it is already complete.
+            // A raft-rs `Ready` with nothing to write gets no fsync notification, so check for
+            // finished `Ready` batches here.
             self.handle_persisted()?;
         }
         if self.is_leader() {
@@ -89,7 +89,8 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Starts persisting `ready`. Raft reads the entries from memory in the meantime.
+    /// Starts writing a raft-rs `Ready` to the WAL. Until the write finishes, its log entries are
+    /// available from memory.
     fn persist(&mut self, ready: &mut raft::Ready) -> Result<(), DriverError> {
         if !ready.snapshot().is_empty() {
             self.install(ready)?;

@@ -156,7 +156,8 @@ mod tests {
         Message { msg_type: kind, to: 2, term: 1, ..Message::default() }
     }
 
-    /// Builds an append of one entry, with all earlier entries committed.
+    /// Builds a Raft append message for the log entry at `index`, with `bytes` bytes of data. The
+    /// message marks all earlier entries as committed.
     fn append(index: u64, bytes: usize) -> Message {
         let entries = vec![Entry { index, data: vec![0; bytes].into(), ..Entry::default() }];
         let before = index - 1;

@@ -24,7 +24,8 @@ use crate::raft::{Outbound, SnapshotDelivery};
 pub struct RaftMesh {
     own: MemberId,
     dialled: PeerSessions,
-    /// Sessions dialled by members whose id is lower than `own`. These are preferred for sending.
+    /// Inbound QUIC sessions from members with a lower id than this member's. Raft messages to
+    /// those members use these sessions in preference to the outbound ones.
     accepted: PeerSessions,
     /// Runtime for snapshot transfers.
     runtime: Runtime,

@@ -28,10 +28,10 @@ use crate::raft::SnapshotDelivery;
 /// Timeout of one snapshot transfer attempt. The next attempt resumes after the bytes already
 /// received.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
-/// A transfer is abandoned if the member is unreachable for this long. Raft later sends a newer
-/// snapshot.
+/// A snapshot transfer is abandoned if its recipient is unreachable for this long. Raft later sends
+/// a newer snapshot.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval between checks for a new session to the member.
+/// How often an interrupted snapshot transfer checks whether its recipient has reconnected.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive attempts that deliver no new bytes before a snapshot transfer is
 /// abandoned.
@@ -42,7 +42,7 @@ const STALLED_ATTEMPTS_MAX: u32 = 3;
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotReceiver(Arc<Mutex<Option<PartialSnapshot>>>);
 
-/// The received prefix of a snapshot.
+/// The bytes of a Raft snapshot that arrived before its transfer was interrupted.
 #[derive(Debug)]
 struct PartialSnapshot {
     digest: Digest,
@@ -151,7 +151,7 @@ impl SnapshotReceiver {
         let part = self.part().take().filter(|part| part.digest == digest);
         let mut state = part.map_or_else(BytesMut::new, |part| part.state);
         if from > state.len() as u64 {
-            return Err(bad("cannot resume the snapshot: its prefix is no longer stored"));
+            return Err(bad("cannot resume the snapshot: the partial download was discarded"));
         }
         state.truncate(usize::try_from(from).unwrap_or(usize::MAX));
         let part = Some(PartialSnapshot { digest, state, stopped_at: Instant::now() });

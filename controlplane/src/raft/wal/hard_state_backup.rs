@@ -25,8 +25,8 @@ pub(crate) const NAME: &str = "mark";
 #[derive(Debug)]
 pub(crate) struct HardStateBackup {
     disk: Arc<dyn Disk>,
-    /// The Raft hard state last read from or written to the file. Before that,
-    /// `HardState::default()`.
+    /// Cached copy of the Raft hard state in the backup file. Holds the default value until the
+    /// file is first read or written.
     saved: HardState,
 }
 

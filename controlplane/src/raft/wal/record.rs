@@ -33,7 +33,7 @@ pub(super) enum WalRecord {
     Vote(Vote),
     /// The Raft commit index. This record is always written after all log entries up to that index.
     Commit(LogIndex),
-    /// Discards the entries from this index on.
+    /// Discards the Raft log entries at this index and above.
     Truncate(LogIndex),
     /// Records that this member took a Raft snapshot and saved it to disk. The log entries written
     /// before this record remain valid.

@@ -283,7 +283,7 @@ struct CompleteBatch {
     sectors: u32,
 }
 
-/// The contents of a sector at which WAL recovery expects to find the next records.
+/// Result of reading one WAL sector during recovery.
 enum BatchSector<'a> {
     /// The sector belongs to the expected batch of WAL records and has this payload.
     Part(&'a [u8]),

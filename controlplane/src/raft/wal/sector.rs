@@ -14,7 +14,7 @@
 /// Sector size in bytes: the smallest atomic disk write. Larger physical sectors are multiples of
 /// it.
 pub const SECTOR_BYTES: usize = 512;
-/// Bytes of a sector that carry content.
+/// Size of a WAL sector in bytes, excluding its header.
 pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - HEADER_BYTES;
 const HEADER_BYTES: usize = 12;
 

@@ -80,7 +80,8 @@ impl SnapshotFiles {
         self.remove(|name| name.contains(SUFFIX) && name != current);
     }
 
-    /// Removes matching files, best effort, because leftovers are harmless.
+    /// Deletes the snapshot files selected by `is_old`. Failures are only logged, because leftover
+    /// files are harmless.
     fn remove(&self, is_old: impl Fn(&str) -> bool) {
         let names = self.disk.names().unwrap_or_default();
         for name in names.iter().filter(|name| is_old(name)) {

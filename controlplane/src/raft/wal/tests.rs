@@ -35,7 +35,7 @@ fn snapshot(index: u64, term: u64, len: usize) -> StoredSnapshot {
     StoredSnapshot { meta, state: record::encode(1, &vec![index as u8; len]).unwrap().into() }
 }
 
-/// Sizes small enough that a few writes fill a segment.
+/// WAL size limits so small that a few writes fill a segment file.
 const SMALL: LogSizes = LogSizes { segment_sectors: 16, batch_bytes: 2_048 };
 
 fn small_log(disk: Arc<dyn Disk>) -> SegmentStore {

@@ -18,7 +18,7 @@ pub(super) struct SegmentWriter {
     sizes: LogSizes,
     log: u64,
     segment: ActiveSegment,
-    /// Full segments, oldest first.
+    /// The WAL segments that are no longer appended to, oldest first.
     older: VecDeque<FullSegment>,
     /// Last log index, hard state and snapshot position, including buffered records. `written`
     /// holds the same values for the records on disk.
@@ -27,7 +27,8 @@ pub(super) struct SegmentWriter {
     staged: Vec<StagedBatch>,
     /// Log entries up to this index may be removed once the buffered WAL records are durable.
     cut: Option<LogIndex>,
-    /// Buffers reused between writes.
+    /// Buffer for encoded WAL records. `frames` holds the same data split into sectors. Both are
+    /// reused between writes to avoid allocations.
     content: Vec<u8>,
     frames: Vec<u8>,
 }
@@ -56,7 +57,7 @@ pub(super) struct FullSegment {
 /// WAL records that are written and fsynced together.
 #[derive(Debug)]
 struct StagedBatch {
-    /// The records, after a four-byte length prefix.
+    /// The encoded WAL records, preceded by their total length in four bytes.
     content: Vec<u8>,
     /// Last log index, hard state and snapshot position once this batch of records is written.
     summary: WalSummary,

@@ -55,9 +55,8 @@ impl KindCheck<'_> {
         page.json["items"].as_array().unwrap().clone()
     }
 
-    /// Creates two API resources of the kind under test, such as two VMs. The kinds `member` and
-    /// `operation` are skipped. A kind without its own match arm below is created with the spec
-    /// `example`.
+    /// Creates two API resources of the kind under test, such as two VMs. `example` is the spec for
+    /// kinds that need no special setup. Creates nothing for members and operations.
     fn populate(&self, example: &Value) {
         let member = self.member;
         for name in ["one", "two"] {
@@ -95,7 +94,7 @@ impl KindCheck<'_> {
         assert_invalid(&member.post(&self.path, manifest), "/spec/unknown");
     }
 
-    /// Checks paging and filters, and returns all objects.
+    /// Lists all API resources of the kind under test, and checks that pagination and filters work.
     fn list(&self) -> Vec<Value> {
         let all = self.items("project=default");
         let (mut paged, mut cursor) = (Vec::new(), String::new());

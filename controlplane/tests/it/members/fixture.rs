@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 /// Timeout for any single wait in a test.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-/// Exclusive upper bound of member numbers.
+/// Members of a test cluster must be numbered below this limit. Each number reserves two ports.
 const MEMBERS_MAX: u16 = 16;
 
 /// A cluster of member processes, killed on drop.
@@ -115,7 +115,7 @@ impl MemberFleet {
         (backup, key)
     }
 
-    /// Restores a backup as member `number`.
+    /// Creates member `number` from a control-plane backup and starts it.
     pub(crate) fn restore(&mut self, number: u8, backup: &Path, key: &Path) {
         let mut member = MemberProcess::prepare(&self.dir, self.ports, number);
         let [backup, key] = [backup, key].map(|path| path.to_str().unwrap());
@@ -232,7 +232,8 @@ struct Ports {
 impl Ports {
     /// Finds a range of free ports below the kernel's ephemeral port range.
     fn free() -> Self {
-        // Concurrent tests get consecutive ranges, because a port looks free until its member runs.
+        // A shared counter gives each concurrent test its own port range. Probing alone is not
+        // enough, because a port that another test has chosen looks free until it is bound.
         static NEXT: LazyLock<AtomicU16> =
             LazyLock::new(|| AtomicU16::new(rand::random_range(10_000..30_000)));
         let is_free = |port| {
@@ -262,7 +263,7 @@ pub(crate) struct RetryingClient {
     agent: ureq::Agent,
     authorization: String,
     endpoints: Arc<RwLock<Vec<SocketAddr>>>,
-    /// Number of retried attempts.
+    /// Number of times that this client has retried an API request.
     pub(crate) retries: Arc<AtomicU64>,
 }
 
@@ -391,15 +392,15 @@ pub(crate) struct WriteLoad {
     writers: Vec<JoinHandle<Vec<AckedWrite>>>,
 }
 
-/// An acknowledged write.
+/// A test client's API write that the cluster acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AckedWrite {
     pub(crate) number: u64,
     /// The Raft log index that the server had applied when it answered this write. The write's own
     /// log entry is at or before this index.
     pub(crate) index: u64,
-    /// The `index` of the same client's previous write, or 0 if there was none. This write's Raft
-    /// log entry comes after that index.
+    /// Exclusive lower bound of this write's Raft log index: the index returned for the client's
+    /// previous write, or 0 for its first write.
     pub(crate) after: u64,
     pub(crate) at: Instant,
 }

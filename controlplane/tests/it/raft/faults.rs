@@ -421,8 +421,7 @@ async fn group_with_stalling_disks() -> (RaftGroup, [Arc<AtomicBool>; 3]) {
     (group, stalls)
 }
 
-/// The test writes enough entries to trigger a Raft snapshot. That snapshot covers entries that the
-/// leader has not fsynced yet.
+/// Also checks that the leader can take a Raft snapshot of entries that it has not fsynced yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_stalled_disk_acknowledges_entries_durable_on_followers() {
     let (group, [stalled, ..]) = group_with_stalling_disks().await;

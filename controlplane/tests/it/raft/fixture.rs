@@ -50,7 +50,7 @@ pub(crate) struct NetworkState {
     pub(crate) lose_snapshots: bool,
     /// Minimum time between snapshots, for members started from now on.
     pub(crate) snapshot_pause: Duration,
-    /// Delays snapshot delivery while set.
+    /// While set, the test network holds back Raft snapshots instead of delivering them.
     pub(crate) hold_snapshots: bool,
 }
 
@@ -311,7 +311,8 @@ impl RaftGroup {
         self.wait_applied(id, known).await;
     }
 
-    /// Retries `change` until the member's role is `wanted`. `None` means removed.
+    /// Proposes a Raft membership change repeatedly until the affected member has the role `wanted`
+    /// or, if `wanted` is `None`, has been removed.
     pub(crate) async fn change(&self, change: MembershipChange, wanted: Option<MemberRole>) {
         let (MembershipChange::AddLearner(id)
         | MembershipChange::Promote(id)

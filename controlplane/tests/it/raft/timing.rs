@@ -18,7 +18,7 @@ struct ManualGroup {
 }
 
 impl ManualGroup {
-    /// Starts the group and elects [`FIRST`].
+    /// Starts a three-member Raft group and makes member [`FIRST`] its leader.
     async fn start() -> Self {
         let (mut source, net) = (RaftGroup::of_three().await, TestNetwork::default());
         source.wait_applied(FIRST, source.write(1).await).await;

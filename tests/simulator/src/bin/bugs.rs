@@ -10,7 +10,7 @@ use novacron_simulator::runner::batch::run_seeds;
 
 /// The simulator must detect each injected bug within this many runs, each with its own seed.
 const SEEDS_MAX: u64 = 200;
-/// Number of seeds run in parallel before the results are checked.
+/// Number of simulations to run in parallel before checking whether one detected the injected bug.
 const BATCH: u64 = 4;
 /// Simulated duration of the run for each seed.
 const LENGTH: Duration = Duration::from_secs(600);

@@ -23,7 +23,7 @@ pub enum LogWrite {
     Synced(HardState),
 }
 
-/// Identifies the content of a log entry.
+/// Fingerprint of a Raft log entry, used to compare the members' logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryFingerprint {
     pub term: Term,

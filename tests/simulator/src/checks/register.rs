@@ -11,10 +11,11 @@ use novacron_protocol::UserId;
 
 use super::{Invariant, Violation};
 
-/// A client operation on a user name, which the linearizability checker models as a register.
+/// A request to create, delete or look up an API user. The linearizability checker models each user
+/// name as a register that holds a user id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisterOp {
-    /// Assigns the user name to the given user id, unless the name is already taken.
+    /// Creates a user with the given id. Rejected if the user name is already taken.
     Take(UserId),
     /// Deletes the user with the given id, which frees its name. Rejected if that user does not
     /// have the name.
@@ -32,7 +33,8 @@ pub enum RegisterResult {
     Seen(Option<UserId>),
 }
 
-/// One request, from its first attempt to its response.
+/// The timing and result of one client request, including its retries, for the linearizability
+/// checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestRecord {
     pub client: usize,
@@ -72,9 +74,8 @@ impl History {
     }
 }
 
-/// One possible state in the linearizability search for a user name. The first field is the user
-/// that has the name. The second field holds the in-flight requests that are assumed to have taken
-/// effect.
+/// A candidate state of one user name in the linearizability search, as (user that has the name,
+/// in-flight requests assumed to have taken effect).
 type Linearization = (Option<UserId>, BTreeSet<usize>);
 
 fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {

@@ -25,7 +25,7 @@ pub(super) struct FleetWorkload {
     has_leases: bool,
     created: u32,
     vms: Vec<VmId>,
-    /// The latest operation and its VM.
+    /// The VM operation that this client requested most recently.
     last: Option<(VmId, OperationId)>,
     creating: Option<VmId>,
     deleting: Option<VmId>,
@@ -102,8 +102,8 @@ impl FleetWorkload {
             spec.ha = HaPolicy::Restart;
         }
         if self.created.is_multiple_of(3) {
-            // This setting stands in for a new feature, to test rolling upgrades. The simulator
-            // pretends that members running the previous release cannot decode it.
+            // To test rolling upgrades, the simulator treats `OnDrift::Adopt` as a new feature that
+            // members on the previous release cannot decode.
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };

@@ -25,7 +25,7 @@ impl Clock {
         Self { since, reading, rate_permille: 1000, wall_ahead_ms: 0 }
     }
 
-    /// The monotonic reading at simulation time `now`.
+    /// Returns the value of this machine's monotonic clock at simulation time `now`.
     pub fn read(&self, now: Duration) -> Duration {
         self.reading + (now - self.since) * self.rate_permille / 1000
     }

@@ -50,7 +50,7 @@ enum DirectoryChange {
 struct Content {
     now: Vec<u8>,
     durable: Vec<u8>,
-    /// Writes since the last sync.
+    /// Writes to the file since its last fsync, as (offset, data).
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 

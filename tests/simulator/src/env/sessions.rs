@@ -28,7 +28,7 @@ pub struct Session {
     pub down: Channel<ToAgent>,
 }
 
-/// One direction of a session.
+/// Queue of the messages in flight in one direction between an agent and a member.
 #[derive(Debug)]
 pub struct Channel<T> {
     waiting: VecDeque<(Duration, T)>,
@@ -39,7 +39,7 @@ pub struct Channel<T> {
 #[derive(Debug)]
 pub enum Delivery<T> {
     Arrives(Vec<T>),
-    /// The link is down. Poll again at the given time.
+    /// A network partition blocks the messages. Retry their delivery at the given time.
     Blocked(Duration),
     Broken,
 }

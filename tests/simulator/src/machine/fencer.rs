@@ -19,7 +19,7 @@ pub(super) struct Fencer {
 
 #[derive(Debug)]
 struct ProtectedVm {
-    /// The time at which an already running VM started to need a lease.
+    /// Time at which the VM began to depend on the host's lease, if it was already running then.
     since: Option<Duration>,
     /// Whether the VM is being removed from this host, for example because it has failed over to
     /// another.
@@ -43,7 +43,7 @@ impl Fencer {
         self.protected = core.protected().map(protected).collect();
     }
 
-    /// Drops the lease, which does not survive a reboot.
+    /// Discards the host's lease to run high-availability VMs, because a reboot invalidates it.
     pub(super) fn handle_power_lost(&mut self) {
         self.lease_start = None;
         self.protected.values_mut().for_each(|vm| vm.since = None);

@@ -20,7 +20,7 @@ use crate::client::{ClientReply, ClientRequest};
 pub struct Caller {
     pub client: usize,
     pub request: u64,
-    /// The member that forwarded the request and relays the reply.
+    /// The member that forwarded the client's request to the leader, if any. It relays the reply.
     pub forwarded_by: Option<usize>,
 }
 

@@ -43,9 +43,8 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // First try to end the simulation soon after the time of the failure. Every run needs a
-        // fault-free period at its start and at its end. `shortest` is their total length, so add
-        // it.
+        // First try to end the simulation soon after the failure. Add `shortest` to leave room for
+        // the fault-free periods at the start and end of every run.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;

@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct BaseRtt {
     buckets: [Duration; BUCKETS],
-    /// Current time in whole seconds. Selects the bucket for new RTT samples.
+    /// Current time in whole seconds. Determines which entry of `buckets` receives new RTT samples.
     current: u64,
     min: Option<Duration>,
     /// Time at which the minimum RTT was last confirmed, either by an RTT probe or by a sample

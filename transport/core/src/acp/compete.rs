@@ -142,8 +142,8 @@ enum CompeteOutcome {
     NoCrossTraffic {
         rate: f64,
     },
-    /// Two probes at a reduced send rate measured the same elevated RTT, so the delay comes from a
-    /// longer route and not from a queue.
+    /// The path's minimum RTT has increased, for example after a route change. The flow slowed down
+    /// twice and measured the same high RTT both times, which rules out a queue.
     BaseRttIncreased,
 }
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct Epoch {
     started: Duration,
-    /// Reverse-path queueing delay at the start of the control interval.
+    /// Queueing delay of ACKs on the return path when this measurement interval began.
     reverse_delay: Duration,
     delivered: u64,
     lost: u64,
-    /// Minimum RTT in each half of the control interval.
+    /// Lowest RTT sample in the first and in the second half of this measurement interval.
     rtt_min: [Duration; 2],
     samples: [u32; 2],
     app_limited: bool,
@@ -115,5 +115,6 @@ const LATE_SAMPLES_MIN: u32 = 6;
 /// Number of RTT samples that the congestion controller aims to collect before each rate decision.
 /// With this many, at least one sample is probably free of OS scheduling delay.
 const SAMPLES_ENOUGH: u32 = 16;
-/// Duration after which a control interval may end with fewer than [`SAMPLES_ENOUGH`] RTT samples.
+/// Time after which the congestion controller stops waiting for [`SAMPLES_ENOUGH`] RTT samples, and
+/// makes its next rate decision with fewer.
 const EPOCH_ENOUGH: Duration = Duration::from_millis(40);

@@ -48,9 +48,9 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
-        // The test below tolerates more loss if the path's usual loss ratio (`baseline`) was
-        // estimated from few packets. Very high loss is rarely random, so it must not get this
-        // extra tolerance. An infinite packet count makes the test treat `baseline` as exact.
+        // The z-test below has a wider margin if the usual loss ratio (`baseline`) was estimated
+        // from few packets. Very high loss is rarely random, so narrow the margin in that case: an
+        // infinite sample size treats `baseline` as exact.
         let baseline_packets =
             if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
         let weight = packets / (packets + baseline_packets);

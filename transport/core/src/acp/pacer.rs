@@ -18,8 +18,8 @@ pub(super) struct Pacer {
     /// Bytes that may be sent now. Negative after a probe packet bypassed the pacer.
     tokens: f64,
     filled_at: Duration,
-    /// If the pacing timer fires late, the pacer sends a burst to make up for the lost time. The
-    /// pacer can always make up for a delay of this length.
+    /// When the pacing timer fires late, the pacer catches up with a burst. The burst limit covers
+    /// at least this much lost time.
     catch_up_min: Duration,
     /// Longest delay of the pacing timer since the congestion controller's last rate decision.
     /// `late_average` is a moving average of the earlier values of this field.
@@ -57,8 +57,8 @@ impl Pacer {
         self.tokens = self.tokens.min(self.burst());
     }
 
-    /// Sets how much timer delay the pacer can always make up for by sending a burst. The value is
-    /// an eighth of the path's minimum RTT (`base`), clamped to between 3 and 10 ms.
+    /// Scales the pacer's burst limit to the path's minimum RTT, `base`. After a late timer, a
+    /// burst may make up for at least `base / 8` of lost time, clamped to between 3 and 10 ms.
     pub(super) fn set_round_trip(&mut self, base: Duration) {
         self.catch_up_min = (base / 8).clamp(CATCH_UP, CATCH_UP_FAR);
     }
@@ -159,12 +159,13 @@ const QUANTUM: Duration = Duration::from_millis(1);
 const SPAN_MIN: Duration = Duration::from_micros(1);
 /// Size of one GSO batch.
 const QUANTUM_BYTES_MAX: f64 = 65_536.0;
-/// Timer delay that the pacer can always make up for by sending a burst, on low-RTT paths. Timers
-/// on busy hosts fire about 2 ms late. A higher value would allow bursts large enough to build a
-/// queue at the bottleneck.
+/// When the pacing timer fires late, the pacer catches up with a burst. On low-RTT paths, the burst
+/// limit covers at least this much lost time.
+///
+/// Timers on busy hosts fire about 2 ms late. Larger bursts would build a queue at the bottleneck.
 const CATCH_UP: Duration = Duration::from_millis(3);
-/// Timer delay that the pacer can always make up for by sending a burst, on high-RTT paths. It
-/// exceeds [`CATCH_UP`], because the buffers on such paths can absorb larger bursts.
+/// Replaces [`CATCH_UP`] on high-RTT paths. Their buffers are deeper, so the pacer may send a
+/// larger burst after its timer fires late.
 const CATCH_UP_FAR: Duration = Duration::from_millis(10);
 /// Longest timer delay that the pacer compensates for with a burst. Larger bursts of bulk data
 /// would delay urgent messages too much.

@@ -28,8 +28,7 @@ pub(super) struct SteadyState {
     /// Earliest time at which packet loss may trigger a new measurement of the base RTT.
     trusted_until: Duration,
     cross_traffic: Option<CrossTraffic>,
-    /// Queueing delays of the last two control intervals, from which the jitter estimate
-    /// `deviation` is updated.
+    /// The last two queueing delay measurements, used to update the jitter estimate `deviation`.
     last_queues: [Option<Duration>; 2],
     deviation: Duration,
     /// Highest recent send rate, in bytes per second. The value decays over time.
@@ -38,9 +37,9 @@ pub(super) struct SteadyState {
     /// bottleneck queue than usual. A longer queue makes competing flows reach equal rates sooner.
     rebalance_epochs: u32,
     was_rebalancing: bool,
-    /// Keeps [`Self::start_rebalance`] from running too often. High queueing delay cannot trigger
-    /// that method for this many more control intervals (about one RTT each). `cooldown_low_share`
-    /// is the same countdown for the other trigger, a large drop in the send rate.
+    /// Number of control intervals (about one RTT each) until high queueing delay may trigger
+    /// [`Self::start_rebalance`] again. `cooldown_low_share` counts the intervals until a large
+    /// drop in the send rate may do so.
     cooldown: u32,
     cooldown_low_share: u32,
     /// Time at which the flow last stopped competing with cross traffic, and its CUBIC window in
@@ -51,7 +50,8 @@ pub(super) struct SteadyState {
 /// Evidence of cross traffic: queueing delay stays high although this flow has lowered its rate.
 #[derive(Debug, Clone, Copy)]
 struct CrossTraffic {
-    /// Counter that rises in control intervals with high queueing delay and falls in the others.
+    /// Number of control intervals (about one RTT each) with high queueing delay, minus those
+    /// without. The controller switches to CUBIC when this count reaches a threshold.
     epochs: u32,
 }
 
@@ -70,9 +70,8 @@ impl SteadyState {
 
     pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
         let Self { competed, peak, .. } = *self;
-        // Packet loss can trigger a new measurement of the path's minimum RTT. Disable that trigger
-        // for a few RTTs. Loss is detected late, so those losses may have been caused by the
-        // previous phase, such as slow start.
+        // For a few RTTs, do not let packet loss trigger a new measurement of the minimum RTT. Loss
+        // is detected late, so it may stem from the previous phase, such as slow start.
         let trusted_until = now + base * LOSS_DETECTION_ROUNDS;
         *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
     }
@@ -193,10 +192,8 @@ impl Acp {
         }
         let (queue, jitter) = self.steady.filter(self.queue);
         let target = self.steady.target(self.rate, self.base());
-        // The send rate is adjusted to move the queueing delay towards its target over the time
-        // `round`. Use the RTT or the time between rate decisions, whichever is longer. An
-        // adjustment lasts until the next decision, so one sized for a shorter time would
-        // overshoot.
+        // `round` is the time in which a rate adjustment should bring the queueing delay to its
+        // target. It is one RTT, but at least the time between adjustments, to avoid overshooting.
         let round = (self.base() + target).max(sample.elapsed);
         // Treat the flow as application-limited only if it sent well below its allowed rate, not
         // after a brief pause between writes. Even an application-limited flow must react to high
@@ -257,9 +254,9 @@ impl Acp {
         }
         self.rate = self.rate.max(self.mtu as f64);
         self.steady.handle_rate(self.rate, sample.elapsed);
-        // After `start_rebalance`, the flow keeps a longer bottleneck queue for a while. The end of
-        // that period is a good time to measure the path's minimum RTT. Other NovaCron flows slow
-        // down at the same moment, so the queue empties.
+        // Measure the minimum RTT as soon as the target queueing delay returns to normal after
+        // `start_rebalance`. Other NovaCron flows slow down at the same moment, so the bottleneck
+        // queue empties.
         let is_over =
             std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
                 && self.steady.rebalance_epochs == 0;
@@ -290,9 +287,8 @@ impl Acp {
             // again.
             let is_recovering = self.rate < RECOVERY_SHARE * self.steady.peak;
             self.rate *= if is_recovering { 2.0 } else { 1.0 + step };
-            // This rate increase may build a long bottleneck queue. The controller would take that
-            // as a sign of unequal sharing between flows and call `start_rebalance`. Suppress that
-            // reaction for a while.
+            // Queueing delay right after a rate increase does not mean that flows share the
+            // bottleneck unequally. Keep it from triggering `start_rebalance` for a while.
             self.steady.cooldown = self.steady.cooldown.max(COOLDOWN_EPOCHS_AFTER_RISE);
         }
     }
@@ -395,9 +391,8 @@ const REBALANCE_EPOCHS: u32 = 12;
 const COOLDOWN_EPOCHS: u32 = 24;
 const COOLDOWN_EPOCHS_AFTER_RISE: u32 = 8;
 const COOLDOWN_EPOCHS_LOW_SHARE: u32 = 100;
-/// Determines how much a flow raises its target queueing delay while it equalizes its rate with
-/// other flows. The target is multiplied by `minimum RTT / this value`, both in seconds. For
-/// example, the factor is 8 on a 100 ms path.
+/// To reach equal rates sooner, competing flows temporarily multiply their target queueing delay by
+/// the path's minimum RTT divided by this many seconds. The factor is 8 on a 100 ms path.
 const REBALANCE_RTT_UNIT_S: f64 = 12.5e-3;
 const REBALANCE_FACTOR_MIN: f64 = 3.0;
 /// To reach equal rates sooner, competing flows temporarily aim for a longer bottleneck queue. They

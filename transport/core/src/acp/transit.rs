@@ -26,7 +26,7 @@ pub(super) struct OneWayDelay {
     /// Highest recent queueing delay of ACKs on their way back from the peer. The value decays over
     /// time.
     reverse_delay_max: Duration,
-    /// Minimum reverse-path queueing delay in the current control interval.
+    /// Lowest queueing delay of ACKs on the return path since the controller's last rate decision.
     reverse_delay_min: Duration,
     /// Lasting queueing delay of ACKs on their way back from the peer. This is the highest recent
     /// value of `reverse_delay_min`, and it decays over time. Brief OS scheduling delays do not
@@ -77,7 +77,7 @@ impl OneWayDelay {
         rtt - self.reverse_delay
     }
 
-    /// Records the current minimum one-way delay again at `now`, so that it does not expire.
+    /// Keeps the minimum one-way delay from expiring, by adding it as a new sample at time `now`.
     pub(super) fn refresh(&mut self, now: Duration) {
         self.forward_min.refresh(now);
     }
@@ -105,8 +105,8 @@ impl OneWayDelay {
 
     pub(super) fn handle_epoch(&mut self) {
         let reverse_delay_min = std::mem::replace(&mut self.reverse_delay_min, Duration::MAX);
-        // The peer adds timestamps to ACKs only while it sends a lot of data, so a control interval
-        // without timestamps implies that the reverse path has no queue.
+        // If no ACK carried a timestamp since the last call, assume that the return path has no
+        // queue. The peer adds timestamps only while it sends a lot of data.
         let queue =
             if reverse_delay_min == Duration::MAX { Duration::ZERO } else { reverse_delay_min };
         if reverse_delay_min == Duration::MAX {
@@ -125,8 +125,8 @@ const DRIFT: u32 = 20_000;
 /// Factor by which the recorded peaks of reverse-path delay decay in each control interval, so that
 /// a peak fades after about ten intervals.
 const DECAY: f64 = 0.9;
-/// ACKs must be delayed by about this much before the return path is considered to have a queue. A
-/// single burst of packets takes about this long to transmit at 1 Gbit/s.
+/// Queueing delay of ACKs at which the return path counts as having a standing queue. Shorter
+/// delays can come from a single burst of packets at 1 Gbit/s.
 const QUEUE_MIN: Duration = Duration::from_micros(300);
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ mod tests {
     use proptest::prelude::*;
 
     const MS: u64 = 1_000_000;
-    /// 8 Mbit/s: one millisecond per kilobyte.
+    /// A send rate of 8 Mbit/s, at which 1,000 bytes take one millisecond.
     const PACE: SendRate = SendRate { nanos_per_kib: 1_024_000 };
 
     #[test]

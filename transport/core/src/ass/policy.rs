@@ -64,7 +64,7 @@ impl Default for SchedulerPolicy {
     fn default() -> Self {
         let classes = TrafficClass::ALL.map(|class| {
             let weight = match class {
-                // These two traffic classes are scheduled by priority, so their weight is unused.
+                // `lease` and `command` traffic is scheduled by priority, so its weight is unused.
                 TrafficClass::Lease | TrafficClass::Command => 1,
                 TrafficClass::Event | TrafficClass::Console => 20,
                 TrafficClass::Telemetry | TrafficClass::Bulk => 15,

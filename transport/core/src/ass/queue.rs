@@ -12,9 +12,9 @@ use super::reason::GrantReason;
 /// queued in the class.
 #[derive(Debug, Clone)]
 pub(super) struct ClassQueue {
-    /// Offset after the last queued byte.
+    /// Offset after the traffic class's last queued byte: bytes sent plus bytes still waiting.
     end: u64,
-    /// Offset after the last sent byte.
+    /// Total bytes that this traffic class has sent, which is the offset of its next byte to send.
     sent: u64,
     pub(super) blocked: bool,
     pub(super) bucket: Option<TokenBucket>,

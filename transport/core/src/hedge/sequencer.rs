@@ -13,8 +13,8 @@ use super::COPY_BYTES_MAX;
 /// most 64 such datagrams, and the buffer holds four times as many. Each is at most 1 KiB, so the
 /// buffer needs at most 256 KiB.
 pub(super) const WINDOW: usize = 256;
-/// Sequence numbers this far ahead are invalid: flow control does not allow that many messages in
-/// flight.
+/// A message is invalid if its sequence number is this far ahead of the expected one. QUIC flow
+/// control does not allow that many messages in flight.
 const SEQ_AHEAD_MAX: u64 = 1 << 22;
 
 /// Deduplicates and reorders the received messages of one class.
@@ -179,7 +179,8 @@ mod tests {
             let mut arrived = [false; 200];
             let mut delivered = Vec::new();
             for step in 0..200 {
-                // Before each stream message, let some random messages arrive as datagrams.
+                // Deliver datagram copies of some random messages before the next message arrives
+                // on the QUIC stream.
                 for (_, seq) in copies.iter().filter(|(at, _)| *at == step) {
                     arrived[*seq as usize] = true;
                     delivered.extend(sequencer.push_copy(*seq, text(*seq)).unwrap());

@@ -8,7 +8,7 @@ use std::fmt;
 /// Number of simple forecasters ("experts") that are combined into one bandwidth prediction.
 pub const EXPERTS: usize = 14;
 
-/// Number of one-second samples in the history.
+/// Number of recent one-second bandwidth samples that the forecasters keep.
 const WINDOW: usize = 60;
 
 /// One bandwidth forecast from each forecaster, in Mbit/s.
@@ -69,7 +69,7 @@ pub(super) const PATTERNS: [ForecastMethod; EXPERTS] = [
     ForecastMethod::Trend,
 ];
 
-/// Smoothing factors of the exponential moving averages.
+/// Weight of the newest sample in each exponential moving average of the bandwidth.
 const GAINS: [f64; 4] = [0.8, 0.6, 0.4, 0.2];
 
 /// Recent bandwidth samples of one network path and their moving averages, from which the forecasts
@@ -79,7 +79,7 @@ pub(super) struct Experts {
     window: [f32; WINDOW],
     /// Number of valid bandwidth samples in `window`, at most [`WINDOW`].
     len: u8,
-    /// Ring buffer index for the next sample.
+    /// Index in the ring buffer `window` at which the next bandwidth sample is stored.
     next: u8,
     means: [f32; GAINS.len()],
 }
@@ -191,7 +191,8 @@ fn mode(sorted: &[f32], spread: f32) -> f32 {
     best
 }
 
-/// Unnormalized Epanechnikov kernel.
+/// Returns the weight of a value at `distance` from the centre of a cluster of values. The weight
+/// falls from 1 at the centre to 0 at distance 1 (an unnormalized Epanechnikov kernel).
 pub(super) fn kernel(distance: f32) -> f32 {
     (1.0 - distance * distance).max(0.0)
 }

@@ -19,8 +19,8 @@
 
 use super::experts::{EXPERTS, Forecasts, kernel};
 
-/// Factor `D` applied to each forecaster's accumulated error every second, which gives old errors a
-/// half-life of about six minutes.
+/// Each forecaster's accumulated error is multiplied by this factor every second (`D` in the
+/// module's formula). Old errors thus have a half-life of about six minutes.
 const DISCOUNT: f32 = 0.998;
 /// How strongly errors reduce a forecaster's weight (`ETA` in the module's formula). Adding 0.1 to
 /// the mean error score divides the weight by 20.

@@ -157,7 +157,7 @@ mod tests {
         let site = learned(24);
         assert_eq!(median_at(&site, 1, 9), 20);
         assert_eq!(median_at(&site, 1, 3), 100);
-        // Only the first two hours have samples.
+        // With samples only from 00:00 to 02:00, the estimate for 09:00 falls back to those hours.
         let site = learned(2);
         assert_eq!(median_at(&site, 0, 9), 100);
         assert_eq!(BandwidthProfile::new(UtcOffset::UTC).typical_at(Timestamp(MONDAY)), None);

@@ -11,7 +11,7 @@ use super::mixture::MBPS_MAX;
 /// jitter in callers that sample once per second.
 const SECOND_MIN: Duration = Duration::from_millis(900);
 
-/// Aggregate of one second of rate samples.
+/// Summary of the delivery rates measured on a path during about one second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct SecondSummary {
     /// Seconds since the previous summary of rate samples was produced, at least 1.
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(seconds.handle_sample(half, Bitrate::mbit(40), LimitedBy::App), None);
         let second = seconds.handle_sample(half * 2, Bitrate::mbit(30), LimitedBy::App);
         assert_eq!(second, Some(SecondSummary { elapsed: 1, network: None, app: Some(40.0) }));
-        // The next sample follows a 3.5 s gap.
+        // A sample that arrives after a 3.5 s gap produces a summary on its own.
         let second = seconds.handle_sample(half * 9, Bitrate::mbit(8), LimitedBy::Network);
         assert_eq!(second, Some(SecondSummary { elapsed: 4, network: Some(8.0), app: None }));
     }

@@ -210,7 +210,7 @@ fn hostile_rate() -> impl Strategy<Value = u64> {
     prop_oneof![any::<u64>(), 0..200_000_000_u64, Just(0), Just(u64::MAX)]
 }
 
-/// Generates clock steps in milliseconds, including negative ones.
+/// Generates amounts in milliseconds by which the test clock jumps forwards or backwards.
 fn step() -> impl Strategy<Value = i64> {
     prop_oneof![Just(1_000_i64), 50..2_000_i64, -5_000..500_000_i64, 0..i64::MAX / 1_000]
 }

@@ -127,7 +127,7 @@ impl BaseSignature {
         if fits {
             Ok(signature)
         } else {
-            Err(SignatureError::Malformed("chunks do not cover the base"))
+            Err(SignatureError::Malformed("chunk sizes do not sum to the data size"))
         }
     }
 
@@ -146,7 +146,7 @@ impl BaseSignature {
         }
     }
 
-    /// Returns the keyed hasher used for this signature.
+    /// Returns a chunk hasher with this signature's key, for hashing further chunks the same way.
     pub fn hasher(&self) -> ChunkHasher {
         ChunkHasher::new(self.key)
     }

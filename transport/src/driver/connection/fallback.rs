@@ -18,7 +18,7 @@ use crate::driver::tunnel_connector::TunnelConnector;
 pub(in crate::driver) struct TransportSwitch {
     pub(in crate::driver) action: FallbackAction,
     connector: TunnelConnector,
-    /// The TCP tunnel that was in use before the switch and must be closed.
+    /// The TCP tunnel that the connection has stopped using, which must be closed.
     old_tunnel: Option<Arc<Tunnel>>,
 }
 
@@ -151,7 +151,7 @@ impl ConnectionState {
     fn reset_path(&mut self, now: Instant) {
         self.quic.path_changed(now);
         self.handle_new_path(now);
-        // Trigger an immediate transmission.
+        // Queue a ping, so that a packet is sent over the new transport immediately.
         self.quic.ping();
     }
 

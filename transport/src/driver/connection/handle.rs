@@ -130,7 +130,7 @@ impl QuicConnection {
         self.shared().lock().quic.crypto_session().handshake_data()
     }
 
-    /// The peer's certificates.
+    /// Returns the certificate chain that the peer presented in the TLS handshake.
     pub(crate) fn peer_identity(&self) -> Option<Box<dyn Any>> {
         self.shared().lock().quic.crypto_session().peer_identity()
     }

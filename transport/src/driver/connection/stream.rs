@@ -31,7 +31,8 @@ pub(crate) struct SendStream {
 pub(crate) struct RecvStream {
     connection: QuicConnection,
     id: StreamId,
-    /// Chunks fetched in batches, to avoid locking the connection for each packet.
+    /// Received data that the application has not read yet. It is taken from the connection in
+    /// batches, to avoid locking the connection for each packet.
     buffered: VecDeque<Bytes>,
     /// Set once the stream has finished or failed.
     end: Option<Result<(), ReadError>>,
@@ -266,7 +267,8 @@ impl RecvStream {
         })
     }
 
-    /// Refills the local buffer, or records the end of the stream.
+    /// Moves this stream's received data from the connection into `self.buffered`, or records that
+    /// the stream has ended.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let shared = Arc::clone(self.connection.shared());
         let mut state = shared.lock();

@@ -17,7 +17,7 @@ use crate::driver::router::PacketSink;
 /// Per-packet overhead: QUIC header (10 to 13 bytes), frame header (3 to 13) and AEAD tag (16).
 const OVERHEAD_BYTES_MIN: u64 = 29;
 const OVERHEAD_BYTES_MAX: u64 = 42;
-/// Space reserved in a burst for piggybacked frames, such as an ACK and a timestamp.
+/// Bytes reserved in each batch of packets for frames other than stream data, such as an ACK.
 const PIGGYBACK_BYTES: u64 = 80;
 /// Size of a packet's IP and UDP headers.
 const HEADER_BYTES_V4: u64 = 28;
@@ -28,7 +28,7 @@ const HEADER_BYTES_V6: u64 = 48;
 pub(crate) enum TransmitOutcome {
     /// No data is ready, or congestion control allows no more to be sent.
     Idle,
-    /// The burst limit was reached with data remaining.
+    /// The call sent its maximum number of packet batches, and more data is waiting.
     More,
     /// The socket or tunnel would block.
     SocketFull(SocketAddr),
@@ -192,9 +192,9 @@ impl ConnectionState {
         let mut packets = 1;
         let is_urgent = self.has_urgent();
         let credit = if is_urgent || timestamp_due { self.path.overdraft() } else { 0 };
-        // Add a timestamp only if `credit` allows exceeding the congestion limit. A timestamp is a
-        // QUIC datagram, so congestion control applies to it. A blocked timestamp would also hold
-        // back the ACK in the same packet.
+        // `credit` is the number of bytes that may be sent beyond the congestion limit. Without
+        // credit, congestion control could block the timestamp datagram, and with it the ACK in the
+        // same packet.
         if timestamp_due && credit > 0 {
             self.queue_timestamp(now);
         }

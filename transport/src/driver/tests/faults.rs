@@ -38,7 +38,7 @@ enum Fault {
     Blackout(Duration),
     /// UDP is blocked for this long.
     UdpBlocked(Duration),
-    /// The given peer stops reading for this long.
+    /// The peer with this index (client or server) stops reading its streams for this long.
     Stalled(usize, Duration),
 }
 

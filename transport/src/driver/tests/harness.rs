@@ -47,7 +47,7 @@ const TURNS_AT_ONCE_MAX: u32 = 10_000;
 const TCP_TRIES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Indices into [`Harness::ends`].
+/// Index of the client in [`Harness::ends`].
 pub(super) const CLIENT: usize = 0;
 pub(super) const SERVER: usize = 1;
 
@@ -61,7 +61,7 @@ pub(super) struct Harness {
 /// The simulated network between client and server.
 pub(super) struct SimNetwork {
     start: Instant,
-    /// One link per direction, indexed by sender.
+    /// The simulated UDP path: one link per direction, indexed by the sending peer.
     pub(super) udp: [Link<Packet>; 2],
     /// The simulated TCP connection: one link per direction, like `udp` but without packet loss.
     tcp: [Link<Packet>; 2],
@@ -100,7 +100,7 @@ pub(super) struct SimPeer {
     opening: Option<(Instant, Option<Arc<Tunnel>>)>,
     pub(super) writers: Vec<SimWriter>,
     pub(super) readers: HashMap<StreamId, SimReader>,
-    /// Readers are stalled until this time.
+    /// The peer reads none of its streams before this time, to simulate a stalled application.
     pub(super) reads_from: Instant,
 }
 
@@ -111,12 +111,12 @@ pub(super) struct SimWriter {
     pub(super) mode: WriterMode,
 }
 
-/// The behaviour of a simulated writer.
+/// When a simulated application writes to its QUIC stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriterMode {
-    /// Writes only on [`SimPeer::put`].
+    /// Writes to the stream only when the test calls [`SimPeer::put`].
     Manual,
-    /// Keeps the send queue full.
+    /// Writes continuously, so that the stream's send queue stays full.
     Saturate,
     Finish,
     Done,

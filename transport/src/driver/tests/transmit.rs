@@ -15,7 +15,8 @@ fn path(rate: Bitrate, delay: Duration) -> LinkConfig {
     LinkConfig { rate: Rate::Constant(rate.0), delay, queue, ..LinkConfig::default() }
 }
 
-/// Returns a harness in which the client (`writers` = 1) or both peers (2) send bulk data.
+/// Returns a simulated connection with bulk traffic. If `writers` is 1, only the client sends. If
+/// it is 2, the server sends too.
 fn harness(path: &LinkConfig, writers: usize) -> Harness {
     let mut harness = Harness::new(path, 1);
     (0..writers).for_each(|end| harness.write(end, TrafficClass::Bulk));

@@ -62,8 +62,8 @@ impl DriftHarness {
         self
     }
 
-    /// Advances the clock by 5 s. Returns the power state that now overrides the control plane's
-    /// request, if any, and the names of the VM tasks run so far.
+    /// Advances the clock by 5 s. Returns the VM's locally overridden power state, if any, and the
+    /// names of the tasks run so far.
     fn outcome(&mut self) -> (Option<TargetState>, Vec<&'static str>) {
         self.advance(5);
         (self.host.local_override(vm_id(1)).map(|order| order.target), self.tasks.clone())

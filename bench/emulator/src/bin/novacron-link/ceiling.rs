@@ -61,7 +61,8 @@ impl fmt::Display for Sender {
 
 pub(crate) fn run(arguments: &CeilingArguments) -> Result<ExitCode> {
     println!(
-        "| | Mbit/s | measured | late 1 ms | of packets | packets a write | CPU a to b | b to a |"
+        "| traffic | link Mbit/s | measured Mbit/s | packets over 1 ms late | packets delivered \
+         | packets per write | CPU time A to B | CPU time B to A |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for sender in &arguments.only {

@@ -31,7 +31,7 @@ impl State {
             return Err(unknown());
         }
         if token.spec.role != join.role {
-            let message = "the token is for another role";
+            let message = "the join token is for the other node role (host or member)";
             return Err(Rejection::new(RejectionCode::TokenWrongRole, message));
         }
         if token.is_expired(now) {

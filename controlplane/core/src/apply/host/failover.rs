@@ -37,7 +37,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let host = self.require_host(from)?;
         if host.status.generation != generation {
-            return Err(conflict!("the desired set of {host} has changed"));
+            return Err(conflict!("the failover plan for {host} is outdated"));
         }
         self.touch_host(from);
         if !self.is_connected(from) {

@@ -162,8 +162,7 @@ impl Transaction<'_> {
         }
         let leftovers = self.host(host).into_iter().flat_map(|host| &host.status.leftovers);
         if leftovers.clone().any(|left| left.id == held.id && left.revision >= held.revision) {
-            // The VM failed over to another host after this host received `held`, so `held` is
-            // outdated.
+            // The reported VM record is outdated: the VM has since failed over to another host.
             return false;
         }
         let Some(known) = self.vm(held.id) else {
@@ -173,8 +172,8 @@ impl Transaction<'_> {
         let is_there = !matches!(state, VmState::Absent | VmState::Preparing);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
-            // The VM belongs to another host, and the reporting host was told to delete its
-            // outdated copy. Importing that instruction would delete the VM itself.
+            // The reported record tells this host to delete its outdated copy of a VM that belongs
+            // to another host. Importing the record would delete the VM from the cluster.
             Some(_) if held.target == TargetState::Absent => false,
             Some(other) => {
                 let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);

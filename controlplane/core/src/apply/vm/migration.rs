@@ -177,10 +177,9 @@ impl Transaction<'_> {
             _ => VmState::Running,
         };
         let none = Generation(0);
-        // Preserve whether the VM needs a restart to apply spec changes. It does if
-        // `hardware_revision` exceeds the spec revision that the guest runs with. Revision numbers
-        // are specific to a host, so the guest's revision is reset to 0 below. Set
-        // `hardware_revision` to 1 if a restart is needed, and to 0 otherwise.
+        // A VM needs a restart if `hardware_revision` exceeds the spec revision that its guest
+        // runs. Revisions are counted per host, so the guest starts at 0 on the destination. Use 1
+        // to carry a pending restart across the migration.
         vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
         let (restarts, actions) = (vm.status.restarts, vm.status.actions);
         let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };

@@ -115,7 +115,7 @@ impl Transaction<'_> {
         !is_reachable && vm.status.replicas.complete().is_some_and(|it| it.host == replica_host)
     }
 
-    /// Drops all replicas on a host that is being removed.
+    /// Drops all disk replicas stored on a host that is being removed.
     pub(crate) fn remove_replicas_on(&mut self, host: HostId) {
         let ids: Vec<VmId> = self.replicas_on(host).map(|vm| vm.meta.id).collect();
         for id in ids {

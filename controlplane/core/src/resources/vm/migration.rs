@@ -32,14 +32,15 @@ use super::{ObservedState, Vm};
 /// A migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
-    /// Sequence number among the VM's migrations.
+    /// Sequence number of this migration, counted per VM.
     pub attempt: u32,
-    /// The destination host before the switchover, and the source host afterwards.
+    /// The host in this migration that does not own the VM: the destination before the switchover,
+    /// and the source afterwards.
     pub peer: HostId,
     /// Version number of the VM's desired state as sent to the host `peer`. Version numbers are
     /// counted per host, so the migration's source and destination each have their own.
     pub revision: Generation,
-    /// Address of the destination's agent.
+    /// Address of the agent on the migration's destination host.
     pub address: SocketAddr,
     pub phase: Phase,
     /// Whether the guest's CPUs may be throttled so that the migration converges.
@@ -49,7 +50,7 @@ pub struct Migration {
 /// Migration phases, in order. An aborted migration skips `Switchover`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
-    /// Memory and disks are being sent.
+    /// The source host is sending the VM's memory and disks to the destination.
     Transferring,
     /// An abort was requested. The migration may still complete first.
     Cancelling,

@@ -33,7 +33,8 @@ pub struct Replica {
     pub host: HostId,
     /// Address of the replica host's agent.
     pub address: SocketAddr,
-    /// The point in time that the replica reflects. `None` until the first transfer completes.
+    /// The replica holds the VM's disk contents as of this time. `None` until the initial sync
+    /// completes.
     pub at: Option<Timestamp>,
     /// Disk space reserved for the replica.
     pub disk: ByteCount,
@@ -123,7 +124,8 @@ impl Replica {
 }
 
 impl Vm {
-    /// The role of `host` in replicating this VM's disks, if any.
+    /// Builds the instruction for `host` to send or receive this VM's replicated disk data. Returns
+    /// `None` if the host does neither.
     pub(crate) fn desired_replica(&self, host: HostId) -> Option<DesiredReplica> {
         let replicas = &self.status.replicas;
         let side = if self.status.host == Some(host) {

@@ -95,7 +95,7 @@ impl Machine {
         self.domains.get(&vm) == Some(&DomainState::On)
     }
 
-    /// Expiry of the host's lease, in simulation time.
+    /// Returns the earliest simulation time at which the host's HA lease can expire.
     pub(crate) fn lease_ends(&self) -> u64 {
         let ends = self.lease_start.map_or(Duration::ZERO, |sent| sent + TTL);
         let left = ends.saturating_sub(self.clock()).as_millis() as u64;
@@ -123,7 +123,8 @@ impl Machine {
         }
     }
 
-    /// A session id that changes with each agent restart and each partition.
+    /// Identifies the agent's connection to the control plane. Changes with each agent restart and
+    /// network partition.
     pub(crate) fn session(&self) -> u32 {
         self.incarnation * 10_000 + self.cuts
     }
@@ -169,7 +170,7 @@ impl Machine {
         self.now = now;
         if now < self.off_until {
             self.booted_at = now;
-            // A lease does not survive a reboot.
+            // A host loses its HA lease when it reboots.
             self.lease_start = None;
             self.guarded.values_mut().for_each(|since| *since = None);
             return;

@@ -15,7 +15,7 @@ const STEPS_PER_RUN: u64 = 50;
 #[derive(Debug, Clone)]
 struct WalModel(LoadedLog);
 
-/// One operation of the driver on its WAL.
+/// One WAL operation in the power-cut test's random workload.
 #[derive(Debug, Clone)]
 enum WalStep {
     Append {
@@ -241,7 +241,7 @@ fn check(
     Err(format!("found  {}\nbefore {before}\nafter  {after}", summarize(&found)))
 }
 
-/// Formats a log as one line.
+/// Formats a Raft log's hard state, snapshot and entries as one line.
 fn summarize(loaded: &LoadedLog) -> String {
     let LoadedLog { hard_state, snapshot, entries } = loaded;
     let (base, bytes) = (snapshot.meta.index, snapshot.state.len());

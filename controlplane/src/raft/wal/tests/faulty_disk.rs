@@ -48,7 +48,7 @@ enum DirectoryChange {
 struct FileContent {
     now: Vec<u8>,
     durable: Vec<u8>,
-    /// Writes since the last sync.
+    /// Writes to this file since its last fsync, as (offset, data).
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 
@@ -58,7 +58,7 @@ struct MemoryDiskState {
     names: BTreeMap<String, FileId>,
     durable_names: BTreeMap<String, FileId>,
     unsynced_names: Vec<DirectoryChange>,
-    /// Number of mutating calls so far.
+    /// Number of operations that have modified this simulated disk.
     steps: u64,
     /// If set, every fsync fails.
     fails_at: Option<u64>,
@@ -80,7 +80,7 @@ impl std::fmt::Debug for MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// Calls `watcher` after every change.
+    /// Registers `watcher` to be called after every change to this simulated disk.
     pub(super) fn watch(&self, watcher: impl FnMut(&Self) + Send + 'static) {
         *self.watcher.lock().unwrap() = Some(Box::new(watcher));
     }

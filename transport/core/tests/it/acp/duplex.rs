@@ -9,9 +9,10 @@ use crate::acp::sim::{ACK_BYTES, HostModel, Network, PACKET_BYTES};
 const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// Warm-up period, which covers the staggered start of both flows.
+/// Seconds excluded from measurement at the start of a simulation, while the flows ramp up.
 const WARM_SECONDS: u64 = 2;
-/// Simulation runs as (seed, start of the second flow in ms, duration in seconds).
+/// Parameters of each simulation: (random seed, delay between the starts of the two opposing flows
+/// in ms, duration in seconds).
 type Runs = [(u64, u64, u64)];
 const SHORT_RUN: &Runs = &[(2, 300, 4)];
 const FULL_RUNS: &Runs = &[(1, 0, 15), (2, 300, 15), (3, 700, 15)];

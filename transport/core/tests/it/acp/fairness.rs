@@ -54,8 +54,8 @@ fn eight_acp_flows_share_fairly() {
     }
 }
 
-/// Later flows start while the bottleneck queue is full, so they overestimate the path's minimum
-/// RTT.
+/// Flows must share the link fairly even if some start while the bottleneck queue is full, which
+/// makes them overestimate the path's minimum RTT.
 #[test]
 fn eight_staggered_flows_share_fairly() {
     check_staggered_flows(1);
@@ -83,7 +83,7 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
         let late = network.join_acp(S(10), HostModel::BUSY);
         network.run_until(S(13));
         // Each entry of `per_tenth` counts the packets received in 100 ms, which is one RTT of this
-        // path. The second flow starts after 10 s, at index 100.
+        // path. The flow `late` starts after 10 s, at index 100.
         let tenths = &network.flows[late].receiver.per_tenth;
         let share = |range: std::ops::Range<usize>| {
             let packets: u64 = tenths[range.clone()].iter().sum();

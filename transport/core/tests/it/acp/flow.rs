@@ -338,7 +338,8 @@ impl Receiver {
         Some((numbers, is_clock_due.then(|| self.clock(now))))
     }
 
-    /// Returns the receiver's clock, which has an offset and drifts.
+    /// Converts the simulation time `now` to the receiver's local time, which has a fixed offset
+    /// and drifts by 50 ppm.
     fn clock(&self, now: Duration) -> Duration {
         let drift = now / 20_000;
         CLOCK_OFFSET + if self.clock_runs_fast { now + drift } else { now - drift }

@@ -9,7 +9,7 @@ use crate::acp::sim::{HostModel, Network};
 /// Steady-state performance of one flow.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FlowStats {
-    /// Throughput as a fraction of the path's capacity after loss.
+    /// Measured throughput divided by the rate that the path can deliver, given its packet loss.
     pub(crate) goodput: f64,
     /// 95th percentile of the RTT measured by the sender.
     pub(crate) rtt_p95: Duration,
@@ -142,8 +142,8 @@ fn busy_hosts_add_latency_but_keep_goodput() {
     }
 }
 
-/// Both hosts are preempted most of the time. The test therefore tolerates a queueing delay of one
-/// sender pause plus one receiver pause.
+/// The sender and the receiver spend most of their time waiting for a CPU. The test therefore
+/// tolerates extra queueing delay, enough for one such wait on each host.
 #[test]
 fn cpu_contended_hosts_saturate_path() {
     for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {

@@ -15,8 +15,8 @@ fn path(loss: Loss) -> LinkConfig {
     LinkConfig::path(Rate::mbps(100.0), MS(50), loss, 2.0)
 }
 
-/// Runs to each of `times_ms` and prints a row with all flows' rates and the state of flow
-/// `watched`.
+/// Runs the simulation and returns a table with one row for each time in `times_ms`. A row shows
+/// every flow's rate and the congestion control state of the flow `watched`.
 fn timeline(
     network: &mut Network,
     watched: usize,

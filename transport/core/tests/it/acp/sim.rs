@@ -46,7 +46,7 @@ impl HostModel {
         max_ack_delay: Duration::from_millis(5),
     };
     pub(crate) const BUSY: Self = Self { noise: Duration::from_millis(2), ..Self::QUIET };
-    /// Hosts that wake up as much as 6 ms late.
+    /// Simulated hosts that react to packets and timers up to 6 ms late.
     pub(crate) const OVERLOADED: Self = Self { noise: Duration::from_millis(6), ..Self::QUIET };
     /// Hosts with more runnable threads than CPUs, like a hypervisor with busy guests.
     pub(crate) const CPU_CONTENDED: Self =
@@ -147,7 +147,7 @@ impl Network {
         self.join(Direction::Forward, start, Controller::acp(start), hosts)
     }
 
-    /// Adds an ACP flow in the reverse direction.
+    /// Adds a flow that uses our congestion controller (ACP) and sends in [`Direction::Reverse`].
     pub(crate) fn join_acp_reverse(&mut self, start: Duration, hosts: HostModel) -> usize {
         self.join(Direction::Reverse, start, Controller::acp(start), hosts)
     }
@@ -157,7 +157,7 @@ impl Network {
         self.join(Direction::Forward, start, Controller::Cubic(Cubic::new()), hosts)
     }
 
-    /// Schedules a wakeup unless an earlier one is pending.
+    /// Schedules a flow's sender or receiver to run at `at`, unless it is already due earlier.
     fn wake(&mut self, flow: usize, side: Side, at: Duration) {
         if let Some(known) = self.due.get(&(flow, side)) {
             if *known <= at {
@@ -268,7 +268,7 @@ impl Network {
         }
     }
 
-    /// Increases the delay of the forward link.
+    /// Increases the simulated network's one-way delay in [`Direction::Forward`].
     pub(crate) fn add_delay(&mut self, by: Duration) {
         let config = self.links[0].config().clone();
         self.links[0].set_config(self.now, LinkConfig { delay: config.delay + by, ..config });

@@ -9,7 +9,7 @@ pub(crate) struct Demand {
     pub(crate) max: f64,
 }
 
-/// Divides `capacity` by weighted max-min fairness.
+/// Divides the link's `capacity` between traffic classes by weighted max-min fairness.
 pub(crate) fn divide(capacity: f64, demands: &[Demand]) -> Vec<f64> {
     let mut given = vec![0.0; demands.len()];
     let mut open: Vec<usize> = (0..demands.len()).collect();

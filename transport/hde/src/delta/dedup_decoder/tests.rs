@@ -36,7 +36,7 @@ fn disk(blocks: &[u8], len: usize, cookie: u64) -> Vec<u8> {
     stream
 }
 
-/// Extracts the pages of a stream, as the migration cache does.
+/// Returns the concatenated guest pages of a migration `stream`, parsed `part` bytes at a time.
 fn pages_of(stream: &[u8], part: usize) -> Bytes {
     let (mut finder, mut cache) = (PageFinder::default(), Vec::new());
     for content in stream.chunks(part) {
