@@ -33,7 +33,7 @@ pub(crate) mod https;
 pub(crate) mod quic;
 mod throughput;
 
-/// Part of the consensus benchmark that can be run separately.
+/// Part of the consensus benchmark that the `--only` option selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConsensusPart {
     /// Compare write and read throughput with etcd

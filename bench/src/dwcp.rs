@@ -41,7 +41,7 @@ use results::SavedResults;
 use runs::{Attempt, ComparisonCase, Measurement, Schedule};
 use system::System;
 
-/// Transport benchmark that can be run separately.
+/// Part of the transport benchmark that the `--only` option selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Experiment {
     /// Measure bulk goodput across rates, RTTs and loss rates

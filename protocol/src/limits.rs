@@ -138,7 +138,7 @@ pub const CONSOLE_TAIL_BYTES_MAX: usize = 256 << 10;
 pub const NVRAM_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of concurrent serial and VNC sessions on a host.
 pub const CONSOLES_PER_HOST_MAX: usize = 64;
-/// Maximum number of concurrent serial and VNC sessions through a member.
+/// Maximum number of concurrent serial and VNC sessions that one control-plane member proxies.
 pub const CONSOLES_PER_MEMBER_MAX: usize = 256;
 /// Maximum size of a screenshot, raw or as PNG. Fits 3840 x 2160 pixels of 3 bytes.
 pub const SCREENSHOT_BYTES_MAX: usize = 32 << 20;

@@ -141,9 +141,9 @@ pub enum OneShotKind {
     /// Reverts the disks, and the memory if it was saved, to a snapshot.
     Revert(Name),
     DeleteSnapshot(Name),
-    /// Applies spec changes to the running guest. `complete` is false if other changes still need a
-    /// VM restart.
+    /// Applies to the running guest the spec changes that need no restart.
     LiveUpdate {
+        /// `false` if the spec also has changes that take effect only when the VM restarts.
         complete: bool,
     },
 }

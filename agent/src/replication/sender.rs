@@ -158,7 +158,7 @@ impl Replicator {
             match aborted.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "cannot abort stale disk copies yet");
+                    tracing::debug!(%error, "cannot abort leftover disk copy jobs; retrying");
                 }
             }
             sleep(CLEANUP_RETRY_DELAY).await;

@@ -112,7 +112,8 @@ fn direct_call_blocker(core: &HostReconciler, vm: &LocalVm) -> Option<String> {
         return Some(format!("{name} is migrating between hosts; retry afterwards"));
     }
     let is_settled = core.is_settled(vm.id);
-    (!is_settled).then(|| format!("{name} is changing to {target}; retry afterwards"))
+    (!is_settled)
+        .then(|| format!("VM {name} has not reached power state {target} yet; retry when it has"))
 }
 
 fn refuse(vm: &LocalVm) -> LocalResponse {

@@ -105,8 +105,8 @@ pub fn restore(
     let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
     let params = RestoreParams { at, member: new.member.clone(), admin: new.admin.clone(), images };
     let state = state.restored(&params)?;
-    // The new Raft term must exceed every term of the old cluster. Use the restored state's log
-    // index as the term: it is derived from the current time and is therefore large enough.
+    // The new Raft term must exceed every term of the old cluster. A restore advances the log index
+    // to a large value computed from the clock, so the same value can serve as the term.
     let context = new.save(&dir, &state, Term(state.applied().0))?;
     Ok(RestoreSummary { about, index, member, context, missing_images })
 }

@@ -21,9 +21,9 @@ pub enum InvalidDisk {
     NotQcow2,
     #[error("is a qcow disk of a version other than 2 and 3")]
     Version,
-    #[error("has a backing file, which the hosts do not have")]
+    #[error("is a qcow2 disk that has a backing file, which the hosts do not have")]
     BackingFile,
-    #[error("keeps its data in another file, which the hosts do not have")]
+    #[error("is a qcow2 disk with an external data file, which the hosts do not have")]
     ExternalData,
     #[error("is encrypted")]
     Encrypted,

@@ -82,8 +82,9 @@ impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> TableScanner<'_, R> {
         Ok(entries.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
     }
 
-    /// Raises the required file length to cover the L2 table at file offset `at` and its data
-    /// clusters. `guest_at` is the guest disk offset that the table's first entry maps.
+    /// Records how long the qcow2 file must be to contain the L2 table at file offset `at` and its
+    /// data clusters, in order to detect truncation. `guest_at` is the guest disk offset that the
+    /// table's first entry maps.
     fn scan_l2_table(&mut self, at: u64, mut guest_at: u64) -> Result<(), InspectError<E>> {
         let cluster = self.cluster();
         let entries = self.table(Extent { at, len: cluster })?;

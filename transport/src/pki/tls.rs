@@ -33,7 +33,8 @@ pub(crate) enum ExpectedServer {
     Peer(Arc<Identity>, Peer),
     /// The server may be any control-plane member of the client's cluster.
     AnyMember(Arc<Identity>),
-    /// Any member of the cluster whose CA has this fingerprint, as given by a join token.
+    /// The server may be any control-plane member, if its certificate was issued by the CA with
+    /// this fingerprint. A joining node gets the fingerprint from its join token.
     Pinned { cluster: ClusterId, fingerprint: [u8; 32] },
 }
 

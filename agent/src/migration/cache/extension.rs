@@ -39,8 +39,8 @@ pub(super) struct CacheExtension {
 impl CacheExtension {
     /// Creates an empty store for the pages that arrive during an incoming migration.
     ///
-    /// `entry_bytes` is the size of the VM's previously cached pages, and `hasher` must be the hash
-    /// function that was used for them.
+    /// The store supplements the pages that this host cached when the VM last migrated away.
+    /// `entry_bytes` is the total size of those pages, and `hasher` must be their hash function.
     pub(super) fn new(
         migration_cache: &MigrationCache,
         entry_bytes: u64,

@@ -51,8 +51,8 @@ const DURATION_SAMPLES: usize = 3;
 /// A host drain finds its recent migrations in the history of finished operations. It examines at
 /// most this many history entries.
 const OPERATIONS_SCANNED: usize = 256;
-/// Length of the host id hash that ends the operation id of each migration started by a host drain.
-/// The drain recognizes its own migrations by this suffix.
+/// A host drain recognizes its own migrations by a suffix of their operation ids. The suffix is a
+/// hash of the host id, and has this length in bytes.
 const TAG_BYTES: usize = 4;
 /// Maximum number of VMs listed in the message of a blocked drain.
 const NAMED_MAX: usize = 5;

@@ -46,8 +46,8 @@ pub struct Problem {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
-    /// JSON pointer (RFC 6901) into the body, or a query parameter (`?limit`) or header
-    /// (`If-Match`).
+    /// The invalid part of the request: a body field as a JSON pointer (RFC 6901), a query
+    /// parameter such as `?limit`, or a header such as `If-Match`.
     pub pointer: String,
     pub message: String,
 }

@@ -28,8 +28,7 @@ const LEARNING_RATE: f32 = 30.0;
 /// A forecast gets the worst error score if it is off by at least this many times the median error
 /// (`W` in the module's formula).
 const LOSS_WIDTH: f32 = 1.6;
-/// Each bandwidth forecaster starts with a built-in error score, which is averaged with its
-/// measured errors. The built-in score has the weight of this many seconds of measurements (`N` in
+/// Weight of a bandwidth forecaster's initial error estimate, in seconds of measurements (`N` in
 /// the module's formula).
 const PRIOR_SECONDS: f32 = 30.0;
 /// The combined bandwidth forecast is the centre of the densest cluster of individual forecasts.

@@ -38,8 +38,8 @@ const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 1 + 1 + 4 + 8 + 8 + 4;
 
 impl BaseSignature {
-    /// Computes the signature of `base`. `key` must be unpredictable so that an attacker cannot
-    /// craft hash collisions.
+    /// Computes rsync-style block hashes of `base`, the data that the receiver already has. The
+    /// hash `key` must be unpredictable so that an attacker cannot craft collisions.
     pub fn of(base: Bytes, chunking: Chunking, key: u64) -> Self {
         let mut builder = SignatureBuilder::new(chunking, key);
         builder.push(base);

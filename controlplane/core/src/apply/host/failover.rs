@@ -99,9 +99,8 @@ impl Transaction<'_> {
             // lacks its data.
             vm.status.origin = DiskOrigin::Replica;
         } else if vm.status.origin == DiskOrigin::Replica {
-            // The VM had failed over to this host, and the host failed before the VM started from
-            // its disk replica. No complete disk replica remains, so recreate the disks from the
-            // VM's boot image.
+            // This is a second failover: the host that held the VM's only disk replica failed
+            // before it could start the VM. Recreate the disks from the VM's boot image.
             vm.status.origin = DiskOrigin::Image;
         }
         let target = match vm.status.origin {

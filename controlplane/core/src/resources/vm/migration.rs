@@ -88,7 +88,7 @@ pub(crate) enum MigrationEvent {
 }
 
 impl MigrationReadiness {
-    /// Determines whether a VM can migrate from its desired power state and current status.
+    /// Determines whether a VM can migrate, given its desired power state and current status.
     /// `reason` is the error message of a failed VM.
     pub(crate) fn of(target: TargetState, status: VmStatus, reason: &str) -> Self {
         let soon = |reason: &str| Self::NotYet(reason.to_owned());

@@ -33,8 +33,8 @@ pub(crate) struct Machine {
     cuts: u32,
     host: Option<HostReconciler>,
     disk: JournalState,
-    /// Start time of the host's HA lease. On a real host, this time is in a file. The fencer
-    /// process reads that file to kill HA VMs before the lease expires.
+    /// Start time of this simulated host's HA lease. Models the file that the fencing process reads
+    /// in order to kill HA VMs if the lease is not renewed.
     lease_start: Option<Duration>,
     guarded: BTreeMap<VmId, Option<Duration>>,
     domains: BTreeMap<VmId, DomainState>,

@@ -102,8 +102,8 @@ impl Link {
         }
     }
 
-    /// Reports `bytes` of protocol overhead to the scheduler and adds them to the latest entry of
-    /// the send log.
+    /// Reports `bytes` of protocol overhead to the scheduler, and counts them as part of the most
+    /// recent transmission on the simulated link.
     pub(crate) fn overhead(&mut self, bytes: u64) {
         self.ass.handle_overhead(self.now, bytes);
         if let Some(last) = self.log.last_mut() {
@@ -121,7 +121,7 @@ impl Link {
         }
         // Data is waiting because of a rate cap. Check that the scheduler allows sending again
         // within 250 ms. Its timer may have to fire several times, because a traffic class may wait
-        // first for its own cap and then for the total cap. Allow one timer expiry per class.
+        // first for its own cap and then for the total cap.
         let mut ass = self.ass.clone();
         let mut at = now;
         for _ in TrafficClass::ALL {
