@@ -177,10 +177,10 @@ fn add(
     }
     let share = bytes(NOVACRON_BACK) / bytes(NOVACRON) * 100.0;
     let mut back = report.section(NOVACRON_BACK, case.clone());
-    back.add_with_goal("bytes relative to outbound migration", share, "%", BACK_PERCENT_MAX);
+    back.add_with_goal("bytes sent, return / first migration", share, "%", BACK_PERCENT_MAX);
     let new_bytes = median(NOVACRON_BACK, &|run| run.new_bytes.unwrap_or_default() as f64);
     back.add(
-        "new disk data relative to outbound migration",
+        "disk bytes written between migrations / bytes sent by first migration",
         new_bytes / bytes(NOVACRON) * 100.0,
         "%",
     );

@@ -274,7 +274,7 @@ pub struct ObservedVm {
 }
 
 impl ObservedVm {
-    /// Creates a report of `state` with all other fields empty.
+    /// Creates a VM status report with the given `state` and all other fields empty.
     pub fn new(id: VmId, revision: Generation, state: VmState) -> Self {
         Self {
             id,

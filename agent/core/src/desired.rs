@@ -30,11 +30,11 @@ pub enum Acceptance {
 /// current list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DesiredRejection {
-    #[error("desired set generation {offered} is older than the current generation {current}")]
+    #[error("VM assignments of generation {offered} are older than current generation {current}")]
     Stale { offered: Generation, current: Generation },
-    #[error("received two different desired sets with the same generation {0}")]
+    #[error("received two different lists of VM assignments with the same generation {0}")]
     Conflict(Generation),
-    #[error("desired set of generation {0} is not sorted by id or lists an id twice")]
+    #[error("VM assignments of generation {0} are not sorted by id or list an id twice")]
     Unsorted(Generation),
 }
 

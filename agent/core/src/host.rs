@@ -213,7 +213,7 @@ impl HostReconciler {
         Ok(())
     }
 
-    /// Completes the pending [`HostAction::WriteJournal`].
+    /// Handles the completion of the pending journal write ([`HostAction::WriteJournal`]).
     pub fn handle_persisted(&mut self, now: Duration) {
         self.handle_now(now);
         let Some(written) = self.writing.take() else { return };
@@ -259,7 +259,7 @@ impl HostReconciler {
         self.changed();
     }
 
-    /// Completes [`HostAction::Observe`] when the hypervisor is unreachable.
+    /// Handles a failed poll ([`HostAction::Observe`]) by marking the hypervisor unreachable.
     pub fn handle_observe_failed(&mut self, now: Duration) {
         self.handle_hypervisor_lost(now);
         self.poller.handle_failure();

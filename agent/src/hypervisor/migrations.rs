@@ -88,8 +88,8 @@ pub trait MigrationDriver: Send + Sync {
     /// stopped again instead of resumed.
     fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus>;
 
-    /// Returns this host's bridge or network for a NIC of a guest that is migrating here. `link` is
-    /// the network that the NIC requests. Starts the libvirt network if needed.
+    /// Resolves `link` to a bridge or libvirt network on this host, so that a guest migrating here
+    /// can attach its NIC. Starts the libvirt network if needed.
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink>;
 
     /// Returns the socket on which this host's libvirt daemon accepts incoming migrations.

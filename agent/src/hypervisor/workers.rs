@@ -115,7 +115,7 @@ impl HypervisorWorkers {
             let _ = blocking::run_long(move || hypervisor.handle_hang()).await;
             drop(slot);
         } else {
-            tracing::error!("too many hypervisor calls hang; restart the libvirt daemon");
+            tracing::error!("too many hypervisor calls are stuck; restart the libvirt daemon");
         }
         let _ = running.await;
         tracing::info!("a hypervisor call returned after its timeout");

@@ -58,7 +58,7 @@ pub enum JournalError {
     /// The journal is corrupt or incomplete.
     #[error(
         "the journal in {} is damaged ({detail}). No VM is touched. To recover, stop the \
-         agent and move that directory away: the control plane resends the desired set",
+         agent and move that directory away: the control plane resends the VM assignments",
         dir.display()
     )]
     Damaged { dir: PathBuf, detail: String },
@@ -66,7 +66,7 @@ pub enum JournalError {
     #[error(
         "the journal in {} has an invalid signature: it belongs to another host or was \
          edited. No VM is touched. To recover, stop the agent and move that directory away: \
-         the control plane resends the desired set",
+         the control plane resends the VM assignments",
         dir.display()
     )]
     BadSignature { dir: PathBuf },

@@ -215,10 +215,11 @@ impl MigrationCache {
         }
     }
 
-    /// Stores the file at `temp_path` as the cached pages of `vm`, unless at least as many pages of
-    /// that VM are cached already.
+    /// Turns the partly received disk at `temp_path` into the migration cache entry of `vm`, unless
+    /// the existing entry is at least as large.
     ///
-    /// Returns the file's cacheable size in bytes, even if the file was not stored.
+    /// In both cases, returns the file's size in bytes, capped at the size limit of an entry and
+    /// rounded down to whole pages.
     fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
         fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
         let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());

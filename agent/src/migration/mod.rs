@@ -8,7 +8,7 @@
 //!   QEMU ─────disks─────┘                              └──> QEMU
 //! ```
 //! The two agents connect directly, with mutual TLS. A destination accepts a VM only from the source
-//! that its desired set names. The source keeps the VM's pages in its [`MigrationCache`], which
+//! that its VM assignments name. The source keeps the VM's pages in its [`MigrationCache`], which
 //! speeds up a migration back.
 
 mod cache;

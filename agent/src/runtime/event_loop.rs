@@ -305,9 +305,8 @@ impl Agent {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
                 self.failures.remove(&member);
                 uplink.serve(member, session, self.executor.outbound.clone());
-                // The agent reports the local IP address through which it reaches the control
-                // plane. An earlier lookup may have found no route. A connection has just
-                // succeeded, so repeat the lookup if the address is still unknown.
+                // If this host's IP address is still unknown, take it from the route to the
+                // control plane. The new connection shows that such a route now exists.
                 if let Some(inventory) = &mut self.inventory {
                     inventory.address = inventory.address.or_else(|| {
                         own_address(self.members.list())
@@ -401,13 +400,15 @@ impl Agent {
 
     fn handle_desired(&mut self, from: MemberId, signed: SignedDesiredSet) {
         if !self.signatures.is_valid(&signed) {
-            tracing::error!(member = %from, "rejected desired set: invalid signature");
+            tracing::error!(member = %from, "rejected VM assignments: invalid signature");
             return;
         }
         let set = match signed.decode() {
             Ok(set) => set,
             Err(error) => {
-                tracing::error!(member = %from, %error, "cannot decode desired set; upgrade this agent");
+                tracing::error!(
+                    member = %from, %error, "cannot decode VM assignments; upgrade this agent"
+                );
                 return;
             }
         };
@@ -415,13 +416,13 @@ impl Agent {
         match self.core.handle_desired(clock::since_boot(), set) {
             Ok(Acceptance::Accepted) => {
                 self.signatures.admit(generation, signed);
-                tracing::info!(%generation, vms, "accepted desired set");
+                tracing::info!(%generation, vms, "accepted VM assignments");
             }
             Ok(Acceptance::Unchanged) => {}
             Err(rejection @ DesiredRejection::Stale { .. }) => {
                 tracing::debug!(member = %from, "{rejection}");
             }
-            Err(rejection) => tracing::error!(member = %from, "rejected desired set: {rejection}"),
+            Err(rejection) => tracing::error!(member = %from, "bad VM assignments: {rejection}"),
         }
     }
 

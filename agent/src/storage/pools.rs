@@ -128,8 +128,8 @@ impl StoragePools {
             (MountState::Unmarked, true) => {
                 let mark = dir.join(MARKER);
                 let text = format!(
-                    "cannot access the disks in {shown}: its file system is not mounted. To \
-                     use it as an empty pool, run: mkdir {}",
+                    "cannot access the disks in {shown}: its file system is not mounted. Mount it. \
+                     To use the directory as an empty pool instead, run: mkdir {}",
                     mark.display()
                 );
                 return Err(StorageError::Unavailable(text));

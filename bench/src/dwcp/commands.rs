@@ -60,8 +60,7 @@ fn once(
     let end = beside_from + SETTLE + window;
     let plan = SenderPlan {
         bulk: Some(Bulk { streams: 4, span: Span::new(bulk_from, end + SLACK) }),
-        // Commands are the small messages whose latency is measured. Send them first while the link
-        // is idle, and again during the bulk transfer.
+        // Measure small-message latency twice: on the idle link, then during the bulk transfer.
         commands: vec![Span::new(Duration::ZERO, IDLE), Span::new(beside_from, end)],
         ..SenderPlan::default()
     };

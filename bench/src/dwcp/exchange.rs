@@ -1,4 +1,4 @@
-//! Runs the server and sender processes of one measurement and collects their events.
+//! Runs one measurement's server and the clients that send it traffic, and collects their events.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use crate::harness::program::Program;
 use crate::harness::samples::Samples;
 use crate::harness::usage::Cpu;
 
-/// The server and sender processes of one system under test.
+/// The processes of one benchmark run: a server and the clients that send it traffic.
 #[derive(Debug)]
 pub(crate) struct WorkloadRun {
     system: System,

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
-    /// This executable, which contains the NovaCron server and sender.
+    /// This executable, which contains NovaCron's benchmark server and client.
     pub(super) own: PathBuf,
     /// The `novacron-peers` executable, which contains all baseline transports.
     pub(super) peers: PathBuf,

@@ -65,7 +65,7 @@ fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
     let link = LinkEstimate { bytes_per_s: 1e9, queued_bytes: 0 };
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the encoder")?;
+        sender.push(rest.split_to(take)).context("cannot compress the input")?;
         if rest.is_empty() {
             sender.finish();
         }

@@ -59,7 +59,7 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let mut rest = changed.clone();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity()).min(1 << 20);
-        sender.push(rest.split_to(take)).context("push input to the encoder")?;
+        sender.push(rest.split_to(take)).context("cannot compress the input")?;
         if rest.is_empty() {
             sender.finish();
         }
@@ -119,7 +119,7 @@ fn code_only(content: &Bytes) -> Result<(f64, usize)> {
     let began = cpu_seconds();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the encoder")?;
+        sender.push(rest.split_to(take)).context("cannot compress the input")?;
         if rest.is_empty() {
             sender.finish();
         }

@@ -57,7 +57,7 @@ fn code(
     let mut rest = content.clone();
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the encoder")?;
+        sender.push(rest.split_to(take)).context("cannot compress the input")?;
         if rest.is_empty() {
             sender.finish();
         }

@@ -60,7 +60,7 @@ pub(crate) fn adaptive(content: &Bytes, bytes_per_s: f64) -> Result<TransferCost
     let mut received = 0;
     while !sender.is_ended() {
         let take = rest.len().min(sender.input_capacity());
-        sender.push(rest.split_to(take)).context("push input to the encoder")?;
+        sender.push(rest.split_to(take)).context("cannot compress the input")?;
         if rest.is_empty() {
             sender.finish();
         }

@@ -56,7 +56,7 @@ impl fmt::Display for MigrationResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.2} s, {:.1} MB", self.took.as_secs_f64(), self.bytes as f64 / 1e6)?;
         if let Some(new_bytes) = self.new_bytes {
-            write!(f, " ({:.1} MB of new disk data)", new_bytes as f64 / 1e6)?;
+            write!(f, " ({:.1} MB written to disk between migrations)", new_bytes as f64 / 1e6)?;
         }
         match self.downtime {
             Some(downtime) => write!(f, ", downtime {} ms", downtime.as_millis()),

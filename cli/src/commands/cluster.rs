@@ -32,7 +32,7 @@ pub(crate) enum ClusterCommand {
      others, so that the CLI can fail over to them."
     )]
     Endpoints {
-        /// Add missing API endpoints to the CLI's context file
+        /// Add the control-plane members' API endpoints to the CLI's context file
         #[arg(long)]
         save: bool,
     },

@@ -186,7 +186,6 @@ fn render(mut failure: ApiError, id: Uuid, original: Response) -> Response {
     }
     let status =
         StatusCode::from_u16(failure.problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let body = serde_json::to_vec(&failure.problem)
-        .expect("a problem is strings and numbers, which always serialise");
+    let body = serde_json::to_vec(&failure.problem).expect("API errors always serialize to JSON");
     (status, headers, body).into_response()
 }

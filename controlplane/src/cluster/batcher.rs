@@ -22,9 +22,8 @@ use tokio::time::timeout;
 const BATCH_MAX: usize = 512;
 /// Maximum number of queued requests. Further requests are rejected as busy.
 const WAITING_MAX: usize = 2_048;
-/// Upper limit on the number of requests to wait for before sending a batch. Waiting for more would
-/// barely reduce the cost per request. Below this limit, the batcher waits for three quarters of
-/// the previous batch's size.
+/// Upper limit on the target number of requests in a batch. Larger batches would barely reduce the
+/// cost per request. The target is `min(TARGET_SIZE_MAX, 3/4 * size of the previous batch)`.
 const TARGET_SIZE_MAX: usize = 64;
 /// Maximum time to wait for more requests before sending a batch. The actual wait can be longer,
 /// because Tokio rounds timers up to whole milliseconds.

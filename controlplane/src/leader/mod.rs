@@ -375,18 +375,18 @@ fn send_desired_set(
     signed.signature = match authority.sign_message(&text) {
         Ok(signature) => signature,
         Err(error) => {
-            tracing::error!(%host, %error, "cannot sign the host's desired set");
+            tracing::error!(%host, %error, "cannot sign the host's VM assignments");
             return false;
         }
     };
     match session.try_send(TrafficClass::Command, &ToAgent::Desired(signed)) {
         Ok(()) => true,
         Err(error @ SessionError::TooLong(_)) => {
-            tracing::error!(%host, %error, "the host's desired set is too large to send");
+            tracing::error!(%host, %error, "the host's VM assignments are too large to send");
             true
         }
         Err(error) => {
-            tracing::debug!(%host, %error, "desired set not sent");
+            tracing::debug!(%host, %error, "VM assignments not sent");
             false
         }
     }

@@ -1,18 +1,15 @@
 //! The Raft driver, which owns the raft-rs node and the replicated state.
 //!
-//! One call of [`Driver::turn`] drains the inbox, collects finished fsyncs and processes raft-rs's
-//! `Ready` ([`ready`]). It then applies committed entries, publishes the new state ([`publish`])
-//! and responds to waiting clients. It reads no clock and no RNG, so either a task
-//! ([`Driver::run`]) or the simulator ([`manual`]) can call it.
+//! Each [`Driver::turn`] handles new messages and finished fsyncs, processes raft-rs's `Ready`,
+//! applies committed entries, publishes the new state and responds to clients. It reads no clock
+//! and no RNG, so the simulator can call it too.
 //!
-//! Entries and votes are written in the background, and acknowledged only after the fsync
-//! ([`in_flight`]). A leader sends entries to followers without waiting for its own fsync.
+//! Durability: entries and votes are written in the background and acknowledged after the fsync.
+//! The leader replicates entries without waiting for its own fsync. Any disk error stops the
+//! driver, because a retried fsync can report success after data was lost.
 //!
-//! Requests are batched ([`batch_queue`]) to share one fsync or one `ReadIndex` request
-//! ([`rounds`]). The leader sends each batch first to the fastest followers that complete a quorum,
-//! and to the others later ([`thrifty`]).
-//!
-//! Any disk error stops the driver, because a retried fsync can report success after data was lost.
+//! Batching: requests share one fsync or one `ReadIndex` request. The leader sends each batch first
+//! to the fastest followers that complete a quorum, and to the others later.
 
 mod batch_queue;
 mod commit_broadcast;

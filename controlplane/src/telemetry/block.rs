@@ -8,7 +8,7 @@ use novacron_protocol::wire::telemetry::SampleBatch;
 /// A fast zstd compression level, because samples are compressed while the metric store is locked.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Consecutive metric reports of one host, oldest first, in their wire encoding and compressed with
+/// Consecutive metric reports from one host, oldest first, in wire encoding and compressed with
 /// zstd.
 #[derive(Debug)]
 pub(super) struct SampleBlock {

@@ -19,7 +19,7 @@ pub const MAGIC: &[u8] = b"QFI\xfb";
 pub enum InvalidDisk {
     #[error("is not qcow2")]
     NotQcow2,
-    #[error("is a qcow disk of a version other than 2 and 3")]
+    #[error("has an unsupported qcow version (expected 2 or 3)")]
     Version,
     #[error("is a qcow2 disk that has a backing file, which the hosts do not have")]
     BackingFile,

@@ -17,7 +17,7 @@ pub struct HostRef {
     pub name: Name,
 }
 
-/// Settings of a host that operators control.
+/// Host settings that operators can change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -42,7 +42,7 @@ pub const ASKED: &str = "NOVACRON GUEST ASKED";
 /// Console marker: the guest agent received a file system freeze request.
 pub const FROZEN: &str = "NOVACRON GUEST FROZEN";
 pub const THAWED: &str = "NOVACRON GUEST THAWED";
-/// Text that the test guest prints on its serial console, followed by the host name and SSH keys
+/// Prefix of the serial console line on which the test guest prints the host name and SSH keys
 /// from its cloud-init data.
 pub const SEED: &str = "NOVACRON SEED";
 /// Console marker printed at boot by the test guest that consists only of a boot sector.

@@ -541,8 +541,8 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
             let at = if kill / 3 % 2 == 0 { from } else { 1 - from };
             wait_settled(&fleet, VM)?;
             fleet.wait_complete(1, 2, LIMIT)?;
-            // Retry the migration request, because the previously injected fault may still crash
-            // QEMU after a delay.
+            // The previous round's fault may still crash QEMU, and `vm migrate` can fail until the
+            // guest has restarted, so retry it.
             wait::until("the VM to be sent", LIMIT, || {
                 Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
             })?;

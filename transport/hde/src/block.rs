@@ -159,7 +159,7 @@ impl BlockHeader {
                 let payload_len = bounded(reader.u32()? as usize, PAYLOAD_BYTES_MAX)?;
                 if payload_len > len + PAYLOAD_OVERHEAD_BYTES {
                     return Err(StreamError::Malformed(
-                        "payload is longer than its uncompressed content",
+                        "block header declares a compressed size above the uncompressed size",
                     ));
                 }
                 let check = reader.check(checks)?;

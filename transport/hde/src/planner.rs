@@ -69,8 +69,8 @@ pub(crate) struct StreamProgress {
     pub(crate) active_codec: Option<Codec>,
 }
 
-/// Sizes of the blocks in which input may be compressed. The smallest lets transmission start
-/// quickly on any link.
+/// Allowed sizes of a compression block, in bytes. A block is sent only once it is fully
+/// compressed, so small blocks let transmission start sooner.
 pub(crate) const BLOCK_SIZES: [usize; 5] =
     [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// Minimum block size for measuring a codec's speed and compression ratio. Smaller blocks give

@@ -91,7 +91,7 @@ async fn early_data_arrives_before_channel_is_accepted() {
     let request = any_request();
     let (mut writer, answer) = soon(pair.host.begin_channel(CLASS, &request)).await.unwrap();
     writer.write(Bytes::from_static(b"hello")).await.unwrap();
-    // The member can read the data before it accepts or rejects the channel request.
+    // The receiver must be able to read "hello" before it answers the request to open the channel.
     let mut call = soon(pair.member.accept_call()).await.unwrap();
     assert_eq!(soon(call.body().chunk()).await.unwrap().unwrap(), "hello");
     let rejection = CallResponse::Rejected(CallRejection::Busy);

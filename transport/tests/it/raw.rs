@@ -76,7 +76,7 @@ impl RawClient {
         }
     }
 
-    /// Connects and sends `bytes` as the entire first stream.
+    /// Connects, opens a QUIC stream, writes `bytes` and finishes the stream.
     pub(crate) async fn begin_with(&self, addr: SocketAddr, bytes: &[u8]) -> Connection {
         let connection = self.connect(addr).await.unwrap();
         let (mut send, _recv) = connection.open_bi().await.unwrap();

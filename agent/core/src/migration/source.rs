@@ -111,7 +111,7 @@ impl SourceMigration {
         }
     }
 
-    /// Completes the `Prepare` step. An error is final and aborts the migration.
+    /// Handles the result of the `Prepare` step. An error is final and aborts the migration.
     pub fn handle_prepared(&mut self, result: Result<(), String>) {
         match result {
             Ok(()) => self.step = MigrationStep::Send,

@@ -135,7 +135,7 @@ async fn compress(
     Ok(())
 }
 
-/// Reads a stream from the local QEMU and prepares it for compression.
+/// Reads migration data from the local QEMU, and deduplicates its pages before compression.
 struct StreamReader {
     local: OwnedReadHalf,
     /// Buffer for the next read.

@@ -34,7 +34,7 @@ impl VmFiles {
         files::replace(&self.of(vm).join(COPYING), source.to_string().as_bytes(), files::Fsync::Yes)
     }
 
-    /// Marks the clone as complete.
+    /// Removes the marker file that flags a cloned VM's disks as incomplete.
     ///
     /// # Errors
     /// If the marker cannot be removed durably.

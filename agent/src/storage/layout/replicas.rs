@@ -1,4 +1,4 @@
-//! The on-disk layout of replication files.
+//! The on-disk layout of the files used to replicate VM disks between hosts.
 //!
 //! In each storage directory, `outgoing/<vm>/` holds disk copies being sent to another host.
 //! `replicas/<vm>/` holds the replica of another host's VM. Both are on the same file system as VM
@@ -78,14 +78,14 @@ impl VmFiles {
         Ok(copies)
     }
 
-    /// Removes the VM's outgoing replication files.
+    /// Removes the local disk copies made to replicate the VM to another host.
     pub(crate) fn remove_outgoing(&self, vm: VmId) -> io::Result<()> {
         self.dirs
             .mounted()
             .try_for_each(|(_, dir)| files::remove_all(&dir.join(OUTGOING).join(vm.to_string())))
     }
 
-    /// Lists the VMs that have outgoing replication files.
+    /// Lists the VMs that have a directory for disk copies to be replicated to another host.
     pub(crate) fn left_outgoing(&self) -> Vec<VmId> {
         self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(OUTGOING))).collect()
     }

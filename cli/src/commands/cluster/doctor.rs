@@ -168,7 +168,7 @@ fn difference_ms(a: Timestamp, b: Timestamp) -> i64 {
     signed(a) - signed(b)
 }
 
-/// Reports and returns whether the cluster accepts the user's API token.
+/// Returns whether the cluster accepts the user's API token, and adds the result to `report`.
 fn examine_token(client: &Client, context: &Context, report: &mut DoctorReport) -> bool {
     if let Err(error) = client.get::<Value>("/hosts?limit=1&consistency=stale") {
         report.push(Finding::failure("token", error.into()));

@@ -142,7 +142,7 @@ impl Transaction<'_> {
             Some(span) => {
                 format!("autopilot removes members that are unreachable for {} s", span.0 / 1000)
             }
-            None => "autopilot does not remove unreachable members".to_owned(),
+            None => "automatic removal of unreachable members turned off".to_owned(),
         };
         self.emit(EventKind::AutopilotChanged, None, message);
         Ok(Outcome::Done)

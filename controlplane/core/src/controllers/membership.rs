@@ -76,9 +76,8 @@ impl RaftGroup<'_> {
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
             }
-            // Remove the member that this voter replaces, if it is still in the Raft group. This
-            // separate step is needed if the old member was the leader and had no other voter to
-            // transfer leadership to.
+            // Promoting a replacement normally removes the old member too. A leader with no
+            // successor must stay until its replacement is a voter, so retire it now.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
             (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,

@@ -62,11 +62,10 @@ impl ApiError {
         self
     }
 
-    /// Prefixes the JSON pointers of invalid spec fields with `prefix`, the spec's location in the
-    /// request body.
+    /// Adapts this error to a request whose body holds the spec at the JSON pointer `prefix`.
     ///
-    /// If a spec field refers to a missing resource, also changes the status from 404 to 422,
-    /// because the request's URL itself exists.
+    /// Prepends `prefix` to the pointer of each invalid spec field. A 404 error caused by a field
+    /// that names a missing resource becomes a 422, because the request's URL does exist.
     #[must_use]
     pub(crate) fn with_spec_at(mut self, prefix: &str) -> Self {
         if self.problem.is(ProblemCode::NotFound) && !self.problem.errors.is_empty() {

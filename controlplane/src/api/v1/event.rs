@@ -187,7 +187,7 @@ fn sse_events(state: &State, events: &[&Event]) -> VecDeque<SseEvent> {
         |at: usize| events.get(at + 1).is_none_or(|next| next.index != events[at].index);
     let sse = |(at, event): (usize, &&Event)| {
         let data = serde_json::to_string(&view::event(state, event))
-            .expect("an event is strings and numbers, which always serialise");
+            .expect("events always serialize to JSON");
         let sse = SseEvent::default().event(event.kind.to_string()).data(data);
         if ends_entry(at) { sse.id(event.index.to_string()) } else { sse }
     };

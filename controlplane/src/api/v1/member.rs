@@ -65,8 +65,8 @@ fn hint_on_conflict(failure: ApiError, hint: &str) -> ApiError {
     if failure.problem.is(ProblemCode::Conflict) { failure.hint(hint) } else { failure }
 }
 
-const REPLACE_HINT: &str = "replace the member with `novacron member add --replace NAME`, and \
-                            start or replace unreachable members";
+const REPLACE_HINT: &str = "restart any unreachable members and try again. To replace a member, \
+                            run `novacron member add --replace NAME`";
 
 const TRANSFER_HINT: &str = "`novacron member transfer` without a name picks an eligible member";
 

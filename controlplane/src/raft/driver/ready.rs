@@ -156,7 +156,7 @@ impl<O: Outbound> Driver<O> {
         self.log.wait_for(WriteJob::Install { snapshot: snapshot.clone(), hard_state })?;
         let arrived =
             self.received_snapshots.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
-        self.state = arrived.expect("the snapshot was received in this turn").0.clone();
+        self.state = arrived.expect("Raft installs only received snapshots").0.clone();
         self.notify_observer(None);
         tracing::info!(index = %snapshot.meta.index, "installed a snapshot from the leader");
         self.snapshots.note_installed(&snapshot);

@@ -106,7 +106,8 @@ codes! {
     PreconditionFailed = "precondition-failed", 412, "The resource changed since it was read";
     BodyTooLarge = "body-too-large", 413, "The body is too large";
     UnsupportedMediaType = "unsupported-media-type", 415, "The body's media type is not supported";
-    IdempotencyKeyReused = "idempotency-key-reused", 422, "The idempotency key was used before";
+    IdempotencyKeyReused = "idempotency-key-reused", 422,
+        "The idempotency key was already used for a different request";
     TooManyRequests = "too-many-requests", 429, "Too many requests";
     Internal = "internal", 500, "Internal server error";
     /// A host or another member sent an invalid response.

@@ -43,8 +43,8 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // First try to end the simulation soon after the failure. Add `shortest` to leave room for
-        // the fault-free periods at the start and end of every run.
+        // To shorten a failing simulation, first try to end it soon after the invariant violation.
+        // Leave time for the fault-free periods at the start and end of every run.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;

@@ -1,9 +1,9 @@
 //! The rsync-style signature that describes the data that the receiver already has.
 //!
 //! ```text
-//! version:u8 kind:u8 chunk_bytes:u32 key:u64 base_len:u64 count:u32 entry*     little-endian
-//! kind 0, fixed     entry: hash:u64
-//! kind 1, content   entry: hash:u64 len:u32
+//! version:u8 kind:u8 chunk_bytes:u32 hash_key:u64 base_len:u64 count:u32 entry*  little-endian
+//! kind 0, fixed-size chunks        entry: hash:u64
+//! kind 1, content-defined chunks   entry: hash:u64 len:u32
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};

@@ -76,8 +76,8 @@ pub(super) struct SimNetwork {
 
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
-    /// The client's address, which is the packet's source or destination. The server always has the
-    /// address [`SERVER_ADDR`].
+    /// The client's address, whichever way this packet travels. The server's address is always
+    /// [`SERVER_ADDR`].
     dialler: SocketAddr,
     transport: PacketTransport,
     bytes: BytesMut,

@@ -172,8 +172,8 @@ impl Transaction<'_> {
         let is_there = !matches!(state, VmState::Absent | VmState::Preparing);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
-            // The reported record tells this host to delete its outdated copy of a VM that belongs
-            // to another host. Importing the record would delete the VM from the cluster.
+            // The VM belongs to another host, and `host` is only deleting its outdated copy.
+            // Copying its target state, `Absent`, into the cluster state would delete the real VM.
             Some(_) if held.target == TargetState::Absent => false,
             Some(other) => {
                 let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);

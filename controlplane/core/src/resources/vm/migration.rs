@@ -166,7 +166,7 @@ impl Vm {
         }
     }
 
-    /// Extracts migration progress from a report of `host`.
+    /// Returns the migration event, if any, implied by the VM status that `host` reported.
     pub(crate) fn migration_event(
         &self,
         host: HostId,

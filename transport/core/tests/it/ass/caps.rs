@@ -65,8 +65,8 @@ proptest! {
         assert_caps_hold(&link, caps, site);
     }
 
-    /// The scheduler learns about packet headers and retransmissions only after they were sent.
-    /// They can therefore briefly overdraw the token bucket. The total rate cap must hold anyway.
+    /// The total rate cap must hold even though packet headers and retransmissions are charged to
+    /// the token bucket only after they are sent, and can briefly overdraw it.
     #[test]
     fn a_site_cap_holds_for_headers_and_retransmissions_too(
         site_kbit in 4_000_u64..80_000,

@@ -42,7 +42,8 @@ fn late(link: &Link) -> (usize, usize) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// Total load is 95 %. Telemetry takes up to half of the link, over three times its fair share.
+    /// All traffic together needs 95 % of the link's bandwidth. Telemetry alone needs 5 to 50 %,
+    /// although its scheduling weight guarantees it only 15 %.
     #[test]
     fn telemetry_deadlines_are_met_at_95_percent_load(
         telemetry in 0.05..0.5_f64,
