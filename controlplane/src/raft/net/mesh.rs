@@ -27,7 +27,7 @@ pub struct RaftMesh {
     /// Inbound QUIC sessions from members with a lower id than this member's. Raft messages to
     /// those members use these sessions in preference to the outbound ones.
     accepted: PeerSessions,
-    /// Runtime for snapshot transfers.
+    /// Tokio runtime that runs Raft snapshot transfers.
     runtime: Runtime,
 }
 

@@ -177,7 +177,7 @@ impl RecoveredWal {
         } else if header.batches_before != self.end.next_batch - 1 {
             "previous segment is truncated"
         } else if header.summary != self.summary {
-            "segment header does not match the previous segment"
+            "WAL segment header does not match the previous segment"
         } else {
             self.older.push_back(self.end.segment);
             self.end = WalTail::of(header);
@@ -259,7 +259,7 @@ fn read_header(number: u32, bytes: &[u8]) -> Result<SegmentHeader, SegmentError>
     let header = SegmentHeader::decode(payload)
         .map_err(|malformed| SegmentError::from_malformed(0, malformed))?;
     if header.sequence != number {
-        return Err(damaged("segment header does not match the file name"));
+        return Err(damaged("WAL segment header does not match the file name"));
     }
     if bytes.len() as u64 != u64::from(header.sectors) * SECTOR_BYTES as u64 {
         return Err(damaged("segment has the wrong length"));

@@ -30,7 +30,7 @@ pub(crate) enum TransmitOutcome {
     Idle,
     /// The call sent its maximum number of packet batches, and more data is waiting.
     More,
-    /// The socket or tunnel would block.
+    /// The UDP socket or TCP tunnel cannot accept more packets for now.
     SocketFull(SocketAddr),
 }
 
