@@ -217,7 +217,7 @@ fn host_gets_no_desired_set_or_vm_before_resync() {
     let chosen = |lab: &Fixture, n| scheduler::choose(&lab.state, lab.state.vm(vm(n)).unwrap());
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [None, None]);
     let place = lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap_err();
-    assert!(place.message.contains("may already be running"), "{place}");
+    assert!(place.message.contains("may be running on a host"), "{place}");
     resync(&mut lab, 1, &held);
     let desired = lab.state.desired_set(host(1)).unwrap();
     assert!(
