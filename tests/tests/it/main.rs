@@ -4,10 +4,10 @@
 
 mod apply;
 mod chaos;
-mod cloud_init;
 mod disk_full;
 mod drain;
 mod failover;
+mod guests;
 mod hardware;
 mod lab;
 mod lifecycle;

@@ -1,0 +1,3 @@
+//! Guest hardware, images and data, and the hosts that run them.
+
+mod cloud_init;
