@@ -12,15 +12,18 @@ use std::path::{Path, PathBuf};
 
 use novacron_protocol::migration::MigrationSocket;
 use rustix::fs::XattrFlags;
+use tokio::net::UnixListener;
 
 /// Directory with one subdirectory of Unix sockets per migration. Must be the same on every host.
 const PARENT: &str = "/run/novacron/migrations";
 const SOCKET_DIR_MODE: u32 = 0o777;
-/// The ACL `u::rwx,g::rwx,o::rwx` in Linux's xattr encoding (`posix_acl_xattr.h`). As a default
-/// ACL, it makes new sockets accessible regardless of their creator's umask.
-const OPEN_TO_ALL: [u8; 28] = [
-    2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 4, 0, 7, 0, 255, 255, 255, 255, 32, 0, 7, 0, 255,
-    255, 255, 255,
+/// The ACL `u::rwx,u:0:rwx,g::---,m::rwx,o::---` in Linux's xattr encoding (`posix_acl_xattr.h`).
+/// As a default ACL, it lets the agent connect to QEMU's sockets without `CAP_DAC_OVERRIDE`. An
+/// entry for others would not: `bind` applies the umask even under a default ACL, and libvirt
+/// starts QEMU with umask 002.
+const OWNER_AND_ROOT: [u8; 44] = [
+    2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 0, 0, 0, 0, 4, 0, 0, 0, 255, 255, 255,
+    255, 16, 0, 7, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
 ];
 
 /// A migration's socket directory, removed on drop.
@@ -31,7 +34,10 @@ pub(super) struct SocketDir {
 
 impl SocketDir {
     pub(super) fn create(id: u128) -> io::Result<Self> {
-        let parent = Path::new(PARENT);
+        Self::create_in(Path::new(PARENT), id)
+    }
+
+    fn create_in(parent: &Path, id: u128) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(parent)?;
         let socket_dir = Self { dir: parent.join(format!("{id:032x}")) };
         fs::create_dir(&socket_dir.dir)?;
@@ -41,7 +47,7 @@ impl SocketDir {
         let _ = rustix::fs::setxattr(
             &socket_dir.dir,
             "system.posix_acl_default",
-            &OPEN_TO_ALL,
+            &OWNER_AND_ROOT,
             XattrFlags::empty(),
         );
         Ok(socket_dir)
@@ -50,6 +56,16 @@ impl SocketDir {
     /// Removes the socket directories left by a previous agent process.
     pub(super) fn remove_all() {
         let _ = fs::remove_dir_all(PARENT);
+    }
+
+    /// Listens on `socket` for connections from this host's libvirtd or QEMU.
+    pub(super) fn listen(&self, socket: MigrationSocket) -> io::Result<UnixListener> {
+        let path = self.socket(socket);
+        let listener = UnixListener::bind(&path)?;
+        // The control socket leads to the destination's libvirtd, so QEMU must not open it.
+        let mode = if socket == MigrationSocket::Control { 0o600 } else { 0o666 };
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+        Ok(listener)
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -64,5 +80,41 @@ impl SocketDir {
 impl Drop for SocketDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_control_socket_is_closed_to_other_users() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = SocketDir::create_in(parent.path(), 1).unwrap();
+        for socket in MigrationSocket::ALL {
+            dir.listen(socket).unwrap();
+            let mode = fs::metadata(dir.socket(socket)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o022 == 0, socket == MigrationSocket::Control, "{socket:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn root_without_capabilities_can_write_to_a_socket_of_qemu() {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: only root can give a socket to another user");
+            return;
+        }
+        let parent = tempfile::tempdir().unwrap();
+        let dir = SocketDir::create_in(parent.path(), 1).unwrap();
+        let path = dir.socket(MigrationSocket::Disks);
+        let _listener = UnixListener::bind(&path).unwrap();
+        // An unprivileged process with umask 002 creates sockets with at most this mode.
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o775)).unwrap();
+        std::os::unix::fs::chown(&path, Some(65534), Some(65534)).unwrap();
+        let mut agent = Command::new("setpriv");
+        agent.args(["--bounding-set=-all", "--inh-caps=-all", "test", "-w"]).arg(path);
+        assert!(agent.status().unwrap().success());
     }
 }

@@ -1,9 +1,7 @@
 //! The source end of the tunnel that carries one migration's libvirt and QEMU connections.
 
-use std::fs::{Permissions, set_permissions};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -131,9 +129,7 @@ impl MigrationTunnel {
         };
         tunnels.spawn(forwarder.clone().receive_extension());
         for socket in MigrationSocket::ALL {
-            let path = socket_dir.socket(socket);
-            let listener = UnixListener::bind(&path)?;
-            set_permissions(&path, Permissions::from_mode(0o666))?;
+            let listener = socket_dir.listen(socket)?;
             tunnels.spawn(forwarder.clone().serve(socket, listener));
         }
         Ok(Self { session, route, forwarder, _socket_dir: socket_dir, _tunnels: tunnels })
