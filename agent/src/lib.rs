@@ -5,6 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
+//! | [`check`] | tests of a machine before it joins |
 //! | [`runtime`] | startup, the event loop, task execution and the admin socket |
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |
@@ -20,6 +21,7 @@
 
 pub mod allocator;
 pub mod blocking;
+pub mod check;
 pub mod config;
 pub mod control;
 pub mod disk;

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
+use novacron_agent::check::{self, CheckStatus};
 use novacron_agent::config::Config;
 use novacron_agent::control::join::{self, JoinMode};
 use novacron_agent::control::members::MembersFile;
@@ -24,6 +25,11 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Test whether this machine can run VMs, by briefly starting small guests
+    Check {
+        #[command(flatten)]
+        config: ConfigFile,
+    },
     /// Join this machine to a cluster as a host, then exit
     Join {
         #[command(flatten)]
@@ -82,6 +88,15 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
     match arguments.command {
+        Command::Check { config } => {
+            let findings = check::run(&config.load()?);
+            for finding in &findings {
+                println!("{finding}");
+            }
+            let is_ready = findings.iter().all(|finding| finding.status != CheckStatus::Failed);
+            anyhow::ensure!(is_ready, "cannot use this machine as a host: fix the failed checks");
+            Ok(())
+        }
         Command::Join { config, again, token } => {
             let config = config.load()?;
             let token: JoinToken = token.parse()?;

@@ -86,6 +86,18 @@ impl Libvirt {
         Self { bridge, ..self }
     }
 
+    /// Starts `spec` as a transient domain, checks that it keeps running, and destroys it.
+    pub(crate) fn try_run(&self, spec: &DomainSpec) -> HypervisorResult<()> {
+        self.call(|connection| {
+            connection.try_run(&domain_xml::render(spec, self.domain_type(connection)?))
+        })
+    }
+
+    /// Checks that a guest runs with KVM, whichever acceleration is configured.
+    pub(crate) fn probe_kvm(&self) -> HypervisorResult<()> {
+        self.call(why_no_kvm)?.map_or(Ok(()), Err)
+    }
+
     /// Runs `call` on the connection, which is opened first if there is none.
     fn call<T>(&self, call: impl FnOnce(&Connection) -> CallResult<T>) -> HypervisorResult<T> {
         let connection = self.connection()?;

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod agent;
+mod check;
 mod images;
 mod lifecycle;
 mod long;

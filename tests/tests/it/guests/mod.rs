@@ -1,3 +1,4 @@
 //! Guest hardware, images and data, and the hosts that run them.
 
 mod cloud_init;
+mod hosts;

@@ -1,0 +1,281 @@
+//! `novacron-agent check`: tests whether this machine can run VMs with its configuration.
+//!
+//! File modes and AppArmor profiles do not show reliably what QEMU may open, so the check starts a
+//! transient guest with a disk in each storage directory. It is safe on a host that runs VMs.
+
+use std::fs::{self, Permissions};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use novacron_protocol::VmId;
+use novacron_protocol::vm::Firmware;
+use tempfile::TempDir;
+use uuid::Uuid;
+
+use crate::config::Config;
+use crate::files::{self, DIR_MODE};
+use crate::hypervisor::migrations::MigrationDriver as _;
+use crate::hypervisor::{
+    Acceleration, DomainDisk, DomainSpec, Hypervisor as _, Libvirt, NicLink, simulated,
+};
+use crate::runtime::admin_socket;
+
+/// The result of one check.
+#[derive(Debug)]
+pub struct HostFinding {
+    pub status: CheckStatus,
+    subject: &'static str,
+    detail: String,
+}
+
+/// Severity of a [`HostFinding`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckStatus {
+    Passed,
+    /// VMs can run, but slowly or without some feature.
+    Warning,
+    /// The host cannot work as configured.
+    Failed,
+}
+
+const APPARMOR_ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
+/// The AppArmor profile from which libvirt derives the profile of each QEMU process.
+const APPARMOR_TEMPLATE: &str = "/etc/apparmor.d/libvirt/TEMPLATE.qemu";
+
+/// Runs all checks, blocking for a few seconds. Like the agent, it creates the image and VM
+/// directories and starts libvirt's default network if needed.
+pub fn run(config: &Config) -> Vec<HostFinding> {
+    let mut findings = vec![port(config), clock()];
+    findings.extend(config.watchdog.as_deref().map(watchdog));
+    if config.hypervisor.starts_with(simulated::SCHEME) {
+        return findings;
+    }
+    let libvirt = Libvirt::new(&config.hypervisor, config.acceleration, Arc::new(|_| {}))
+        .with_default_bridge(config.bridge.clone());
+    let version = libvirt.host_info().map(|info| info.description);
+    let is_reachable = version.is_ok();
+    let hint = "install libvirt-daemon-system and QEMU, start libvirtd and run this check as root";
+    findings.push(HostFinding::require("libvirt", version, hint));
+    if !is_reachable {
+        return findings;
+    }
+    if config.acceleration != Acceleration::Tcg {
+        findings.push(kvm(&libvirt));
+    }
+    findings.push(network(&libvirt));
+    let mut dirs = vec![config.vms_dir()];
+    dirs.extend(config.pools.values().cloned());
+    findings.extend(dirs.iter().map(|dir| storage(&libvirt, config, dir)));
+    findings.extend([uefi(&libvirt, config), tpm()]);
+    findings.extend(apparmor());
+    dirs.extend([config.data_dir.clone(), config.images_dir()]);
+    findings.extend(sandbox(&dirs));
+    findings
+}
+
+fn port(config: &Config) -> HostFinding {
+    let port = config.port;
+    let admin_socket = config.data_dir.join(admin_socket::SOCKET);
+    let result = match UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
+        Ok(_) => Ok(format!("UDP port {port} is free")),
+        Err(_) if std::os::unix::net::UnixStream::connect(admin_socket).is_ok() => {
+            Ok(format!("the running agent uses UDP port {port}"))
+        }
+        Err(error) => Err(format!("cannot listen on UDP port {port}: {error}")),
+    };
+    HostFinding::require("port", result, "set `port` to a free one")
+}
+
+fn clock() -> HostFinding {
+    let answer = output(Command::new("timedatectl").args(["show", "--value", "-pNTPSynchronized"]));
+    let result = match answer.as_deref() {
+        Ok("yes") => Ok("synchronized"),
+        Ok(_) => Err("not synchronized"),
+        Err(_) => Err("cannot ask timedatectl whether it is synchronized"),
+    };
+    HostFinding::recommend("clock", result, "enable NTP, because certificates depend on the time")
+}
+
+fn watchdog(device: &Path) -> HostFinding {
+    // Opening the device would arm it.
+    let result = match device.exists() {
+        true => Ok(device.display()),
+        false => Err(format!("{} does not exist", device.display())),
+    };
+    HostFinding::require("watchdog", result, "load its kernel module or unset `watchdog`")
+}
+
+fn kvm(libvirt: &Libvirt) -> HostFinding {
+    let result = libvirt.probe_kvm().map(|()| "a test guest ran");
+    let hint = "emulated guests are slow, so enable virtualization in this machine's firmware";
+    HostFinding::recommend("KVM", result, hint)
+}
+
+fn network(libvirt: &Libvirt) -> HostFinding {
+    let result = match libvirt.resolve_link(&NicLink::HostDefault) {
+        Ok(NicLink::Bridge(name) | NicLink::OpenVswitch(name)) => Ok(format!("bridge {name}")),
+        Ok(NicLink::Network(name)) => Ok(format!("libvirt network {name}")),
+        Ok(_) => {
+            let detail = "libvirt's default network does not start, so guests accept no \
+                          connections; install dnsmasq-base or set `bridge`";
+            let (status, detail) = (CheckStatus::Warning, detail.to_owned());
+            return HostFinding { status, subject: "network", detail };
+        }
+        Err(error) => Err(error),
+    };
+    HostFinding::require("network", result, "create the bridge or change `bridge`")
+}
+
+fn storage(libvirt: &Libvirt, config: &Config, dir: &Path) -> HostFinding {
+    let result = run_with_disk(libvirt, config, dir)
+        .map(|()| format!("a test guest ran with a disk in {}", dir.display()))
+        .map_err(|error| format!("cannot run a guest with a disk in {}: {error}", dir.display()));
+    let hint =
+        "the directory must exist, and file modes and AppArmor must let QEMU's user reach it";
+    HostFinding::require("storage", result, hint)
+}
+
+/// Runs a guest whose disk is laid out like a root disk: an overlay in `dir` on a cached image.
+fn run_with_disk(libvirt: &Libvirt, config: &Config, dir: &Path) -> io::Result<()> {
+    // Pools are not created, because a missing one may be on an unmounted file system.
+    files::make_dir(&config.images_dir())?;
+    files::make_dir(&config.vms_dir())?;
+    let (images, vm) = (scratch_dir(&config.images_dir())?, scratch_dir(dir)?);
+    let (image, disk) = (images.path().join("image"), vm.path().join("disk.qcow2"));
+    let create = ["create", "-q", "-f", "qcow2"];
+    output(Command::new("qemu-img").args(create).arg(&image).arg("1M"))?;
+    output(
+        Command::new("qemu-img").args(create).args(["-F", "qcow2", "-b"]).args([&image, &disk]),
+    )?;
+    files::restrict_access(&disk);
+    let spec = DomainSpec { disks: vec![DomainDisk::writable(disk)], ..test_guest() };
+    libvirt.try_run(&spec).map_err(io::Error::other)
+}
+
+fn uefi(libvirt: &Libvirt, config: &Config) -> HostFinding {
+    let result = scratch_dir(&config.vms_dir()).and_then(|dir| {
+        let nvram = Some(dir.path().join("nvram.fd"));
+        let spec = DomainSpec { firmware: Firmware::Uefi, nvram, ..test_guest() };
+        libvirt.try_run(&spec).map_err(io::Error::other)
+    });
+    HostFinding::recommend("UEFI", result.map(|()| "a test guest ran"), "install ovmf")
+}
+
+fn tpm() -> HostFinding {
+    let result = output(Command::new("swtpm_setup").arg("--print-capabilities"));
+    HostFinding::recommend("TPM", result.map(|_| "swtpm is installed"), "install swtpm-tools")
+}
+
+/// Checks that QEMU may use the migration sockets. Returns `None` if AppArmor does not confine it.
+fn apparmor() -> Option<HostFinding> {
+    let is_enabled = fs::read_to_string(APPARMOR_ENABLED).ok()?.trim() == "Y";
+    if !is_enabled || !Path::new(APPARMOR_TEMPLATE).exists() {
+        return None;
+    }
+    let rules = output(Command::new("apparmor_parser").args(["--preprocess", APPARMOR_TEMPLATE]));
+    let result = rules.and_then(|rules| match rules.contains("/run/novacron/migrations/") {
+        true => Ok("QEMU may use the migration sockets"),
+        false => Err(io::Error::other("QEMU's profile does not allow migration")),
+    });
+    Some(HostFinding::recommend("AppArmor", result, "run `dpkg-reconfigure novacron-agent`"))
+}
+
+/// Checks that the agent's systemd unit may write to `dirs`. Returns `None` if there is no
+/// sandboxed unit.
+fn sandbox(dirs: &[PathBuf]) -> Option<HostFinding> {
+    let property = |name: &str| {
+        output(Command::new("systemctl").args(["show", "novacron-agent", "--value", "-p", name]))
+            .ok()
+    };
+    if property("ProtectSystem")? != "strict" {
+        return None;
+    }
+    let allowed =
+        format!("/var/lib/{} {}", property("StateDirectory")?, property("ReadWritePaths")?);
+    let result = match dirs.iter().find(|dir| !is_within(dir, &allowed)) {
+        None => Ok("the service may write to all storage directories"),
+        Some(dir) => Err(format!("the service may not write to {}", dir.display())),
+    };
+    let hint = "add it to ReadWritePaths= with `systemctl edit novacron-agent`";
+    Some(HostFinding::recommend("systemd", result, hint))
+}
+
+/// Whether `dir` is in one of `paths`, a list in the syntax of systemd's `ReadWritePaths=`.
+fn is_within(dir: &Path, paths: &str) -> bool {
+    paths.split_whitespace().any(|path| dir.starts_with(path.trim_start_matches(['-', '+'])))
+}
+
+fn test_guest() -> DomainSpec {
+    DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()))
+}
+
+fn scratch_dir(parent: &Path) -> io::Result<TempDir> {
+    let dir = TempDir::with_prefix_in("check-", parent)?;
+    fs::set_permissions(dir.path(), Permissions::from_mode(DIR_MODE))?;
+    Ok(dir)
+}
+
+/// Runs `command` and returns its trimmed standard output.
+fn output(command: &mut Command) -> io::Result<String> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    let cause = match command.output() {
+        Ok(output) if output.status.success() => return Ok(text(&output.stdout)),
+        Ok(output) => text(&output.stderr),
+        Err(error) => error.to_string(),
+    };
+    let program = command.get_program().to_string_lossy();
+    Err(io::Error::other(format!("cannot run {program}: {cause}")))
+}
+
+impl HostFinding {
+    /// Reports an error in `result` as a failure, followed by `hint`.
+    fn require(
+        subject: &'static str,
+        result: Result<impl fmt::Display, impl fmt::Display>,
+        hint: &str,
+    ) -> Self {
+        let (status, detail) = match result {
+            Ok(detail) => (CheckStatus::Passed, detail.to_string()),
+            Err(error) => (CheckStatus::Failed, format!("{error}; {hint}")),
+        };
+        Self { status, subject, detail }
+    }
+
+    /// Reports an error in `result` as a warning, followed by `hint`.
+    fn recommend(
+        subject: &'static str,
+        result: Result<impl fmt::Display, impl fmt::Display>,
+        hint: &str,
+    ) -> Self {
+        let status = if result.is_ok() { CheckStatus::Passed } else { CheckStatus::Warning };
+        Self { status, ..Self::require(subject, result, hint) }
+    }
+}
+
+impl fmt::Display for HostFinding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let status = match self.status {
+            CheckStatus::Passed => "ok",
+            CheckStatus::Warning => "warn",
+            CheckStatus::Failed => "FAIL",
+        };
+        write!(formatter, "{status:<5} {:<9} {}", self.subject, self.detail)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writable_paths_match_by_whole_components() {
+        let paths = "/srv/vms -/mnt/fast";
+        assert!(is_within(Path::new("/mnt/fast/pool"), paths));
+        assert!(!is_within(Path::new("/mnt/faster"), paths));
+        assert!(!is_within(Path::new("/srv"), paths));
+    }
+}
