@@ -195,9 +195,10 @@ package: ## Build the Debian packages into target/debian
 	packaging/build-debs.sh
 
 .PHONY: package-test
-package-test: ## Install and test the packages in a Debian 12 container with systemd
+package-test: ## Install and test the packages in Debian 12 containers with systemd
 	@packaging/setup.sh debian
 	packaging/test-install.sh
+	packaging/test-install.sh --migration
 
 .PHONY: tutorial-test
 tutorial-test: package ## Run every command of docs/tutorial.md in a Debian 12 container (root)

@@ -2,32 +2,8 @@
 # Runs inside the container that test-install.sh boots: installs the packages, creates a cluster of
 # one member and one host, and tests restarts and removal.
 set -euo pipefail
+. /novacron-test/helpers.sh
 
-PACKAGES=/novacron-test/packages
-GUEST=/novacron-test/guest
-ADMIN=/var/lib/novacron/controlplane/admin.toml
-
-step() { echo "step: $*"; }
-die() {
-    echo "FAILED: $*"
-    systemctl --no-pager --full status 'novacron-*' 2>&1 | tail -60 || true
-    journalctl --no-pager -n 60 -u 'novacron-*' || true
-    exit 1
-}
-must() { "$@" || die "$*"; }
-active() { [ "$(systemctl is-active "$1")" = active ] || die "$1 is $(systemctl is-active "$1")"; }
-# The value of a unit's property.
-of() { systemctl show --value -p "$2" "$1"; }
-# Waits until a command succeeds.
-eventually() {
-    local limit=$((SECONDS + $1))
-    shift
-    until "$@" >/dev/null 2>&1; do
-        [ $SECONDS -lt $limit ] || die "timed out: $*"
-        sleep 0.3
-    done
-}
-nc() { novacron --config "$ADMIN" "$@"; }
 restarted() { [ "$(of "$1" NRestarts)" -gt "$2" ]; }
 
 step "the packages install, and unconfigured services stay inactive"
@@ -42,19 +18,35 @@ done
 must test -s /usr/share/bash-completion/completions/novacron
 must test -s /usr/share/doc/novacron-agent/LICENSE-APACHE
 
-step "a cluster of one member is made and runs under its sandbox"
-sed -i 's/^#advertise = .*/advertise = "127.0.0.1:7410"/; s/^#api_advertise = .*/api_advertise = "127.0.0.1:7411"/' \
-    /etc/novacron/controlplane.toml
-must runuser -u novacron -- novacron-controlplane init --cluster-name packaged
-must systemctl start novacron-controlplane
+step "libvirt's AppArmor profiles include the packaged rules once, and compile"
+must dpkg -i "$PACKAGES"/novacron-agent_*.deb
+for profile in /etc/apparmor.d/{libvirt/TEMPLATE.qemu,usr.lib.libvirt.virt-aa-helper}; do
+    [ "$(apparmor_parser --preprocess "$profile" | grep -c '^/.*/novacron/')" = 1 ] || die "rules in $profile"
+    must apparmor_parser --skip-kernel-load --skip-cache "$profile"
+done
+[ "$(grep -r novacron /etc/apparmor.d/local | wc -l)" = 2 ] || die "duplicate AppArmor includes"
+
+sed -i "s|^#hypervisor = .*|hypervisor = \"$1\"|" /etc/novacron/agent.toml
+if [ "$1" = qemu:///system ]; then
+    step "the host check finds a pool that QEMU and the service cannot use"
+    mkdir -m 700 /srv/private
+    if NOVACRON_POOLS__PRIVATE=/srv/private novacron-agent check >/tmp/check; then die "the check passed"; fi
+    must grep '^FAIL  storage .*/srv/private.*Permission denied' /tmp/check
+    must grep '^warn  systemd .*/srv/private' /tmp/check
+    must rmdir /srv/private
+fi
+
+step "a failed setup leaves no cluster and no configuration"
+if novacron-setup --cluster-name 'not a name'; then die "an invalid name was accepted"; fi
+must test ! -e "$ADMIN"
+must test ! -e /etc/novacron/controlplane.d/addresses.toml
+
+step "one command sets up a member and an agent that drives $1, and can be repeated"
+for _ in 1 2; do must novacron-setup --cluster-name packaged; done
+if novacron-setup --address 192.0.2.9; then die "another address was accepted"; fi
+must cmp "$ADMIN" /root/.config/novacron/config.toml
 active novacron-controlplane
 [ "$(of novacron-controlplane User)" = novacron ] || die "the member's user"
-eventually 20 nc cluster status
-
-step "an agent joins and drives $1"
-sed -i "s|^#hypervisor = .*|hypervisor = \"$1\"|" /etc/novacron/agent.toml
-must novacron-agent join "$(nc token create --role host)"
-must systemctl start novacron-agent
 active novacron-agent
 host_is_connected() { nc host list | grep -q ' connected'; }
 eventually 30 host_is_connected
@@ -140,6 +132,7 @@ same_vms removal
 must test -s /var/lib/novacron/controlplane/identity.pem
 must dpkg -P novacron novacron-agent novacron-controlplane
 must test ! -e /etc/novacron/agent.toml
+if grep -r novacron /etc/apparmor.d/{local,abstractions}; then die "AppArmor rules are left"; fi
 [ -z "$(systemctl list-unit-files --no-legend 'novacron-[ac]*')" ] || die "unit files are left"
 
 # Force the guests off, so that the container shuts down promptly.
