@@ -36,6 +36,8 @@ pub enum InjectedBug {
     /// Injected bug: during a rolling upgrade, the leader proposes commands that members on the
     /// older release cannot decode.
     WriteTooNew,
+    /// Injected bug: after a failover, the VM's former host deletes the only copy of its disks.
+    DeleteLastCopy,
 }
 
 impl InjectedBug {

@@ -223,6 +223,7 @@ pub enum DiskRetention {
     /// When the VM is removed, the host keeps the disks that were attached from existing volumes,
     /// and the disks that were detached earlier. It deletes the VM's other disks.
     Volumes,
+    /// The host keeps all disks and the firmware state. Used after a failover, and on request.
     All,
 }
 

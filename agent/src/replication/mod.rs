@@ -33,7 +33,9 @@ pub(crate) fn observed(
             ReplicationSide::Sender { .. } => {
                 ReplicaStatus::Sender(last_errors.get(&replica.vm).cloned().unwrap_or_default())
             }
-            ReplicationSide::Receiver { .. } => ReplicaStatus::Receiver(*stored.get(&replica.vm)?),
+            ReplicationSide::Receiver { .. } | ReplicationSide::Retain => {
+                ReplicaStatus::Receiver(*stored.get(&replica.vm)?)
+            }
         };
         Some(ObservedReplica { vm: replica.vm, status })
     });

@@ -69,6 +69,8 @@ struct StoreState {
     /// VMs that are failing over to this host. Their disk replicas must be kept, because the VMs
     /// will start from them.
     promoting: BTreeSet<VmId>,
+    /// The VMs in `wanted` whose disk replicas must be turned into volumes.
+    retaining: BTreeSet<VmId>,
     /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
     /// VMs for which this host has checked its storage for a disk replica. Any other VM may still
@@ -124,13 +126,17 @@ impl ReplicaStore {
     }
 
     /// Periodically retries loading the disk replicas that could not be read because their file
-    /// system was not mounted.
+    /// system was not mounted. Also retries turning replicas into volumes.
     pub(crate) async fn monitor_mounts(self) {
         loop {
             sleep(MOUNT_POLL).await;
             if !self.state.lock().unloaded().is_empty() {
                 let store = self.clone();
                 blocking::run(move || store.load_pending()).await;
+            }
+            if !self.state.lock().retaining.is_empty() {
+                let store = self.clone();
+                blocking::run(move || store.retain_pending()).await;
             }
         }
     }
@@ -151,6 +157,7 @@ impl ReplicaStore {
         }
         let wanted = set.replicas.iter().filter_map(|replica| match replica.side {
             ReplicationSide::Receiver { from } => Some((replica.vm, from)),
+            ReplicationSide::Retain => Some((replica.vm, None)),
             ReplicationSide::Sender { .. } => None,
         });
         let wanted: BTreeMap<VmId, Option<HostId>> = wanted.collect();
@@ -159,12 +166,15 @@ impl ReplicaStore {
         let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
         let mut state = self.state.lock();
         (state.wanted, state.promoting) = (wanted, promoting);
+        let retaining = set.replicas.iter().filter(|it| it.side == ReplicationSide::Retain);
+        state.retaining = retaining.map(|it| it.vm).collect();
         state.forget_gone();
         self.notify(&state);
         drop(state);
         let store = self.clone();
         blocking::detach(move || {
             store.load_pending();
+            store.retain_pending();
             store.clear();
         });
     }
@@ -221,6 +231,31 @@ impl ReplicaStore {
                 tracing::warn!(%vm, %error, "cannot remove unneeded replica");
             }
         }
+    }
+
+    /// Turns disk replicas into volumes as requested by the control plane. Skips a replica from which
+    /// its VM is about to start.
+    fn retain_pending(&self) {
+        let retaining = self.state.lock().retaining.clone();
+        for vm in retaining {
+            let is_due = |state: &StoreState| {
+                state.retaining.contains(&vm) && !state.promoting.contains(&vm)
+            };
+            let Some(lock) = self.try_lock(vm, is_due) else { continue };
+            if let Err(error) = self.retain_and_remove(&lock) {
+                tracing::warn!(%vm, %error, "cannot turn replica into volumes");
+            }
+        }
+    }
+
+    /// Moves the remaining committed files out of a disk replica, then removes the replica.
+    fn retain_and_remove(&self, lock: &ReplicaLock) -> StorageResult<()> {
+        let committed = self.manifest(lock.vm)?.map(|it| it.files).unwrap_or_default();
+        for (file, number) in &committed {
+            let dir = self.files.replica_dir(lock.vm, file.pool.as_ref())?;
+            self.files.retain_replica_file(lock.vm, file, &dir.join(numbered(*number, file)))?;
+        }
+        self.remove(lock).map_err(disk)
     }
 
     fn remove(&self, ReplicaLock { vm, .. }: &ReplicaLock) -> io::Result<()> {
@@ -500,23 +535,25 @@ impl ReplicaStore {
             return Err(StorageError::Refused(text.to_owned()));
         };
         for (file, number) in &manifest.files {
-            // Skip disks that were removed from the VM's spec.
+            // Disks that were removed from the VM's spec become volumes below.
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
             let base = vm.boot_disk().filter(|_| file.role == ReplicaFileRole::Root);
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
-        self.remove(&lock).map_err(disk)
+        self.retain_and_remove(&lock)
     }
 }
 
 impl StoreState {
     fn timestamps(&self) -> ReplicaTimes {
+        // Keep reporting a replica that is partly turned into volumes. Otherwise the control plane
+        // would consider that work finished, and the remaining files would be deleted.
         let at = |vm| {
             self.manifests
                 .get(vm)
-                .filter(|_| !self.incomplete.contains(vm))
+                .filter(|_| !self.incomplete.contains(vm) || self.retaining.contains(vm))
                 .map(|manifest| manifest.at)
         };
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()

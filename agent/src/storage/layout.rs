@@ -8,6 +8,7 @@
 
 mod metadata;
 mod replicas;
+mod retained;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -473,33 +474,6 @@ impl VmFiles {
             !vm.spec.disks.iter().any(|disk| disk.name == *name && disk.pool == *pool)
         });
         Ok(disks)
-    }
-
-    /// Turns the disks that must survive the deletion of `vm` into standalone volumes. The VM must
-    /// be off. A disk that was removed from the spec always survives, because detaching a disk must
-    /// not destroy its data.
-    ///
-    /// # Errors
-    /// If a pool is unavailable, or a disk cannot be flattened or moved.
-    pub fn release_retained(&self, vm: &DesiredVm) -> StorageResult<()> {
-        if self.copied_from(vm.id).is_some() {
-            // This VM is a clone whose disks were never fully copied, so none of them is worth
-            // keeping.
-            return Ok(());
-        }
-        for (pool, name, path) in self.data_disks(vm.id)? {
-            let is_it = |disk: &DataDisk| disk.name == name && disk.pool == pool;
-            if !vm.spec.disks.iter().any(|disk| is_it(disk) && is_deleted_with_vm(vm, disk)) {
-                self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
-            }
-        }
-        let pool = vm.spec.root.pool.as_ref();
-        let root = self.dir_of(vm.id, pool)?.join(DISK);
-        if vm.retention == DiskRetention::All && root.exists() {
-            qemu_img::flatten(&root)?;
-            self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
-        }
-        Ok(())
     }
 
     /// Lists the VM's directory in each storage pool that it uses. Fails if such a pool is

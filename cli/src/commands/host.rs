@@ -46,8 +46,8 @@ pub(crate) enum HostCommand {
     ConfirmDown {
         /// Name or ID of the host
         host: String,
-        /// Also fail over VMs that do not have high availability enabled; they are recreated from
-        /// their boot images and lose their disk contents
+        /// Also fail over VMs that do not have high availability enabled; those without a replica
+        /// start from their images. If the host returns, the old disks become volumes
         #[arg(long)]
         all: bool,
     },

@@ -22,7 +22,7 @@ use novacron_protocol::api::vm::{
 };
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
 use novacron_protocol::storage::replica::ReplicationInterval;
-use novacron_protocol::vm::{GuestIdentity, HaPolicy};
+use novacron_protocol::vm::GuestIdentity;
 use novacron_protocol::{ByteCount, Labels, Millis, Name};
 use serde_json::{Value, json};
 use spec_file::SpecFile;
@@ -170,6 +170,20 @@ pub(crate) enum VmCommand {
     /// Attach, detach and resize VM disks
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    /// Protect a VM against deletion
+    Protect {
+        /// Name or ID of the VM
+        vm: String,
+        #[command(flatten)]
+        detach: Detach,
+    },
+    /// Allow a protected VM to be deleted
+    Unprotect {
+        /// Name or ID of the VM
+        vm: String,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// Delete a VM and its disks
     #[command(after_help = "Examples:
   novacron vm delete web1
@@ -256,10 +270,14 @@ pub(crate) struct CreateVmArgs {
     /// Pass this file to cloud-init as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Restart the VM on another host if its host fails, using the replicated disks if --replicate
-    /// is set and the original image otherwise
+    /// Start the VM on another host if its host fails: `restart` (the default) uses the disk replica
+    /// and requires --replicate; `recreate` starts from the image, without the VM's data
+    #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate"])]
+    ha: Option<String>,
+    /// Reject requests to delete the VM until `vm unprotect` is run
     #[arg(long)]
-    ha: bool,
+    protect: bool,
     /// Replicate the disks to another host at this interval, such as 15m
     #[arg(long, value_name = "DURATION")]
     replicate: Option<ReplicationInterval>,
@@ -325,6 +343,8 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
     match command {
         VmCommand::Create(create) => self::create(invocation, *create),
         VmCommand::Edit(edit) => edit::edit(invocation, &edit),
+        VmCommand::Protect { vm, detach } => edit::protect(invocation, &vm, true, detach),
+        VmCommand::Unprotect { vm, detach } => edit::protect(invocation, &vm, false, detach),
         VmCommand::Plan { file } => edit::apply(invocation, &file, true, Detach::default()),
         VmCommand::Apply { file, detach } => edit::apply(invocation, &file, false, detach),
         VmCommand::Resize { vm, sizes, detach } => edit::resize(invocation, &vm, &sizes, detach),
@@ -511,8 +531,11 @@ impl CreateVmArgs {
         if let Some(path) = &self.user_data {
             cloud_init.insert("user_data".to_owned(), read_text(path)?.into());
         }
-        if self.ha {
-            spec.insert("ha".to_owned(), json!(HaPolicy::Restart));
+        if let Some(policy) = &self.ha {
+            spec.insert("ha".to_owned(), json!(policy));
+        }
+        if self.protect {
+            spec.insert("delete_protection".to_owned(), true.into());
         }
         if let Some(every) = self.replicate {
             spec.insert("replicate".to_owned(), every.to_string().into());

@@ -9,7 +9,9 @@ pub mod snapshot;
 use std::collections::BTreeMap;
 
 use imbl::OrdMap;
-use novacron_protocol::storage::replica::DesiredReplica;
+use novacron_protocol::storage::replica::{
+    DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
+};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredSet, TargetState};
@@ -338,11 +340,29 @@ impl State {
         let involved = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
         let mut replicas: Vec<DesiredReplica> =
             involved.filter_map(|vm| vm.desired_replica(host.meta.id)).collect();
+        let retained = &host.status.retained_replicas;
+        replicas.retain(|replica| !retained.contains(&replica.vm));
+        replicas.extend(
+            retained.iter().map(|&vm| DesiredReplica { vm, side: ReplicationSide::Retain }),
+        );
         // Remove duplicates: a VM that is migrating to its replica's host is returned by both
         // `vms_on` and `replicas_on`.
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
         Some(DesiredSet { generation, disarmed, vms, replicas })
+    }
+
+    /// Whether a disk replica status reported by `host` changes the cluster state.
+    pub(crate) fn is_replica_update(&self, host: HostId, report: &ObservedReplica) -> bool {
+        if self.is_retaining_replica(host, report.vm) {
+            return report.status == ReplicaStatus::Receiver(None);
+        }
+        self.vm(report.vm).is_some_and(|vm| vm.is_replica_update(host, &report.status))
+    }
+
+    /// Whether `host` has yet to turn its disk replica of `vm` into volumes.
+    pub(crate) fn is_retaining_replica(&self, host: HostId, vm: VmId) -> bool {
+        self.host(host).is_some_and(|host| host.status.retained_replicas.contains(&vm))
     }
 
     /// Whether a majority of the Raft voters store a full copy of `image`.

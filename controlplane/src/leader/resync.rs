@@ -138,7 +138,7 @@ impl HostResyncer {
         let replicas = desired
             .replicas
             .into_iter()
-            .filter(|it| matches!(it.side, ReplicationSide::Receiver { .. }));
+            .filter(|it| !matches!(it.side, ReplicationSide::Sender { .. }));
         let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
         for held in batches(desired.vms.into_iter().zip(states))? {
             self.propose(HostCommand::ResyncVms { host, held }.into()).await?;

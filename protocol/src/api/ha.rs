@@ -8,7 +8,7 @@ use crate::api::common::time::UtcTime;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HaView {
-    /// Whether VMs with `ha: restart` are started elsewhere when their host is lost.
+    /// Whether VMs with an `ha` policy are started elsewhere when their host is lost.
     pub armed: bool,
     /// Why automatic VM failover was turned off; `null` while it is on.
     pub reason: Option<String>,

@@ -51,7 +51,7 @@ pub struct ConfirmDown {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum LostVms {
-    /// Restarts only the VMs that are configured for high availability (`ha: restart`).
+    /// Restarts only the VMs that are configured for high availability.
     #[default]
     Protected,
     All,

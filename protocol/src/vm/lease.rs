@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use crate::vm::{HaPolicy, OnDisconnect, VmSpec};
+use crate::vm::{OnDisconnect, VmSpec};
 
 /// Duration of a host's lease to run high-availability VMs. It is long enough to outlast a Raft
 /// election and a few lost packets. It is short enough that the VMs of a failed host restart
@@ -53,6 +53,6 @@ pub fn expiry(renewed_at: Option<Duration>, protected_since: Option<Duration>) -
 impl VmSpec {
     /// Whether the VM runs only while its host holds a lease.
     pub fn needs_lease(&self) -> bool {
-        self.ha == HaPolicy::Restart || self.on_disconnect == OnDisconnect::Fence
+        self.ha.fails_over() || self.on_disconnect == OnDisconnect::Fence
     }
 }

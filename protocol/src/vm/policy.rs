@@ -34,10 +34,38 @@ pub enum HaPolicy {
     /// The VM is not restarted on another host.
     #[default]
     None,
-    /// The VM restarts on another host once the failed host's lease has expired. It uses the disk
-    /// replica if `replicate` is set, and otherwise fresh disks from its image. The VM runs only
-    /// while its host can reach the control plane.
+    /// The VM restarts from its disk replica once the failed host's lease has expired. Requires
+    /// `replicate`. The VM runs only while its host can reach the control plane.
     Restart,
+    /// For stateless VMs: once the failed host's lease has expired, the VM starts on another host
+    /// from its image, with empty data disks. The VM runs only while its host can reach the control
+    /// plane.
+    Recreate,
+}
+
+impl HaPolicy {
+    /// Whether the VM automatically starts on another host when its host fails.
+    pub const fn fails_over(self) -> bool {
+        matches!(self, Self::Restart | Self::Recreate)
+    }
+
+    /// Returns a validation message if the policy does not match the available sources of the VM's
+    /// disks.
+    pub(super) const fn error(self, has_image: bool, is_replicated: bool) -> Option<&'static str> {
+        match self {
+            Self::Restart | Self::Recreate if !has_image => {
+                Some("is not supported for a VM without an image, such as an adopted VM")
+            }
+            Self::Restart if !is_replicated => Some(
+                "`restart` requires a disk replica; set `replicate`, or use `recreate` to start \
+                 again from the image without the VM's data",
+            ),
+            Self::Recreate if is_replicated => {
+                Some("`recreate` does not use a disk replica; use `restart` or remove `replicate`")
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Policy for power state changes made outside NovaCron, such as with `virsh` or by a guest

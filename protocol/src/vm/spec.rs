@@ -87,7 +87,8 @@ sparse_struct! {
         /// How to handle power state changes made outside NovaCron.
         #[serde(default)]
         pub on_drift: OnDrift,
-        /// Whether the VM restarts on another host when its host fails.
+        /// Policy for the VM when its host fails. `restart` starts it on another host from its disk
+        /// replica, and requires `replicate`. `recreate` starts it from its image, without its data.
         #[serde(default)]
         pub ha: HaPolicy,
         /// Interval at which point-in-time copies of the disks are sent to another host. On
@@ -95,6 +96,9 @@ sparse_struct! {
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
         pub replicate: Option<ReplicationInterval>,
+        /// Whether requests to delete the VM are rejected. A clone does not inherit this setting.
+        #[serde(default)]
+        pub delete_protection: bool,
         /// Free-form note about the VM: at most 1,024 bytes, without control characters.
         #[serde(default)]
         pub description: String,
@@ -155,6 +159,7 @@ impl VmSpec {
             on_drift: OnDrift::default(),
             ha: HaPolicy::default(),
             replicate: None,
+            delete_protection: false,
             description: String::new(),
         }
     }
@@ -188,6 +193,9 @@ impl VmSpec {
         if self.replicate.is_some() && self.image.is_none() {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message);
+        }
+        if let Some(message) = self.ha.error(self.image.is_some(), self.replicate.is_some()) {
+            errors.push("ha", message);
         }
         if self.description.len() > TEXT_LEN_MAX || self.description.contains(char::is_control) {
             let message = format!("must be at most {TEXT_LEN_MAX} bytes of printable text");
@@ -242,6 +250,7 @@ impl VmSpec {
     #[must_use]
     pub fn for_clone(&self) -> Self {
         let mut spec = self.clone();
+        spec.delete_protection = false;
         spec.cloud_init.hostname = None;
         for nic in &mut spec.networks {
             nic.mac = None;
@@ -256,7 +265,7 @@ impl VmSpec {
     pub fn effect_of(field: &str) -> ChangeEffect {
         match field.split('/').next().unwrap_or_default() {
             "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"
-            | "replicate" | "description" => ChangeEffect::Now,
+            | "replicate" | "delete_protection" | "description" => ChangeEffect::Now,
             "cpus" | "memory" | "disk" | "disks" => ChangeEffect::Live,
             _ => ChangeEffect::NextStart,
         }

@@ -3,8 +3,6 @@
 //! [`samples!`] expands to an exhaustive `match`, so a new variant does not compile until it has a
 //! sample. The golden tests therefore cover the encoding of every variant.
 
-use std::net::SocketAddr;
-
 use novacron_protocol::host::{
     HostCapacity, HostCpu, HostInventory, HostNetworks, HostSummary, HypervisorHealth, PoolCapacity,
 };
@@ -36,8 +34,8 @@ use novacron_protocol::wire::hello::{
     CertificateUpdate, Hello, HelloRejection, HelloResponse, Peer,
 };
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberAddresses,
-    MemberWelcome,
+    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
+    MemberAddresses, MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::member::FromMember;
@@ -113,11 +111,18 @@ samples!(certificate_update: CertificateUpdate {
     },
 });
 
-samples!(join_request: JoinRequest {
-    "host": JoinRequest { token: _, secret: _, role: JoinRole::Host, csr: _, name: _, member: _ } =>
-        join_request_of(JoinRole::Host, None),
-    "member": JoinRequest { role: JoinRole::Member, .. } =>
-        join_request_of(JoinRole::Member, Some(addresses())),
+samples!(join_request: AdmissionRequest {
+    "host": AdmissionRequest::Join(JoinRequest {
+        token: _, secret: _, role: JoinRole::Host, csr: _, name: _, member: _
+    }) => AdmissionRequest::Join(join_request_of(JoinRole::Host, None)),
+    "member": AdmissionRequest::Join(JoinRequest { role: JoinRole::Member, .. }) =>
+        AdmissionRequest::Join(join_request_of(JoinRole::Member, Some(addresses()))),
+    "reenrol": AdmissionRequest::Reenrol(ReenrolRequest { certificate: _, csr: _, signature: _ }) =>
+        AdmissionRequest::Reenrol(ReenrolRequest {
+            certificate: vec![1, 2],
+            csr: vec![3, 4],
+            signature: vec![5, 6],
+        }),
 });
 
 samples!(join_response: JoinResponse {
@@ -273,6 +278,7 @@ samples!(on_disconnect: OnDisconnect {
 samples!(ha: HaPolicy {
     "none": HaPolicy::None => HaPolicy::None,
     "restart": HaPolicy::Restart => HaPolicy::Restart,
+    "recreate": HaPolicy::Recreate => HaPolicy::Recreate,
 });
 
 samples!(file_role: FileRole {
@@ -322,6 +328,7 @@ samples!(replication_side: ReplicationSide {
     "sender": ReplicationSide::Sender { to: _, address: _ } =>
         ReplicationSide::Sender { to: host(), address: address("192.0.2.7:7412") },
     "receiver": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
+    "retain": ReplicationSide::Retain => ReplicationSide::Retain,
 });
 
 samples!(replica_status: ReplicaStatus {
@@ -592,7 +599,7 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-fn address(text: &str) -> SocketAddr {
+fn address<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
@@ -603,7 +610,7 @@ fn addresses() -> MemberAddresses {
 fn members() -> Vec<MemberAddress> {
     vec![
         MemberAddress { id: MemberId(1), cluster: address("192.0.2.1:7410") },
-        MemberAddress { id: MemberId(300), cluster: address("[2001:db8::2]:7410") },
+        MemberAddress { id: MemberId(300), cluster: address("cp2.example.org:7410") },
     ]
 }
 

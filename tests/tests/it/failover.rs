@@ -1,4 +1,4 @@
-//! A VM with `ha: restart` fails over after power loss or a partition, even if the agent crashes or
+//! A VM with `ha: recreate` fails over after power loss or a partition, even if the agent crashes or
 //! hangs, and never runs twice. `NOVACRON_FAILOVERS` sets the number of rounds.
 
 use std::env;
@@ -40,7 +40,7 @@ fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
     testing::with_lab(plan, CpuLoad::Low, |lab| {
         let fleet = lab.fleet();
         fleet.import_disk("sector", &lab.guest)?;
-        let protected = [&["vm", "create", VM, "--image", "sector", "--ha"], &SMALL[..]];
+        let protected = [&["vm", "create", VM, "--image", "sector", "--ha=recreate"], &SMALL[..]];
         fleet.cli.run(&protected.concat())?;
         let watch = CopyMonitor::start(fleet.vm(VM)?.meta.id.to_string());
 

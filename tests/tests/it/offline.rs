@@ -25,7 +25,8 @@ fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
         for vm in ["kept", "spare"] {
             fleet.create(vm, "sector")?;
         }
-        let protected = [&["vm", "create", "moved", "--image", "sector", "--ha"], &SMALL[..]];
+        let protected =
+            [&["vm", "create", "moved", "--image", "sector", "--ha=recreate"], &SMALL[..]];
         fleet.cli.run(&protected.concat())?;
         let uuid = |vm: &str| -> Result<String> { Ok(fleet.vm(vm)?.meta.id.to_string()) };
         let (kept, spare, moved) = (uuid("kept")?, uuid("spare")?, uuid("moved")?);

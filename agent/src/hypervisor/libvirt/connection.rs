@@ -239,8 +239,8 @@ impl Connection {
         }
     }
 
-    /// Undefines a domain and removes its managed save, snapshot and checkpoint metadata, and
-    /// NVRAM.
+    /// Undefines a domain and removes its managed save, snapshot and checkpoint metadata. The
+    /// NVRAM file stays, so that it can be kept or deleted together with the VM's disks.
     pub(super) fn undefine(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         // Undefining a running domain would only make it transient, so it would keep running while
@@ -251,7 +251,7 @@ impl Connection {
         let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
             | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
             | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
-            | sys::VIR_DOMAIN_UNDEFINE_NVRAM;
+            | sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM;
         let unsupported = [ErrorNumber::InvalidArg, ErrorNumber::ArgumentUnsupported];
         match domain.undefine_flags(flags) {
             Err(error) if unsupported.iter().any(|number| error.code() == (*number).into()) => {

@@ -262,3 +262,43 @@ fn only_unneeded_replicas_are_removed() {
     assert_eq!(has(&store), 0);
     assert!(fixture.files().replicated().is_empty());
 }
+
+/// Returns the content of the volumes on the fixture's host.
+fn volumes(fixture: &StoreFixture) -> Vec<String> {
+    let entries = fs::read_dir(fixture.dir.path().join("vms/volumes")).unwrap();
+    entries.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect()
+}
+
+/// Commits a replica in which each disk contains its own name.
+fn store_both_disks(fixture: &StoreFixture) -> ReplicaStore {
+    let store = fixture.store();
+    for name in ["a", "b"] {
+        fixture.send(&store, name, name).unwrap();
+    }
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")]).unwrap();
+    store
+}
+
+#[test]
+fn promotion_keeps_a_detached_disk_as_a_volume() {
+    let mut fixture = StoreFixture::new();
+    let store = store_both_disks(&fixture);
+    fixture.vm.spec.disks.pop();
+    fixture.promote(&store).unwrap();
+    assert_eq!(volumes(&fixture), ["b"]);
+}
+
+#[test]
+fn retained_replica_is_reported_until_its_last_disk_is_a_volume() {
+    let fixture = StoreFixture::new();
+    let vm = fixture.vm.id;
+    store_both_disks(&fixture);
+    // Simulate a crash after the first disk was moved out of the replica.
+    fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("a")))).unwrap();
+    let store = fixture.store();
+    store.state.lock().retaining.insert(vm);
+    assert_eq!(store.state.lock().timestamps()[&vm], Some(Timestamp(1)));
+    store.retain_pending();
+    assert_eq!(volumes(&fixture), ["b"]);
+    assert_eq!(fixture.timestamp(&store), None);
+}

@@ -79,6 +79,12 @@ impl VmFiles {
         files::replace(&self.of(vm).join(DEFINITION), &bytes, files::Fsync::No)
     }
 
+    /// Whether the files of `vm` date from a time when the VM belonged to this host. Only the VM's
+    /// owner saves a digest of the domain definition.
+    pub(super) fn was_resident(&self, vm: VmId) -> bool {
+        self.of(vm).join(DEFINITION).exists()
+    }
+
     /// Returns the saved digest of the VM's domain definition, or `None` if it is missing or
     /// corrupt.
     ///

@@ -41,7 +41,7 @@ fn summary(invocation: &Invocation, ha: &HaView) -> String {
             let for_how_long = age::since(since, invocation.now);
             format!("disarmed for {for_how_long}: {reason}\n")
         }
-        _ => "armed: VMs with `ha: restart` are started elsewhere when their host is lost\n".into(),
+        _ => "armed: HA VMs are started elsewhere when their host is lost\n".into(),
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) fn on_failed_probes(unreachable: &[&str], voters: usize) -> Option<St
     }
     Some(format!(
         "{} of {voters} voters are unreachable ({names}): the cluster has no quorum and is \
-         read-only. VMs keep running, except those with `ha: restart` or `on_disconnect: \
+         read-only. VMs keep running, except those with an `ha` policy or `on_disconnect: \
          fence`, which stop. Restart the members. Only if their disks are lost, run `runuser \
          -u novacron -- novacron-controlplane recover` on a surviving member to preview a \
          forced recovery.",
@@ -123,7 +123,7 @@ mod tests {
         1 voter(s) tolerate 0 failure(s); add 2 more to tolerate 1: `novacron member add`.
         4 voter(s) tolerate 1 failure(s); add 1 more to tolerate 2: `novacron member add`.
         Cannot reach m3; the cluster still has a quorum. Restart the member, or replace it with `novacron member add --replace m3`.
-        2 of 3 voters are unreachable (m2, m3): the cluster has no quorum and is read-only. VMs keep running, except those with `ha: restart` or `on_disconnect: fence`, which stop. Restart the members. Only if their disks are lost, run `runuser -u novacron -- novacron-controlplane recover` on a surviving member to preview a forced recovery.
+        2 of 3 voters are unreachable (m2, m3): the cluster has no quorum and is read-only. VMs keep running, except those with an `ha` policy or `on_disconnect: fence`, which stop. Restart the members. Only if their disks are lost, run `runuser -u novacron -- novacron-controlplane recover` on a surviving member to preview a forced recovery.
         ");
     }
 }

@@ -119,6 +119,14 @@ pub(super) fn resize(
     replace(invocation, &read, spec, false, detach)
 }
 
+/// Turns a VM's delete protection on or off.
+pub(super) fn protect(invocation: &Invocation, vm: &str, on: bool, detach: Detach) -> CliResult {
+    let read = resolve::find::<VmView>(invocation.client()?, vm)?;
+    let mut spec = read.value["spec"].as_object().cloned().unwrap_or_default();
+    spec.insert("delete_protection".to_owned(), on.into());
+    replace(invocation, &read, spec, false, detach)
+}
+
 /// Creates or updates the VM described by a file.
 pub(super) fn apply(
     invocation: &Invocation,

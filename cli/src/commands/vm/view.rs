@@ -128,6 +128,9 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.meta.created_at));
+    if vm.spec.delete_protection {
+        fields.push("delete protection", Cell::new("on"));
+    }
     if !vm.spec.description.is_empty() {
         fields.push("description", Cell::new(&vm.spec.description));
     }

@@ -119,6 +119,10 @@ impl Transaction<'_> {
         }
         let (vm, target, stop_mode) = match (kind, subject, previous_target) {
             (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
+                self.resources.vms.require(vm)?.check_deletable()?;
+                // An unreachable host may have been running the VM without being able to report it.
+                let keeps_disks = !self.is_reachable(vm);
+                self.update_vm(vm, |status| status.keeps_disks = keeps_disks);
                 (vm, TargetState::Absent, StopMode::Force)
             }
             (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {

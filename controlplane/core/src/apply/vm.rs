@@ -12,7 +12,9 @@ mod volume;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::vm::{ConsoleKind, LocalOverride, StopMode, TargetState, VmSpec};
+use novacron_protocol::vm::{
+    ConsoleKind, DiskOrigin, LocalOverride, StopMode, TargetState, VmSpec,
+};
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -33,6 +35,19 @@ type BootMedia = (Option<ImageBoot>, Option<ImageBoot>);
 
 impl Lifecycle for VmSpec {
     const UNSUPPORTED: Option<&str> = Some("a VM can only be changed through an operation");
+}
+
+impl Vm {
+    /// Fails if the VM has delete protection.
+    pub(crate) fn check_deletable(&self) -> Result<(), Rejection> {
+        if self.spec.delete_protection {
+            return Err(conflict!(
+                "cannot delete {self}: it has delete protection; run `novacron vm unprotect {}` first",
+                self.meta.name
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl Transaction<'_> {
@@ -82,6 +97,7 @@ impl Transaction<'_> {
             return Err(conflict!("{vm} {reason}"));
         }
         if matches!(action, VmAction::Delete { .. }) {
+            vm.check_deletable()?;
             self.check_not_cloned(vm)?;
         }
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
@@ -110,6 +126,15 @@ impl Transaction<'_> {
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
         // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
+        let keeps_replica = |vm: &&Vm| {
+            target == TargetState::Absent
+                && vm.status.keeps_disks
+                && vm.status.origin == DiskOrigin::Replica
+        };
+        if let Some(host) = self.vm(id).filter(keeps_replica).and_then(|vm| vm.status.host) {
+            // The host may not have turned the replica into the VM's disks yet.
+            self.retain_replica(host, id);
+        }
         self.update_vm(id, |status| (status.target, status.stop_mode) = (target, stop_mode));
         self.touch(id);
         if target == TargetState::Absent && self.vm(id).is_some_and(|vm| vm.status.host.is_none()) {
@@ -210,6 +235,9 @@ impl Transaction<'_> {
     /// Removes a VM's record from the cluster state and releases its host resources and disk
     /// replicas.
     pub(crate) fn purge_vm(&mut self, id: VmId) {
+        if self.vm(id).is_some_and(|vm| vm.status.keeps_disks) {
+            self.retain_last_replica(id);
+        }
         self.change_replicas(id, ReplicaSet::remove_all);
         self.release_leftovers(id);
         let Some(vm) = self.resources.vms.remove(id) else { return };

@@ -52,6 +52,8 @@ pub enum HostCommand {
     /// Adds an audit event for a request to create, grow or delete a volume. For a deletion,
     /// `deleted` is the volume's id, and VMs can no longer attach the volume.
     RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
+    /// Records that a host replaced its expired certificate.
+    RecordReenrolment { host: HostId },
 }
 
 impl HostCommand {
@@ -74,6 +76,7 @@ impl HostCommand {
             | Self::Adopt { .. }
             | Self::ResyncReplicas { .. }
             | Self::FinishResync { .. }
+            | Self::RecordReenrolment { .. }
             | Self::RecordVolume { .. } => Version::FIRST,
         }
     }
@@ -82,7 +85,7 @@ impl HostCommand {
 /// Selects which VMs fail over when an operator confirms that their host is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverScope {
-    /// Fail over only VMs with `ha = restart`.
+    /// Fail over only VMs with an `ha` policy.
     Protected,
     /// Fail over all VMs, even those that have no replica and so lose their disk contents.
     All,

@@ -220,10 +220,7 @@ impl FleetController {
         }
         let mut commands = Vec::new();
         for host in hosts {
-            let is_update = |replica: &&ObservedReplica| {
-                let vm = state.vm(replica.vm);
-                vm.is_some_and(|vm| vm.is_replica_update(host, &replica.status))
-            };
+            let is_update = |replica: &&ObservedReplica| state.is_replica_update(host, replica);
             let reported = self.replicas.get(&host).into_iter().flatten();
             let updates: Vec<ObservedReplica> = reported.filter(is_update).cloned().collect();
             commands.extend(updates.chunks(REPLICAS_PER_COMMAND).map(|replicas| {

@@ -79,6 +79,9 @@ pub enum EventKind {
     /// An existing host joined again with a new key.
     #[strum(to_string = "host.rejoined")]
     HostRejoined,
+    /// A host replaced its expired certificate by proving that it holds the key.
+    #[strum(to_string = "host.reenrolled")]
+    HostReenrolled,
     /// A host's agent connected to the leader.
     #[strum(to_string = "host.connected")]
     HostConnected,
@@ -155,6 +158,9 @@ pub enum EventKind {
     /// A VM was reassigned because its host is lost.
     #[strum(to_string = "vm.failed-over")]
     VmFailedOver,
+    /// A host kept the disks of an old copy or an unused replica of a VM.
+    #[strum(to_string = "vm.disks-kept")]
+    VmDisksKept,
     /// A host was chosen for a VM's disk replica.
     #[strum(to_string = "vm.replica-placed")]
     VmReplicaPlaced,

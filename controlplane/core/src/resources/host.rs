@@ -1,6 +1,6 @@
 //! Hypervisor hosts and their resource accounting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, PoolCapacity};
 use novacron_protocol::limits::HOSTS_MAX;
@@ -56,6 +56,8 @@ pub struct HostStatus {
     /// VMs that failed over from this host to another. Their outdated copies are still on this
     /// host, and its agent must stop or remove them.
     pub leftovers: Vec<DesiredVm>,
+    /// VMs whose unused disk replicas this host has yet to turn into volumes.
+    pub retained_replicas: BTreeSet<VmId>,
     /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
     /// from a backup that predates the join.
     pub key: Option<Digest>,
@@ -81,6 +83,7 @@ impl Default for HostStatus {
             fence: Generation(0),
             given_up: false,
             leftovers: Vec::new(),
+            retained_replicas: BTreeSet::new(),
             key: None,
             allocated: ResourceUsage::default(),
             needs_resync: false,
@@ -197,7 +200,7 @@ impl Host {
             .is_some_and(|left| report.state == VmState::Absent && report.revision >= left.revision)
     }
 
-    fn leftover(&self, vm: VmId) -> Option<&DesiredVm> {
+    pub(crate) fn leftover(&self, vm: VmId) -> Option<&DesiredVm> {
         self.status.leftovers.iter().find(|left| left.id == vm)
     }
 }

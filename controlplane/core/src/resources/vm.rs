@@ -408,7 +408,10 @@ impl Vm {
                 .map(|kind| OneShotAction { number: self.status.actions, kind }),
             origin: self.status.origin,
             retention: match self.status.target {
-                TargetState::Absent if self.status.keeps_disks => DiskRetention::All,
+                // Users cannot delete a protected VM, but a failed clone is deleted automatically.
+                TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {
+                    DiskRetention::All
+                }
                 TargetState::Absent => DiskRetention::Volumes,
                 _ => DiskRetention::DetachedOnly,
             },

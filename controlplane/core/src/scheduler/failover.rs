@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};
 
 use crate::resources::host::Host;
@@ -54,7 +54,7 @@ fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostI
     match vm.status.target {
         TargetState::Absent => Some((vm.meta.id, None)),
         TargetState::Running if vm.is_only_on(host) => None,
-        TargetState::Running if vm.spec.ha == HaPolicy::Restart || host.status.given_up => {
+        TargetState::Running if vm.spec.ha.fails_over() || host.status.given_up => {
             let to = scheduler::choose(plan, vm)?;
             plan.assume_placed(vm.meta.id, to);
             Some((vm.meta.id, Some(to)))

@@ -204,7 +204,7 @@ fn a_disk_that_was_detached_on_a_lost_host_is_not_removed_there() {
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
     let left = &lab.state.host(host(1)).unwrap().status.leftovers[0];
     let removed: Vec<_> = left.spec.disks.iter().map(|disk| disk.name.as_str()).collect();
-    assert_eq!((left.retention, removed), (DiskRetention::Volumes, vec!["data"]));
+    assert_eq!((left.retention, removed), (DiskRetention::All, vec!["data"]));
 }
 
 #[test]
@@ -452,4 +452,24 @@ fn vm_waiting_for_its_volume_does_not_block_placement() {
     let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     let next = fleet.reconcile(Duration::ZERO, lab.clock(), &lab.state);
     assert_eq!(next, [Command::Vm(VmCommand::Place { vm: vm(2), host: host(2) })]);
+}
+
+#[test]
+fn protected_vm_cannot_be_deleted_until_the_protection_is_removed() {
+    let mut lab = Fixture::new();
+    let mut new = new_vm(1, "db");
+    let (unprotected, operation) = ((*new.spec).clone(), new.operation);
+    new.spec.delete_protection = true;
+    assert!(!new.spec.for_clone().delete_protection);
+    lab.apply(VmCommand::Create(new)).unwrap();
+    for result in [
+        lab.act(1, VmAction::Delete { keep_disks: false }, 700),
+        lab.act(1, VmAction::Delete { keep_disks: true }, 701),
+        lab.apply(OperationCommand::Cancel { operation }),
+    ] {
+        assert!(result.unwrap_err().message.contains("delete protection"));
+    }
+    lab.edit(1, unprotected, 702).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 703).unwrap();
+    assert_eq!(lab.state.vm(vm(1)), None);
 }

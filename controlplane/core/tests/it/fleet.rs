@@ -248,7 +248,7 @@ fn first_host_to_reconnect_after_a_full_outage_does_not_get_all_vms() {
     }
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     let mut new = fixture::new_vm(1, "db");
-    new.spec.ha = HaPolicy::Restart;
+    new.spec.ha = HaPolicy::Recreate;
     lab.apply(VmCommand::Create(new)).unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let placed = lab.state.vm(vm(1)).unwrap();
@@ -277,7 +277,7 @@ fn failover_assigns_remaining_capacity_by_priority() {
     }
     for (n, home, priority) in [(1, 1, 0), (2, 1, 7), (3, 2, 5), (4, 2, 9)] {
         let mut new = fixture::new_vm(n, &format!("vm-{n}"));
-        (new.spec.ha, new.spec.priority) = (HaPolicy::Restart, priority);
+        (new.spec.ha, new.spec.priority) = (HaPolicy::Recreate, priority);
         lab.apply(VmCommand::Create(new)).unwrap();
         lab.apply(VmCommand::Place { vm: vm(n), host: host(home) }).unwrap();
         lab.report(n, VmState::Running, "").unwrap();

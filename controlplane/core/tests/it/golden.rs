@@ -91,6 +91,8 @@ samples!(commands: Command {
         host: host(1),
         reason: "new disks".to_owned(),
     }),
+    "record-reenrolment": Command::Host(HostCommand::RecordReenrolment { .. }) =>
+        Command::Host(HostCommand::RecordReenrolment { host: host(1) }),
     "uncordon": Command::Host(HostCommand::Uncordon { .. }) => Command::Host(HostCommand::Uncordon { host: host(1) }),
     "create-image": Command::Image(ImageCommand::Import(_)) => Command::Image(ImageCommand::Import(new_image())),
     "hold-image": Command::Image(ImageCommand::AddHolder { .. }) => Command::Image(ImageCommand::AddHolder {
@@ -346,6 +348,7 @@ samples!(event_kinds: EventKind {
     "operation.ended": EventKind::OperationEnded => EventKind::OperationEnded,
     "token.revoked": EventKind::TokenRevoked => EventKind::TokenRevoked,
     "access.refused": EventKind::AccessRefused => EventKind::AccessRefused,
+    "host.reenrolled": EventKind::HostReenrolled => EventKind::HostReenrolled,
     "host.rejoined": EventKind::HostRejoined => EventKind::HostRejoined,
     "member.unreachable": EventKind::MemberUnreachable => EventKind::MemberUnreachable,
     "member.reachable": EventKind::MemberReachable => EventKind::MemberReachable,
@@ -359,6 +362,7 @@ samples!(event_kinds: EventKind {
     "host.resynced": EventKind::HostResynced => EventKind::HostResynced,
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
+    "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
     "ha.armed": EventKind::HaArmed => EventKind::HaArmed,

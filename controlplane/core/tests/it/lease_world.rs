@@ -125,7 +125,7 @@ impl World {
             let mut new = fixture::new_vm(n, &format!("vm-{n}"));
             new.operation = operation(1_000 + n);
             if n > 1 {
-                new.spec.ha = HaPolicy::Restart;
+                new.spec.ha = HaPolicy::Recreate;
             }
             lab.apply(VmCommand::Create(new)).unwrap();
         }

@@ -155,3 +155,16 @@ fn expired_clone_on_an_unreachable_host_is_kept() {
         );
     }
 }
+
+#[test]
+fn cancelled_creation_on_an_unreachable_host_keeps_the_disks() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let new = fixture::new_vm(1, "web");
+    let operation = new.operation;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    set(&mut lab, host(1), Connectivity::Disconnected);
+    lab.apply(OperationCommand::Cancel { operation }).unwrap();
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::All);
+}

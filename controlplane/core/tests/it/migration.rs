@@ -130,7 +130,7 @@ impl World {
             now: Duration::ZERO,
             written: 0,
             operations: 10_000,
-            is_protected: ha == HaPolicy::Restart,
+            is_protected: ha == HaPolicy::Recreate,
         };
         world.settle();
         assert_eq!(world.running(), [true, false]);
@@ -677,7 +677,7 @@ fn check_random_histories(cases: u32) {
         is_protected in any::<bool>(),
         events in prop::collection::vec(event(), 1..200)
     )| {
-        let mut world = World::with(if is_protected { HaPolicy::Restart } else { HaPolicy::None });
+        let mut world = World::with(if is_protected { HaPolicy::Recreate } else { HaPolicy::None });
         for event in events {
             world.play(event);
         }

@@ -13,7 +13,9 @@ use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
-use novacron_protocol::vm::{DataDisk, DiskOrigin, HaPolicy, TargetState, VmSpec, VmState};
+use novacron_protocol::vm::{
+    DataDisk, DiskOrigin, DiskRetention, HaPolicy, TargetState, VmSpec, VmState,
+};
 use novacron_protocol::{ByteCount, HostId, Millis, Timestamp};
 
 use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
@@ -28,7 +30,7 @@ fn at(seconds: u64) -> Duration {
 
 fn spec(every: Option<ReplicationInterval>) -> VmSpec {
     let mut spec = *fixture::new_vm(1, "db").spec;
-    (spec.ha, spec.replicate) = (HaPolicy::Restart, every);
+    (spec.ha, spec.replicate) = (every.map_or(HaPolicy::Recreate, |_| HaPolicy::Restart), every);
     spec.disks = vec![DataDisk {
         name: "data".parse().unwrap(),
         size: ByteCount::gib(100),
@@ -157,6 +159,7 @@ fn old_disks_are_kept_until_the_replica_has_started() {
     let before = left(&lab).revision;
     lab.report(1, VmState::Running, "").unwrap();
     assert_eq!(left(&lab).target, TargetState::Absent);
+    assert_eq!(left(&lab).retention, DiskRetention::All, "the replica lacks the latest writes");
     assert!(left(&lab).revision > before, "the leftover gets a new revision");
 }
 
@@ -344,4 +347,64 @@ fn replica_reports_are_recorded_once() {
         ("no room", Some(NOON))
     );
     assert_eq!(fleet.reconcile(at(9), lab.clock(), &lab.state), []);
+}
+
+#[test]
+fn ha_policy_must_match_replication() {
+    let (mut lab, _) = lab(2);
+    for (ha, every) in [(HaPolicy::Restart, None), (HaPolicy::Recreate, EVERY)] {
+        assert_eq!(field(lab.edit(1, VmSpec { ha, ..spec(every) }, 80)).0, "ha");
+    }
+}
+
+#[test]
+fn failover_without_a_replica_keeps_the_old_disks_even_if_the_vm_is_deleted() {
+    for (ha, scope) in
+        [(HaPolicy::Recreate, FailoverScope::Protected), (HaPolicy::None, FailoverScope::All)]
+    {
+        let (mut lab, mut fleet) = lab(2);
+        lab.edit(1, VmSpec { ha, ..spec(None) }, 80).unwrap();
+        lose(&mut lab, host(1), scope);
+        settle(&mut lab, &mut fleet, at(1));
+        assert_eq!(db(&lab.state).status.host, Some(host(2)));
+        lab.act(1, VmAction::Delete { keep_disks: false }, 81).unwrap();
+        lab.report(1, VmState::Absent, "").unwrap();
+        let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
+        assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+    }
+}
+
+#[test]
+fn last_replica_is_retained_when_replication_ends() {
+    for deletes in [false, true] {
+        let (mut lab, mut fleet) = lab(2);
+        report_replica(&mut lab, host(2), Some(NOON));
+        lose(&mut lab, host(1), FailoverScope::Protected);
+        lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
+        if deletes {
+            lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+        } else {
+            lab.edit(1, spec(None), 80).unwrap();
+        }
+        report_replica(&mut lab, host(2), Some(NOON));
+        assert_eq!(parts(&lab, 2), [ReplicationSide::Retain]);
+        let done = ObservedReplica { vm: vm(1), status: ReplicaStatus::Receiver(None) };
+        fleet.handle_replicas(at(1), host(2), vec![done]);
+        settle(&mut lab, &mut fleet, at(1));
+        assert_eq!(parts(&lab, 2), []);
+    }
+}
+
+#[test]
+fn replica_is_retained_if_its_host_fails_before_promoting_it() {
+    let (mut lab, mut fleet) = lab(3);
+    report_replica(&mut lab, host(2), Some(NOON));
+    for n in [1, 2] {
+        lose(&mut lab, host(n), FailoverScope::All);
+        settle(&mut lab, &mut fleet, at(1));
+    }
+    assert_eq!(parts(&lab, 2), [ReplicationSide::Retain]);
+    let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
+    assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+    assert_eq!(left.spec.errors(), [], "a host must be able to report it after a restore");
 }

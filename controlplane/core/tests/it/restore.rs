@@ -10,8 +10,10 @@ use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::storage::replica::ReplicationInterval;
-use novacron_protocol::vm::{DataDisk, DesiredSet, DesiredVm, StopMode, TargetState, VmState};
+use novacron_protocol::storage::replica::{ReplicationInterval, ReplicationSide};
+use novacron_protocol::vm::{
+    DataDisk, DesiredSet, DesiredVm, DiskRetention, StopMode, TargetState, VmState,
+};
 use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
 use proptest::prelude::*;
 
@@ -301,6 +303,38 @@ fn host_that_joined_after_the_backup_reregisters_unless_removed() {
     lab.report(1, VmState::Absent, "").unwrap();
     lab.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
     assert!(lab.apply(adopt).is_err(), "it was removed since");
+}
+
+#[test]
+fn replica_of_a_vm_that_the_backup_lacks_is_retained() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let held = lab.state.desired_set(host(1)).unwrap();
+    let mut lab = restored(&lab.state);
+    lab.apply(HostCommand::ResyncReplicas { host: host(1), vms: vec![vm(1)] }).unwrap();
+    resync(&mut lab, 1, &held);
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().replicas[0].side, ReplicationSide::Retain);
+}
+
+#[test]
+fn copy_left_by_a_failover_after_the_backup_becomes_volumes() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    lab.run_vm(1, "web", 1);
+    let mut after = restored(&lab.state);
+    let DesiredSet { generation, mut vms, .. } = lab.state.desired_set(host(1)).unwrap();
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let moves = vec![(vm(1), Some(host(2)))];
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+
+    resync(&mut after, 2, &lab.state.desired_set(host(2)).unwrap());
+    let held = vec![(vms.remove(0), VmState::Stopped)];
+    after.apply(HostCommand::ResyncVms { host: host(1), held }).unwrap();
+    after.apply(HostCommand::FinishResync { host: host(1), generation, vms: vec![vm(1)] }).unwrap();
+    let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
+    assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
 }
 
 #[derive(Debug, Clone)]

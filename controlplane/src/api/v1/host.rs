@@ -91,7 +91,7 @@ async fn confirm_down(ctx: RequestContext, Json(request): Json<ConfirmDown>) -> 
 
 /// Remove a host that has no VMs, and revoke its certificate.
 ///
-/// With `lost=true` an unreachable host is removed even if it has VMs. VMs with `ha: restart` are
+/// With `lost=true` an unreachable host is removed even if it has VMs. HA VMs are
 /// restarted on other hosts; the others stay stopped until they are started or deleted.
 #[utoipa::path(delete, path = "/api/v1/hosts/{host}",
     params(

@@ -2,3 +2,4 @@
 
 mod cloud_init;
 mod hosts;
+mod safety;

@@ -5,10 +5,12 @@
 //! leftover in that host's desired state until the host confirms its removal. If the host comes
 //! back, it thus learns not to start the old copy or reuse its disks.
 //!
-//! If a VM restarts from a disk replica, the lost host keeps the old disks as a fallback until that
-//! restart has succeeded.
+//! The disks of a leftover hold writes that exist nowhere else, so the host turns them into volumes.
+//! If the VM restarts from a disk replica, that happens only after the restart has succeeded.
 
 use novacron_protocol::migration::MigrationRole;
+#[cfg(feature = "planted")]
+use novacron_protocol::planted;
 use novacron_protocol::vm::{
     DesiredVm, DiskOrigin, DiskRetention, ObservedVm, OnDrift, OneShotKind, StopMode, TargetState,
     VmSpec,
@@ -20,6 +22,7 @@ use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
 use crate::scheduler;
 
 impl Transaction<'_> {
@@ -87,7 +90,11 @@ impl Transaction<'_> {
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let usage = vm.usage();
-        let mut leftover = vm.desired();
+        let leftover = DesiredVm { retention: leftover_retention(&vm), ..vm.desired() };
+        if vm.status.origin == DiskOrigin::Replica && leftover.retention == DiskRetention::All {
+            // The failed host may not have turned the replica into the VM's disks yet.
+            self.retain_replica(from, id);
+        }
         let action = vm.status.action.take();
         vm.status.host = None;
         vm.status.seen = None;
@@ -102,6 +109,7 @@ impl Transaction<'_> {
             // This is a second failover: the host that held the VM's only disk replica failed
             // before it could start the VM. Recreate the disks from the VM's boot image.
             vm.status.origin = DiskOrigin::Image;
+            self.release_leftovers(id);
         }
         let target = match vm.status.origin {
             DiskOrigin::Replica => TargetState::Stopped,
@@ -117,12 +125,6 @@ impl Transaction<'_> {
             let failed = OperationStatus::Failed { reason };
             self.end_operation_on(OperationSubject::Vm(id), failed);
         }
-        if leftover.retention == DiskRetention::DetachedOnly {
-            // Failover does not move the VM's attached volumes or the disks detached from it. The
-            // failed host has the only copy of that data, and must keep it when it deletes the rest
-            // of the VM.
-            leftover.retention = DiskRetention::Volumes;
-        }
         self.add_leftover(from, leftover, target);
         self.touch_replica_hosts(id);
     }
@@ -130,23 +132,19 @@ impl Transaction<'_> {
     /// Ends any migration of a VM whose host has failed. Tells the other host in the migration to
     /// delete its copy of the VM.
     ///
-    /// If that other host was the destination, it keeps the received disks as standalone volumes.
-    /// They may be the only surviving copy of the VM's data.
+    /// That host keeps the disks as standalone volumes, because they may be the only surviving
+    /// copy of the VM's data.
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
             return;
         };
-        let mut leftover = DesiredVm {
+        let leftover = DesiredVm {
+            retention: leftover_retention(vm),
             migration_role: MigrationRole::Resident,
             action: None,
             ..vm.desired_on(other)
         };
-        if vm.receiver().is_some()
-            && (vm.status.target != TargetState::Absent || vm.status.keeps_disks)
-        {
-            leftover.retention = DiskRetention::All;
-        }
         self.finish_migration(id);
         self.add_leftover(other, leftover, TargetState::Absent);
     }
@@ -154,7 +152,12 @@ impl Transaction<'_> {
     /// Tells `host` how to handle its copy of a VM that is no longer assigned to it. If `target` is
     /// `Absent`, the host deletes the copy. If `target` is `Stopped`, the host stops the copy but
     /// keeps its disks.
-    fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
+    pub(super) fn add_leftover(
+        &mut self,
+        host: HostId,
+        mut leftover: DesiredVm,
+        target: TargetState,
+    ) {
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
         (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
         // The VM may now be running on another host. If an operator starts this host's outdated
@@ -169,7 +172,7 @@ impl Transaction<'_> {
         });
     }
 
-    /// Tells a VM's former hosts to delete their copies of the VM.
+    /// Tells a VM's former hosts to turn their copies of the VM into volumes.
     ///
     /// After a failover, the former host keeps its copy in case the VM cannot start from its disk
     /// replica. Call this when that fallback is no longer needed, for example once the VM has
@@ -197,10 +200,30 @@ impl Transaction<'_> {
             return false;
         };
         if host.confirms_leftover_removed(report) {
+            let kept = host.leftover(report.id).filter(|it| it.retention == DiskRetention::All);
+            if let Some(DesiredVm { name, .. }) = kept {
+                let message = format!(
+                    "{host} removed its old copy of VM {name} and kept any disks as volumes"
+                );
+                self.emit(EventKind::VmDisksKept, ResourceId::Vm(report.id), message);
+            }
             self.update_host(id, |status| status.leftovers.retain(|it| it.id != report.id));
             self.touch_host(id);
         }
         true
+    }
+}
+
+/// Selects the disks that a host keeps when `vm` is taken away from it: all of them, unless a user
+/// is deleting the VM.
+fn leftover_retention(vm: &Vm) -> DiskRetention {
+    #[cfg(feature = "planted")]
+    if planted::is_injected(planted::InjectedBug::DeleteLastCopy) {
+        return DiskRetention::Volumes;
+    }
+    match vm.status.target {
+        TargetState::Absent => vm.desired().retention,
+        _ => DiskRetention::All,
     }
 }
 
@@ -213,6 +236,8 @@ fn strip_for_removal(leftover: &mut DesiredVm) {
         root: leftover.spec.root.clone(),
         on_disconnect: leftover.spec.on_disconnect,
         ha: leftover.spec.ha,
+        // A host reports this record after a restore, so it must remain a valid spec.
+        replicate: leftover.spec.replicate,
         ..VmSpec::new(leftover.spec.cpus, leftover.spec.memory, leftover.spec.image)
     };
     leftover.iso = None;

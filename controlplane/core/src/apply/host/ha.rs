@@ -2,7 +2,7 @@
 //! failover.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, TargetState, lease};
+use novacron_protocol::vm::{TargetState, lease};
 use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -37,7 +37,7 @@ impl Transaction<'_> {
 
     /// Removes a permanently lost host.
     ///
-    /// VMs with `ha = restart` restart elsewhere. Other VMs stay stopped until an operator starts
+    /// VMs with an `ha` policy restart elsewhere. Other VMs stay stopped until an operator starts
     /// or deletes them. In both cases, the next start uses the VM's disk replica if a complete one
     /// exists.
     pub(crate) fn remove_lost_host(&mut self, id: HostId) -> ApplyResult {
@@ -126,7 +126,7 @@ impl Transaction<'_> {
         // exists, that data was lost with the host. Do not restart such a VM automatically.
         let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
         let mut message = format!("{vm} lost its disk with host {name}");
-        if vm.spec.ha != HaPolicy::Restart || has_lost_all {
+        if !vm.spec.ha.fails_over() || has_lost_all {
             self.update_vm(id, |status| status.target = TargetState::Stopped);
         }
         if let Some(at) = copied_at {

@@ -66,9 +66,25 @@ impl Transaction<'_> {
         for (vm, state) in held {
             if self.is_newer_on_host(host, vm, *state) {
                 self.import_vm(host, vm);
+            } else if *state == VmState::Stopped && vm.migration_role == MigrationRole::Resident {
+                self.release_stale_copy(host, vm.clone());
             }
         }
         Ok(Outcome::Host(host))
+    }
+
+    /// Tells `host` to turn its stopped copy of a VM into volumes, if the VM belongs to another host.
+    /// A copy that `host` was already removing keeps its retention setting.
+    fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
+        let is_elsewhere = self.vm(held.id).is_some_and(|vm| vm.hosts().all(|it| it != host));
+        if !is_elsewhere || self.host(host).is_some_and(|host| host.has_leftover(held.id)) {
+            return;
+        }
+        if held.target != TargetState::Absent {
+            held.retention = DiskRetention::All;
+        }
+        self.touch_host(host);
+        self.add_leftover(host, held, TargetState::Absent);
     }
 
     /// Records that a host stores disk replicas of `vms`, after the control plane was restored from
@@ -80,13 +96,18 @@ impl Transaction<'_> {
         let address =
             host.and_then(|host| host.status.inventory.as_ref()).and_then(|it| it.address);
         for id in vms {
-            let is_copied = |vm: &&Vm| {
-                let is_there =
-                    vm.status.host == Some(host_id) || vm.status.replicas.on(host_id).is_some();
-                vm.spec.replicate.is_some() && !is_there
+            let vm = self.vm(*id);
+            if vm.is_some_and(|vm| vm.status.replicas.on(host_id).is_some()) {
+                continue;
+            }
+            let is_copied =
+                |vm: &&Vm| vm.spec.replicate.is_some() && vm.status.host != Some(host_id);
+            let disk = vm.filter(is_copied).map(|vm| vm.usage().disk);
+            let Some((disk, address)) = disk.zip(address) else {
+                // The backup does not explain this replica, and the VM's host may never return.
+                self.retain_replica(host_id, *id);
+                continue;
             };
-            let Some(vm) = self.vm(*id).filter(is_copied) else { continue };
-            let (disk, Some(address)) = (vm.usage().disk, address) else { continue };
             let replica = Replica { host: host_id, address, at: None, disk };
             self.change_replicas(*id, |replicas| replicas.resync(replica));
             if self.vm(*id).is_some_and(|vm| vm.status.host.is_none()) {
@@ -119,6 +140,11 @@ impl Transaction<'_> {
         };
         let gone: Vec<VmId> = self.vms_on(host_id).filter(is_gone).map(|vm| vm.meta.id).collect();
         for id in &gone {
+            // The VM may have moved to a host that is now lost.
+            let replicas = self.vm(*id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
+            for replica in replicas.iter() {
+                self.retain_replica(replica.host, *id);
+            }
             self.finish_migration(*id);
             self.purge_vm(*id);
         }
@@ -239,7 +265,9 @@ impl Transaction<'_> {
         let message = format!("VM {name} {change} after the restored backup was taken");
         // The VM may have failed over from this host before the backup, and moved back afterwards.
         // The backup then still tells the host to delete its copy of the VM. Drop that instruction.
-        self.update_host(host_id, |status| status.leftovers.retain(|it| it.id != held.id));
+        for host in vm.hosts() {
+            self.update_host(host, |status| status.leftovers.retain(|it| it.id != held.id));
+        }
         vm.hosts().for_each(|host| self.reserve(host, &vm.usage()));
         self.put(vm);
         // The VM's list of disk replicas comes from the backup and may be outdated. If disk

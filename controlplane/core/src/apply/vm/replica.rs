@@ -49,8 +49,19 @@ impl Transaction<'_> {
         host: HostId,
         all: &[ObservedReplica],
     ) -> ApplyResult {
-        for ObservedReplica { vm: id, status } in all {
-            if self.vm(*id).is_some_and(|vm| vm.is_replica_update(host, status)) {
+        for report in all {
+            let ObservedReplica { vm: id, status } = report;
+            if !self.is_replica_update(host, report) {
+                continue;
+            }
+            if self.is_retaining_replica(host, *id) {
+                self.update_host(host, |it| it.retained_replicas.remove(id));
+                self.touch_host(host);
+                let host = self.host_name(Some(host));
+                let message =
+                    format!("host {host} kept any disks of its unused replica of VM {id}");
+                self.emit(EventKind::VmDisksKept, ResourceId::Vm(*id), message);
+            } else {
                 self.change_replicas(*id, |replicas| match status {
                     ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
                     ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
@@ -58,6 +69,22 @@ impl Transaction<'_> {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Tells `host` to turn its disk replica of a VM into volumes instead of deleting it.
+    pub(crate) fn retain_replica(&mut self, host: HostId, id: VmId) {
+        self.update_host(host, |status| status.retained_replicas.insert(id));
+        self.touch_host(host);
+    }
+
+    /// Keeps a VM's disk replica as volumes if it may be the only copy of the VM's data, because the
+    /// VM's host is unreachable. Call this before dropping the VM's replicas.
+    pub(crate) fn retain_last_replica(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let host = vm.status.replicas.complete().map(|replica| replica.host);
+        if let Some(host) = host.filter(|host| self.is_only_in_replica(vm, *host)) {
+            self.retain_replica(host, id);
+        }
     }
 
     /// Applies `change` to a VM's disk replicas. Updates the reserved disk space and the desired

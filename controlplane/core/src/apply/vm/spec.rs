@@ -153,6 +153,7 @@ impl Transaction<'_> {
     /// Stops replicating a VM's disks and discards the replicas. If the VM was waiting to restart
     /// from a disk replica, it will start from a fresh copy of its boot image instead.
     fn stop_replicating(&mut self, id: VmId) {
+        self.retain_last_replica(id);
         self.change_replicas(id, ReplicaSet::remove_all);
         let waits = |vm: &Vm| vm.status.host.is_none() && vm.status.origin == DiskOrigin::Replica;
         if self.vm(id).is_some_and(waits) {

@@ -45,7 +45,7 @@ pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
 /// Delete a VM, its disks and its libvirt domain.
 ///
 /// With `keep_disks=true` the disks remain on the host as volumes. Disks that were attached from
-/// volumes are always kept.
+/// volumes are always kept. A VM with `delete_protection` cannot be deleted.
 #[utoipa::path(delete, path = "/api/v1/vms/{vm}",
     params(("keep_disks" = Option<bool>, Query, description = "Keep the VM's disks as volumes")),
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]

@@ -1,0 +1,155 @@
+//! Keeps the data of a VM or disk replica that is removed from this host.
+//!
+//! Disks become volumes. Files that cannot be attached to a VM, such as UEFI variables, are moved to
+//! `retained/` in their storage directory. The agent never deletes files there.
+
+use std::io;
+use std::path::Path;
+
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention};
+use novacron_protocol::{Name, VmId};
+use uuid::Uuid;
+
+use super::replicas::file_name;
+use super::{DISK, NVRAM, ROOT, VmFiles, is_deleted_with_vm};
+use crate::disk::{StorageError, StorageResult, qemu_img};
+use crate::files;
+
+const RETAINED: &str = "retained";
+/// Files in a VM's directory that a guest may need in order to boot from its disks.
+const FIRMWARE_STATE: &[&str] = &[NVRAM];
+
+impl VmFiles {
+    /// Turns the disks that must survive the removal of `vm` into standalone volumes. The VM must
+    /// be off. A disk that was removed from the spec always survives, because detaching a disk must
+    /// not destroy its data. Idempotent.
+    ///
+    /// # Errors
+    /// If a pool is unavailable, or a disk cannot be flattened or moved.
+    pub fn release_retained(&self, vm: &DesiredVm) -> StorageResult<()> {
+        if self.copied_from(vm.id).is_some() {
+            // This VM is a clone whose disks were never fully copied, so none of them is worth
+            // keeping.
+            return Ok(());
+        }
+        // An incoming migration first clears the VM's directory. After a control-plane restore,
+        // that directory may hold a forgotten copy with writes that exist nowhere else.
+        let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
+        let keeps_all =
+            vm.retention == DiskRetention::All || (is_incoming && self.was_resident(vm.id));
+        for (pool, name, path) in self.data_disks(vm.id)? {
+            let is_deleted = |disk: &DataDisk| {
+                disk.name == name && disk.pool == pool && is_deleted_with_vm(vm, disk)
+            };
+            if keeps_all || !vm.spec.disks.iter().any(is_deleted) {
+                self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+            }
+        }
+        if !keeps_all {
+            return Ok(());
+        }
+        let pool = vm.spec.root.pool.as_ref();
+        let root = self.dir_of(vm.id, pool)?.join(DISK);
+        if root.try_exists().map_err(keep_error)? {
+            qemu_img::flatten(&root)?;
+            self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
+        }
+        for file in FIRMWARE_STATE {
+            let path = self.of(vm.id).join(file);
+            if path.try_exists().map_err(keep_error)? {
+                self.retain_file(&path, None, &vm.name, file)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the file at `path`, if it exists, from an unused disk replica of `vm`.
+    ///
+    /// A data disk becomes a volume. The root disk cannot, because it is an overlay on an image that
+    /// this host may not have.
+    pub(crate) fn retain_replica_file(
+        &self,
+        vm: VmId,
+        file: &ReplicaFile,
+        path: &Path,
+    ) -> StorageResult<()> {
+        if !path.try_exists().map_err(keep_error)? {
+            return Ok(());
+        }
+        let owner: Name = format!("replica-{vm}").parse().expect("a UUID is valid in a name");
+        files::restrict_access(path);
+        match &file.role {
+            ReplicaFileRole::Data(name) => {
+                self.volumes.detach(path, file.pool.as_ref(), (&owner, name.as_str()))
+            }
+            role => self.retain_file(path, file.pool.as_ref(), &owner, &file_name(role)),
+        }
+    }
+
+    /// Moves `path` to `retained/<owner>.<unique id>.<file>` in `pool`.
+    fn retain_file(
+        &self,
+        path: &Path,
+        pool: Option<&Name>,
+        owner: &Name,
+        file: &str,
+    ) -> StorageResult<()> {
+        let dir = self.dirs.require_mounted(pool)?.join(RETAINED);
+        files::make_dir(&dir).map_err(keep_error)?;
+        let to = dir.join(format!("{owner}.{}.{file}", Uuid::now_v7()));
+        files::rename_durably(path, &to).map_err(keep_error)?;
+        tracing::info!(path = %to.display(), "kept a file of a removed VM or replica");
+        Ok(())
+    }
+}
+
+fn keep_error(error: io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot keep the VM's files: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use novacron_protocol::{ByteCount, HostId};
+
+    use super::*;
+    use crate::testing::{desired_vm, vm_files};
+
+    /// Removes `vm`, whose directory holds a root disk and the files `others`. Returns the number of
+    /// volumes and the content of the other files that were kept.
+    fn kept_after_removal(vm: &DesiredVm, others: &[&str]) -> (usize, Vec<String>) {
+        let dir = tempfile::tempdir().unwrap();
+        let vms = vm_files(dir.path());
+        vms.add_bases(vm).unwrap();
+        qemu_img::ensure_empty(&vms.of(vm.id).join(DISK), ByteCount::mib(1)).unwrap();
+        for file in others {
+            fs::write(vms.of(vm.id).join(file), file).unwrap();
+        }
+        vms.release_retained(vm).unwrap();
+        vms.release_retained(vm).expect("a retry succeeds");
+        vms.remove(vm.id).unwrap();
+        let volumes = vms.volumes().watch().borrow().len();
+        let kept = fs::read_dir(dir.path().join("vms").join(RETAINED)).into_iter().flatten();
+        (volumes, kept.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect())
+    }
+
+    #[test]
+    fn uefi_variables_are_kept_with_the_root_disk() {
+        let mut vm = desired_vm(1);
+        assert_eq!(kept_after_removal(&vm, &[NVRAM]), (0, vec![]));
+        vm.retention = DiskRetention::All;
+        assert_eq!(kept_after_removal(&vm, &[NVRAM]), (1, vec![NVRAM.to_owned()]));
+    }
+
+    #[test]
+    fn incoming_migration_keeps_a_forgotten_copy_but_not_a_partial_one() {
+        let mut vm = desired_vm(1);
+        let from = HostId::from_uuid(Uuid::nil());
+        vm.migration_role = MigrationRole::Destination { attempt: 1, from };
+        assert_eq!(kept_after_removal(&vm, &[]).0, 0);
+        assert_eq!(kept_after_removal(&vm, &["definition"]).0, 1);
+    }
+}
