@@ -25,7 +25,7 @@ pub struct TestCase {
     pub clients: usize,
     pub length: Duration,
     pub faults: Vec<Fault>,
-    /// Whether this test case may create high-availability VMs (`ha = restart`). If so, the
+    /// Whether this test case may create high-availability VMs (`ha = recreate`). If so, the
     /// simulator keeps clock drift small, because these VMs rely on time-based host leases.
     pub has_leases: bool,
     /// Whether the number of clients or the list of faults was changed, so that the seed alone does

@@ -1,5 +1,6 @@
 //! Invariant checks. They observe Raft messages, disk writes, applied states and client responses.
 
+mod disks;
 mod fleet;
 mod logs;
 mod machines;
@@ -15,6 +16,7 @@ use novacron_controlplane_core::State;
 use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
+pub use self::disks::DiskChecks;
 pub use self::fleet::FleetChecks;
 use self::logs::LogChecks;
 pub use self::machines::HostChecks;
@@ -39,6 +41,7 @@ pub enum Invariant {
     LostHostsAreReplaced,
     GenerationsGrow,
     NoUnrequestedStop,
+    LastCopyIsKept,
     OperationsEnd,
     MembersCanRead,
     MembersStart,
@@ -77,6 +80,7 @@ impl Invariant {
             }
             Self::GenerationsGrow => "generations never go back",
             Self::NoUnrequestedStop => "no VM is stopped without a request",
+            Self::LastCopyIsKept => "the only copy of a disk is deleted only on request",
             Self::OperationsEnd => "every accepted operation ends",
             Self::MembersCanRead => "no member applies a command newer than its release",
             Self::MembersStart => "a member restarts after any power cut",
@@ -101,6 +105,7 @@ pub struct Checks {
     logs: LogChecks,
     states: StateChecks,
     pub history: History,
+    pub disks: DiskChecks,
     pub fleet: FleetChecks,
     pub machines: HostChecks,
 }
@@ -113,6 +118,7 @@ impl Checks {
             logs: LogChecks::new(members),
             states: StateChecks::default(),
             history: History::default(),
+            disks: DiskChecks::default(),
             fleet: FleetChecks::default(),
             machines: HostChecks::default(),
         }
@@ -175,6 +181,7 @@ impl Checks {
         for voter in self.fleet.new_voters(state) {
             self.logs.check_voter(voter, state.applied())?;
         }
+        self.disks.observe_state(state);
         self.fleet.observe_state(state)?;
         self.states.observe(place, state)
     }

@@ -11,7 +11,7 @@ use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::member::{Member, MemberRole};
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::{LogIndex, MemberId, OperationId};
 
 use super::{Invariant, Violation};
@@ -140,7 +140,7 @@ fn check_placement(before: &State, index: LogIndex, vm: &Vm) -> Result<(), Viola
 /// Whether `vm` is eligible for failover from `host`.
 fn may_fail_over(state: &State, host: &Host, vm: &Vm) -> bool {
     let is_protected =
-        vm.spec.ha == HaPolicy::Restart && host.status.accepted >= vm.status.lease_generation;
+        vm.spec.ha.fails_over() && host.status.accepted >= vm.status.lease_generation;
     let is_gone =
         host.status.connectivity == Connectivity::Disconnected && state.disarmed().is_none();
     is_protected && is_gone && vm.status.target == TargetState::Running

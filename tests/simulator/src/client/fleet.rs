@@ -63,9 +63,9 @@ impl FleetWorkload {
                     0 | 1 => VmAction::Start,
                     2 | 3 => VmAction::Stop(mode),
                     4 | 5 => VmAction::Restart(mode),
-                    _ => VmAction::Delete { keep_disks: false },
+                    _ => VmAction::Delete { keep_disks: self.created.is_multiple_of(2) },
                 };
-                self.deleting = (action == VmAction::Delete { keep_disks: false }).then_some(vm);
+                self.deleting = matches!(action, VmAction::Delete { .. }).then_some(vm);
                 self.last = Some((vm, operation));
                 let halts = (action != VmAction::Start).then_some(vm);
                 let command =
@@ -99,7 +99,7 @@ impl FleetWorkload {
         let (cpus, memory) = (VcpuCount(1 + rng.below(2) as u32), 1 + rng.below(2));
         let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), bootstrap::image_id()));
         if self.has_leases && rng.chance(600) {
-            spec.ha = HaPolicy::Restart;
+            spec.ha = HaPolicy::Recreate;
         }
         if self.created.is_multiple_of(3) {
             // To test rolling upgrades, the simulator treats `OnDrift::Adopt` as a new feature that

@@ -1,16 +1,19 @@
-//! An in-memory hypervisor that tracks only domain states.
+//! An in-memory hypervisor that tracks domain states and which disks hold guest data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_agent_core::{DomainInfo, DomainState, TaskOutcome, VmTask};
 use novacron_protocol::VmId;
-use novacron_protocol::vm::OneShotKind;
+use novacron_protocol::vm::{DiskRetention, OneShotKind};
 
 #[derive(Debug, Default)]
 pub struct Hypervisor {
     domains: BTreeMap<VmId, DomainState>,
     /// Number of starts of each domain.
     boots: BTreeMap<VmId, u64>,
+    /// VMs whose disks on this host hold guest writes.
+    written: BTreeSet<VmId>,
+    erased: Vec<VmId>,
     is_unreachable: bool,
 }
 
@@ -25,6 +28,11 @@ impl Hypervisor {
     /// simulated hypervisor outage.
     pub fn running(&self) -> impl Iterator<Item = VmId> {
         self.domains.iter().filter(|(_, state)| **state != DomainState::Off).map(|(id, _)| *id)
+    }
+
+    /// Returns the VMs whose disks held guest writes and were deleted since the last call.
+    pub fn take_erased(&mut self) -> Vec<VmId> {
+        std::mem::take(&mut self.erased)
     }
 
     pub fn set_unreachable(&mut self, is_unreachable: bool) {
@@ -62,6 +70,7 @@ impl Hypervisor {
                 TaskOutcome::Done
             }
             VmTask::Start => {
+                self.written.insert(vm);
                 *self.boots.entry(vm).or_default() += 1;
                 self.switch(vm, DomainState::On)
             }
@@ -83,7 +92,10 @@ impl Hypervisor {
             VmTask::Remove(_) if self.is_on(vm) => {
                 TaskOutcome::Rejected("the domain is on".to_owned())
             }
-            VmTask::Remove(_) => {
+            VmTask::Remove(desired) => {
+                if self.written.remove(&vm) && desired.retention != DiskRetention::All {
+                    self.erased.push(vm);
+                }
                 self.domains.remove(&vm);
                 TaskOutcome::Done
             }

@@ -73,6 +73,9 @@ impl World {
     ) -> Result<(), Violation> {
         self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
         let follows = self.machines[machine].finish(self.now, incarnation, work);
+        for vm in self.machines[machine].hypervisor.take_erased() {
+            self.checks.disks.observe_erased(self.machines[machine].id, vm)?;
+        }
         if let Some((takes, work)) = follows {
             self.queue.schedule(self.now + takes, Event::Done { machine, incarnation, work });
         }
