@@ -8,10 +8,9 @@ pub(crate) mod endpoints;
 use std::env;
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::UserId;
+use novacron_protocol::{DialAddress, UserId};
 use serde::Deserialize;
 use ureq::http::Uri;
 use ureq::tls::Certificate;
@@ -103,7 +102,7 @@ fn missing(path: &Path) -> CliError {
 }
 
 impl Endpoint {
-    pub(crate) fn of(addr: SocketAddr) -> Self {
+    pub(crate) fn of(addr: &DialAddress) -> Self {
         Self(format!("https://{addr}"))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use novacron_controlplane_core::apply::CERTIFICATE_TTL_MAX;
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::wire::join::MemberAddresses;
-use novacron_protocol::{Millis, Name};
+use novacron_protocol::{DialAddress, Millis, Name};
 use serde::Deserialize;
 
 /// Configuration of a control-plane member. Only `data_dir` is required.
@@ -25,9 +25,9 @@ pub struct Config {
     #[serde(default = "default_api_listen")]
     pub api_listen: SocketAddr,
     /// Address that members and agents dial. Required if `listen` is a wildcard address.
-    pub advertise: Option<SocketAddr>,
+    pub advertise: Option<DialAddress>,
     /// Address that API clients dial. Required if `api_listen` is a wildcard address.
-    pub api_advertise: Option<SocketAddr>,
+    pub api_advertise: Option<DialAddress>,
     #[serde(default)]
     pub raft: RaftConfig,
     #[serde(default)]
@@ -72,6 +72,9 @@ pub struct CertificatesConfig {
     /// Lifetime of host and member certificates in seconds. A certificate is renewed after two
     /// thirds of its lifetime.
     pub ttl_s: u64,
+    /// Seconds after its certificate's expiry during which a host may re-enrol without a token; 0
+    /// disables re-enrolment.
+    pub grace_s: u64,
 }
 
 /// The `[backup]` section: scheduled control-plane backups.
@@ -123,11 +126,10 @@ impl Default for AgentsConfig {
 }
 
 impl Default for CertificatesConfig {
-    /// The default certificate lifetime is a week, to outlast most outages. If a host's certificate
-    /// expires during an outage, the host must rejoin with a token. The long lifetime does not
-    /// delay revocation, which takes effect immediately.
+    /// The default certificate lifetime is a week, to outlast most outages. The long lifetime does
+    /// not delay revocation, which takes effect immediately.
     fn default() -> Self {
-        Self { ttl_s: 7 * 24 * 3600 }
+        Self { ttl_s: 7 * 24 * 3600, grace_s: 90 * 24 * 3600 }
     }
 }
 
@@ -148,8 +150,8 @@ impl Config {
     /// If an address is a wildcard or has port 0.
     pub fn addresses(&self) -> Result<MemberAddresses, MemberConfigError> {
         Ok(MemberAddresses {
-            cluster: reachable("advertise", self.advertise, self.listen)?,
-            api: reachable("api_advertise", self.api_advertise, self.api_listen)?,
+            cluster: reachable("advertise", self.advertise.as_ref(), self.listen)?,
+            api: reachable("api_advertise", self.api_advertise.as_ref(), self.api_listen)?,
         })
     }
 
@@ -220,11 +222,11 @@ impl Config {
 
 fn reachable(
     key: &'static str,
-    advertise: Option<SocketAddr>,
+    advertise: Option<&DialAddress>,
     listen: SocketAddr,
-) -> Result<SocketAddr, MemberConfigError> {
-    let address = advertise.unwrap_or(listen);
-    if address.ip().is_unspecified() || address.port() == 0 {
+) -> Result<DialAddress, MemberConfigError> {
+    let address = advertise.cloned().unwrap_or_else(|| listen.into());
+    if address.literal().is_some_and(|addr| addr.ip().is_unspecified()) || address.port() == 0 {
         let message = format!("must be set to an address that others can dial, not {address}");
         return Err(MemberConfigError::Value { key, message });
     }

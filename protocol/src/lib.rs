@@ -17,6 +17,7 @@ pub mod version;
 pub mod vm;
 pub mod wire;
 
+pub use types::address::DialAddress;
 pub use types::digest::Digest;
 pub use types::id::{
     ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, ObjectId, OperationId, RequestId,

@@ -1,5 +1,6 @@
 //! Basic value types: ids, names, digests and units.
 
+pub mod address;
 pub mod digest;
 pub mod id;
 pub mod name;

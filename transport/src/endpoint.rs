@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use novacron_protocol::MemberId;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
+use novacron_protocol::{DialAddress, MemberId};
 use quinn::VarInt;
 use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
+use crate::dns::{self, ResolveError};
 use crate::driver::config;
 use crate::driver::{self, DialPurpose};
 use crate::pki::identity::IdentityStore;
@@ -71,6 +72,8 @@ impl Default for EndpointOptions {
 /// Why a session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
+    #[error(transparent)]
+    Unresolved(#[from] ResolveError),
     /// The peer did not respond, or the connection broke. Retry later.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
@@ -136,6 +139,8 @@ const INCOMING_WAITING_MAX: usize = 64;
 /// Idle timeout of a session for large transfers to a peer outside the LAN. It lets the session
 /// survive a 30 s network outage, with time left to recover.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Delay before each attempt to dial a member's last IP address while a DNS lookup is pending.
+const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 /// How long a closing endpoint waits for its connections to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -190,6 +195,45 @@ impl Endpoint {
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
         dial::session(core, addr, expected, DialPurpose::General, core.options.idle_timeout).await
+    }
+
+    /// Opens a session with `member`, trying each IP address of `address` in turn.
+    ///
+    /// `last` is where the member was reached before. It is dialled if the DNS lookup fails or is
+    /// slow, so that a DNS outage does not prevent reconnecting.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`]. A peer's refusal takes precedence over an unreachable address.
+    pub async fn connect_member(
+        &self,
+        member: MemberId,
+        address: &DialAddress,
+        last: Option<SocketAddr>,
+    ) -> Result<Session, ConnectError> {
+        let expected = Some(Peer::Member(member));
+        let redial = async {
+            let addr = last?;
+            loop {
+                tokio::time::sleep(SLOW_LOOKUP).await;
+                if let Ok(session) = Box::pin(self.connect(addr, expected)).await {
+                    break Some(session);
+                }
+            }
+        };
+        let found = tokio::select! {
+            found = dns::resolve(address) => found,
+            Some(session) = redial => return Ok(session),
+        };
+        let addrs = found.or_else(|error| last.map(|addr| vec![addr]).ok_or(error))?;
+        let mut failure = None;
+        for addr in addrs {
+            match self.connect(addr, expected).await {
+                Ok(session) => return Ok(session),
+                Err(ConnectError::Unreachable { .. }) if failure.is_some() => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        Err(failure.expect("a resolved name has at least one address"))
     }
 
     /// Opens a dedicated session for a large transfer, such as a migration.

@@ -7,13 +7,14 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use novacron_protocol::ClusterId;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::join::{JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinRequest, JoinResponse};
 use novacron_protocol::wire::join_token::JoinToken;
+use novacron_protocol::{ClusterId, DialAddress};
 
 use crate::close::CloseReason;
+use crate::dns;
 use crate::driver::config::{self, DialConfig};
 use crate::driver::{self, DialPurpose};
 use crate::endpoint::{ConnectError, JoinError, dial};
@@ -27,24 +28,11 @@ use crate::session::writer::framed;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends a join request to the member at `addr`. Both its certificate and its response must match
-/// the CA and cluster that the token pins.
-///
-/// # Errors
-/// [`JoinError`] if no valid response arrives.
-pub async fn join(
-    addr: SocketAddr,
-    token: &JoinToken,
-    request: &JoinRequest,
-) -> Result<JoinResponse, JoinError> {
-    tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, token, request)).await.unwrap_or_else(
-        |_| {
-            Err(JoinError::Unreachable {
-                addr,
-                detail: format!("no response within {JOIN_TIMEOUT:?}"),
-            })
-        },
-    )
+/// The cluster and CA that a member's certificate and response must match.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PinnedCluster {
+    pub(crate) cluster: ClusterId,
+    pub(crate) ca_fingerprint: [u8; 32],
 }
 
 /// Sends the join request to each member listed in the token, in order, until one gives a response
@@ -53,28 +41,55 @@ pub async fn join(
 /// # Errors
 /// The last [`JoinError`] if no member responded.
 pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
-    let mut last = None;
-    for addr in &token.members {
-        match join(*addr, token, request).await {
-            busy @ Ok(JoinResponse::Rejected(JoinRejection::Unavailable(_))) => last = Some(busy),
-            Ok(response) => return Ok(response),
-            Err(error) => {
-                tracing::info!(%addr, "cannot join: {error}");
-                last = last.filter(Result::is_ok).or(Some(Err(error)));
+    let pinned = PinnedCluster { cluster: token.cluster, ca_fingerprint: token.ca_fingerprint };
+    let request = AdmissionRequest::Join(request.clone());
+    request_admission(&token.members, pinned, &request)
+        .await
+        .expect("a token names at least one member")
+}
+
+/// Sends `request` to each IP address of each member until one gives a response other than
+/// `Unavailable`. Returns `None` if `members` is empty.
+pub(crate) async fn request_admission(
+    members: &[DialAddress],
+    pinned: PinnedCluster,
+    request: &AdmissionRequest,
+) -> Option<Result<JoinResponse, JoinError>> {
+    let (mut busy, mut failure) = (None, None);
+    let mut fail = |error: JoinError| {
+        tracing::info!("cannot request a certificate: {error}");
+        failure = Some(error);
+    };
+    for member in members {
+        let addrs = dns::resolve(member).await.unwrap_or_else(|error| {
+            fail(error.into());
+            Vec::new()
+        });
+        for addr in addrs {
+            match tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, pinned, request)).await {
+                Ok(Ok(response @ JoinResponse::Rejected(JoinRejection::Unavailable(_)))) => {
+                    busy = Some(response)
+                }
+                Ok(Ok(response)) => return Some(Ok(response)),
+                Ok(Err(error)) => fail(error),
+                Err(_) => {
+                    let detail = format!("no response within {JOIN_TIMEOUT:?}");
+                    fail(JoinError::Unreachable { addr, detail });
+                }
             }
         }
     }
-    last.expect("a token names at least one member")
+    busy.map(Ok).or_else(|| failure.map(Err))
 }
 
 async fn send_request(
     addr: SocketAddr,
-    token: &JoinToken,
-    request: &JoinRequest,
+    pinned: PinnedCluster,
+    request: &AdmissionRequest,
 ) -> Result<JoinResponse, JoinError> {
     let violation =
         |detail: &dyn std::fmt::Display| JoinError::Violation { addr, detail: detail.to_string() };
-    let connection = connect(addr, token).await?;
+    let connection = connect(addr, pinned).await?;
     let lost = |error: quinn::ConnectionError| JoinError::Unreachable {
         addr,
         detail: connection.session_error(error).to_string(),
@@ -89,7 +104,7 @@ async fn send_request(
     connection.close(CloseReason::Finished);
     match named_cluster(&response) {
         Some((cluster, ca))
-            if cluster != token.cluster || fingerprint(ca) != token.ca_fingerprint =>
+            if cluster != pinned.cluster || fingerprint(ca) != pinned.ca_fingerprint =>
         {
             Err(violation(&"the member's response and certificate are for different clusters"))
         }
@@ -98,7 +113,10 @@ async fn send_request(
 }
 
 /// Connects from a temporary socket, because a joining node has no endpoint yet.
-async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<PeerConnection>, JoinError> {
+async fn connect(
+    addr: SocketAddr,
+    pinned: PinnedCluster,
+) -> Result<Arc<PeerConnection>, JoinError> {
     let unreachable = |detail: String| JoinError::Unreachable { addr, detail };
     let local: SocketAddr = match addr {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -110,7 +128,7 @@ async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<PeerConnecti
         })
         .map_err(|error| unreachable(error.to_string()))?;
     let expected =
-        ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
+        ExpectedServer::Pinned { cluster: pinned.cluster, fingerprint: pinned.ca_fingerprint };
     let check = ServerVerifier::new(expected);
     let tls = tls::join_client(Arc::clone(&check));
     let dial = DialConfig { tls, idle_timeout: IDLE_TIMEOUT, purpose: DialPurpose::General };

@@ -11,6 +11,7 @@
 
 mod clock;
 pub mod close;
+pub mod dns;
 mod driver;
 pub mod endpoint;
 pub mod join;

@@ -9,8 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use novacron_protocol::MemberId;
-use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::backoff::Backoff;
 use novacron_transport_core::link::{LinkAction, ReconnectingLink};
 use tokio::sync::{mpsc, watch};
@@ -49,7 +48,7 @@ pub struct Links {
 struct LinkHandle {
     /// The member's address, or `None` if the latest [`Links::set_members`] call omitted the
     /// member.
-    wanted_tx: watch::Sender<Option<SocketAddr>>,
+    wanted_tx: watch::Sender<Option<DialAddress>>,
     session: SessionSlot,
 }
 
@@ -74,16 +73,24 @@ impl Links {
 
     /// Replaces the member set: connects to new members, disconnects from removed ones and
     /// reconnects if an address changed.
-    pub fn set_members(&self, members: &[(MemberId, SocketAddr)]) {
+    pub fn set_members(&self, members: &[(MemberId, DialAddress)]) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        let wanted: BTreeMap<_, _> = members.iter().copied().collect();
+        let wanted: BTreeMap<_, _> = members.iter().cloned().collect();
         for (member, handle) in links.iter() {
-            let addr = wanted.get(member).copied();
-            handle.wanted_tx.send_if_modified(|current| std::mem::replace(current, addr) != addr);
+            let addr = wanted.get(member).cloned();
+            handle
+                .wanted_tx
+                .send_if_modified(|current| std::mem::replace(current, addr.clone()) != addr);
         }
         for (member, addr) in wanted {
             links.entry(member).or_insert_with(|| self.start(member, addr));
         }
+    }
+
+    /// The addresses of all members, connected or not.
+    pub fn addresses(&self) -> Vec<DialAddress> {
+        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.values().filter_map(|handle| handle.wanted_tx.borrow().clone()).collect()
     }
 
     /// The member's session, when it is up.
@@ -100,7 +107,7 @@ impl Links {
         links.iter().filter_map(up).collect()
     }
 
-    fn start(&self, member: MemberId, addr: SocketAddr) -> LinkHandle {
+    fn start(&self, member: MemberId, addr: DialAddress) -> LinkHandle {
         let (wanted_tx, wanted_rx) = watch::channel(Some(addr));
         let session = SessionSlot::default();
         let driver = LinkTask {
@@ -112,6 +119,7 @@ impl Links {
             link: ReconnectingLink::new(Backoff::LINK),
             started: Instant::now(),
             addr: None,
+            last_reached: None,
             dial: None,
             dial_started: Instant::now(),
             came_up_tx: self.came_up_tx.clone(),
@@ -133,12 +141,14 @@ struct LinkTask {
     member: MemberId,
     endpoint: Endpoint,
     events_tx: mpsc::Sender<LinkEvent>,
-    wanted_rx: watch::Receiver<Option<SocketAddr>>,
+    wanted_rx: watch::Receiver<Option<DialAddress>>,
     slot: SessionSlot,
     link: ReconnectingLink,
     started: Instant,
     /// The address of the current connection attempt or session.
-    addr: Option<SocketAddr>,
+    addr: Option<DialAddress>,
+    /// The IP address at which the latest session was established.
+    last_reached: Option<SocketAddr>,
     dial: Option<DialFuture>,
     dial_started: Instant,
     came_up_tx: watch::Sender<()>,
@@ -174,7 +184,7 @@ impl LinkTask {
     }
 
     fn follow_wanted(&mut self) {
-        self.addr = *self.wanted_rx.borrow_and_update();
+        self.addr.clone_from(&self.wanted_rx.borrow_and_update());
         match self.addr {
             Some(_) => self.link.handle_wanted(),
             None => self.link.handle_unwanted(),
@@ -202,12 +212,15 @@ impl LinkTask {
     }
 
     async fn act(&mut self, action: LinkAction) {
-        match (action, self.addr) {
+        match (action, self.addr.clone()) {
             (LinkAction::Dial, Some(addr)) => {
                 let endpoint = self.endpoint.clone();
-                let expected = Some(Peer::Member(self.member));
+                let (member, last) = (self.member, self.last_reached);
                 self.dial_started = Instant::now();
-                self.dial = Some(Box::pin(async move { endpoint.connect(addr, expected).await }));
+                self.dial =
+                    Some(Box::pin(
+                        async move { endpoint.connect_member(member, &addr, last).await },
+                    ));
             }
             (LinkAction::Disconnect, _) | (LinkAction::Dial, None) => self.disconnect().await,
         }
@@ -219,6 +232,7 @@ impl LinkTask {
         match result {
             Ok(session) => {
                 self.link.handle_dialled(now);
+                self.last_reached = Some(session.remote_addr());
                 self.came_up_tx.send_replace(());
                 self.came_up_rx.mark_unchanged();
                 self.put(Some(session.clone()));

@@ -5,6 +5,7 @@ pub mod authority;
 pub mod certificate;
 pub mod identity;
 pub(crate) mod pem_file;
+mod reenrol;
 pub mod revocation;
 pub(crate) mod signature;
 pub(crate) mod tls;

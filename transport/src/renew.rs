@@ -1,12 +1,17 @@
-//! Certificate renewal, at two thirds of the validity period.
+//! Certificate renewal, at two thirds of the validity period, and re-enrolment after expiry.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::DialAddress;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinResponse};
 
+use crate::endpoint::JoinError;
+use crate::join::{PinnedCluster, request_admission};
+use crate::pki::authority::fingerprint;
 use crate::pki::identity::{Identity, IdentityError, IdentityStore, KeyRequest};
 use crate::session::{Session, SessionError};
 use crate::{AuthorityError, clock};
@@ -22,6 +27,10 @@ pub enum RenewError {
     Rejected(#[from] CallRejection),
     #[error("the member's response contains no certificate")]
     UnexpectedResponse,
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error("the member rejected the re-enrolment: {0}")]
+    NotReenrolled(#[from] JoinRejection),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
@@ -66,6 +75,32 @@ pub async fn request_certificate(session: &Session, csr: Vec<u8>) -> Result<Vec<
         CallResponse::Certificate { certificate } => Ok(certificate),
         CallResponse::Rejected(rejection) => Err(rejection.into()),
         _ => Err(RenewError::UnexpectedResponse),
+    }
+}
+
+/// Returns whether the certificate of `identity` has expired by this machine's clock.
+pub fn has_expired(identity: &Identity) -> bool {
+    identity.info().not_after < clock::now()
+}
+
+/// Asks `members` to sign `csr` for a host that cannot open a session because its certificate has
+/// expired. Returns the new certificate (DER).
+///
+/// # Errors
+/// [`RenewError`] if no member responds or the cluster rejects the host.
+pub async fn reenrol(
+    expired: &Identity,
+    members: &[DialAddress],
+    csr: Vec<u8>,
+) -> Result<Vec<u8>, RenewError> {
+    let pinned =
+        PinnedCluster { cluster: expired.cluster(), ca_fingerprint: fingerprint(expired.ca()) };
+    let request = AdmissionRequest::Reenrol(expired.reenrol_request(csr)?);
+    let response = Box::pin(request_admission(members, pinned, &request)).await;
+    match response.ok_or(RenewError::NoSession)?? {
+        JoinResponse::Host(welcome) => Ok(welcome.certificate),
+        JoinResponse::Rejected(rejection) => Err(rejection.into()),
+        JoinResponse::Member(_) => Err(RenewError::UnexpectedResponse),
     }
 }
 

@@ -86,16 +86,16 @@ impl MembersFile {
 
 /// Returns the local IP address that this host uses to reach the control-plane `members`, or `None`
 /// if there is no route to any of them.
-pub fn own_address(members: &[MemberAddress]) -> Option<IpAddr> {
-    members.iter().find_map(|member| {
-        let any: IpAddr = match member.cluster {
+pub fn own_address(members: impl IntoIterator<Item = SocketAddr>) -> Option<IpAddr> {
+    members.into_iter().find_map(|member| {
+        let any: IpAddr = match member {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         // Connecting a UDP socket performs a route lookup without sending a packet.
         let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(member.cluster).ok()?;
-        Some(socket.local_addr().ok()?.ip())
+        socket.connect(member).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_canonical())
     })
 }
 
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn own_address_follows_route_to_members() {
-        assert_eq!(own_address(&[member(1)]), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(own_address(&[]), None);
+        assert_eq!(own_address(member(1).cluster.literal()), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(own_address(None), None);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! RPCs to their handlers.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::{Digest, HostId, MemberId, VmId};
+use novacron_protocol::{DialAddress, Digest, HostId, MemberId, VmId};
+use novacron_transport::dns::wildcard_for;
 use novacron_transport::renew::{self, RenewError};
 use novacron_transport::{
     Body, CloseReason, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, LinkEvent, Links,
@@ -28,6 +29,7 @@ use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use crate::blocking;
+use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
 use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
@@ -77,9 +79,9 @@ impl Uplink {
         let software = concat!("novacron-agent ", env!("CARGO_PKG_VERSION")).to_owned();
         let options =
             EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
-        let bind = |port| {
-            Endpoint::bind((wildcard(members), port).into(), identity.clone(), options.clone())
-        };
+        let wildcard = wildcard_for(members.iter().map(|member| &member.cluster));
+        let bind =
+            |port| Endpoint::bind((wildcard, port).into(), identity.clone(), options.clone());
         let endpoint = bind(port).or_else(|error| match error.kind() {
             ErrorKind::AddrInUse => {
                 tracing::warn!(port, "port is in use; listening on a random port instead");
@@ -95,12 +97,22 @@ impl Uplink {
     }
 
     pub fn set_members(&self, members: &[MemberAddress]) {
-        let members: Vec<_> = members.iter().map(|member| (member.id, member.cluster)).collect();
+        let members: Vec<_> =
+            members.iter().map(|member| (member.id, member.cluster.clone())).collect();
         self.links.set_members(&members);
     }
 
     pub fn session(&self, member: MemberId) -> Option<Session> {
         self.links.session(member)
+    }
+
+    /// Returns the local address from which this host reaches the members. A member with a DNS name
+    /// counts only while it is connected, because a lookup could block.
+    pub fn own_address(&self) -> Option<SocketAddr> {
+        let (members, sessions) = (self.links.addresses(), self.sessions());
+        let literals = members.iter().filter_map(DialAddress::literal);
+        let ip = own_address(literals.chain(sessions.iter().map(Session::remote_addr)))?;
+        Some((ip, self.endpoint.local_addr().port()).into())
     }
 
     /// Returns the ids of the connected members.
@@ -148,11 +160,16 @@ impl Uplink {
         MemberBlobs { links: Arc::clone(&self.links), next_member: AtomicUsize::new(0) }
     }
 
-    /// Requests a new certificate from any connected member.
+    /// Requests a new certificate from any connected member, or re-enrols if the current one has
+    /// expired.
     ///
     /// # Errors
     /// If no member is connected or all of them fail.
     pub async fn renew(&self, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
+        let identity = self.endpoint.identity().current();
+        if renew::has_expired(&identity) {
+            return renew::reenrol(&identity, &self.links.addresses(), csr).await;
+        }
         let mut failure = RenewError::NoSession;
         for (_, session) in self.links.sessions() {
             match renew::request_certificate(&session, csr.clone()).await {
@@ -349,14 +366,5 @@ async fn serve_member(session: Session, rpc_handler: RpcHandler, outbound: Migra
             rpc_handler.handle(call, &outbound).await;
             drop(permit);
         });
-    }
-}
-
-/// Returns the wildcard bind address from which all `members` are reachable.
-fn wildcard(members: &[MemberAddress]) -> IpAddr {
-    if members.iter().all(|member| member.cluster.is_ipv4()) {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
     }
 }

@@ -24,7 +24,6 @@ use super::reporter::LeaderSession;
 use super::{Agent, RunError, admin_requests, lease_file_error};
 use crate::blocking;
 use crate::control::bandwidth_caps;
-use crate::control::members::own_address;
 use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
 use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorResult};
@@ -308,10 +307,7 @@ impl Agent {
                 // If this host's IP address is still unknown, take it from the route to the
                 // control plane. The new connection shows that such a route now exists.
                 if let Some(inventory) = &mut self.inventory {
-                    inventory.address = inventory.address.or_else(|| {
-                        own_address(self.members.list())
-                            .map(|ip| (ip, uplink.endpoint().local_addr().port()).into())
-                    });
+                    inventory.address = inventory.address.or_else(|| uplink.own_address());
                 }
                 self.core.handle_member_connected(clock::since_boot());
             }
@@ -450,10 +446,10 @@ impl Agent {
     fn update_inventory(&mut self, DiskCapacity { disk, pools }: DiskCapacity, uplink: &Uplink) {
         let Some(host_info) = self.host_info.clone() else { return };
         let host_info = HostInfo { disk: host_info.disk.or(Some(disk)), pools, ..host_info };
-        self.inventory = Some(self.inventory_of(host_info, uplink.endpoint().local_addr().port()));
+        self.inventory = Some(self.inventory_of(host_info, uplink));
     }
 
-    fn inventory_of(&self, host_info: HostInfo, port: u16) -> HostInventory {
+    fn inventory_of(&self, host_info: HostInfo, uplink: &Uplink) -> HostInventory {
         let (mut capacity, mut pools) =
             (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
         if let Some(reported) = &self.inventory {
@@ -464,7 +460,7 @@ impl Agent {
                 }
             }
         }
-        let seen = || own_address(self.members.list()).map(|ip| (ip, port).into());
+        let seen = || uplink.own_address().or_else(|| self.inventory.as_ref()?.address);
         HostInventory {
             name: self.name.clone(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -111,6 +111,7 @@ async fn a_host_joins_and_tells_its_leader_about_itself() {
         .await;
     assert_eq!((inventory.name.as_str(), inventory.hypervisor.as_str()), ("h1", "simulated"));
     assert_eq!(inventory.capacity.cpus, VcpuCount(12));
+    assert_eq!(inventory.address.unwrap().ip().to_string(), "127.0.0.1");
     assert_eq!(inventory.labels.value("rack"), Some("r1"));
     let heartbeat = agent
         .receive(|message| match message {

@@ -15,9 +15,11 @@ use novacron_protocol::vm::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::wire::join::{HostWelcome, JoinResponse, MemberAddress};
+use novacron_protocol::wire::join::{AdmissionRequest, HostWelcome, JoinResponse, MemberAddress};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
-use novacron_protocol::{ClusterId, Digest, Generation, HostId, MemberId, Term, TokenId};
+use novacron_protocol::{
+    ClusterId, DialAddress, Digest, Generation, HostId, MemberId, Term, TokenId,
+};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, KeyRequest, Session,
 };
@@ -60,7 +62,7 @@ impl Member {
             id: TokenId::from_uuid(Uuid::from_u128(1)),
             secret: Secret([1; 32]),
             ca_fingerprint: self.authority.fingerprint(),
-            members: vec![self.endpoint.local_addr()],
+            members: vec![self.address()],
         }
     }
 
@@ -69,7 +71,8 @@ impl Member {
         let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
         let Some(IncomingPeer::Join(exchange)) = incoming else { panic!("{incoming:?}") };
         let host = HostId::from_uuid(Uuid::from_u128(host));
-        let csr = &exchange.request().csr;
+        let AdmissionRequest::Join(request) = exchange.request() else { panic!("{exchange:?}") };
+        let csr = &request.csr;
         let certificate = self.authority.sign_host(csr, host, CERTIFICATE_TTL).unwrap();
         let welcome = HostWelcome {
             cluster: self.cluster,
@@ -97,8 +100,12 @@ impl Member {
         agent
     }
 
+    fn address(&self) -> DialAddress {
+        format!("localhost:{}", self.endpoint.local_addr().port()).parse().unwrap()
+    }
+
     fn addresses(&self) -> Vec<MemberAddress> {
-        vec![MemberAddress { id: ME, cluster: self.endpoint.local_addr() }]
+        vec![MemberAddress { id: ME, cluster: self.address() }]
     }
 }
 

@@ -84,9 +84,11 @@ impl Client {
     fn dial(&self, endpoint: &Endpoint) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let uri: Uri = endpoint.to_string().parse().map_err(io::Error::other)?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let mut addresses = (host.as_str(), uri.port_u16().unwrap_or(443)).to_socket_addrs()?;
-        let address = addresses.next().ok_or(ErrorKind::NotFound)?;
-        let tcp = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+        let mut tcp = Err(io::Error::from(ErrorKind::NotFound));
+        for address in (host.as_str(), uri.port_u16().unwrap_or(443)).to_socket_addrs()? {
+            tcp = tcp.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        }
+        let tcp = tcp?;
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut roots = RootCertStore::empty();

@@ -95,7 +95,7 @@ pub(crate) fn endpoints(members: &[MemberView]) -> Vec<Endpoint> {
     let settled = members
         .iter()
         .filter(|member| matches!(member.role, MemberRole::Voter | MemberRole::Learner));
-    settled.map(|member| Endpoint::of(member.api_address)).collect()
+    settled.map(|member| Endpoint::of(&member.api_address)).collect()
 }
 
 fn run_status(invocation: &Invocation) -> CliResult {

@@ -99,8 +99,8 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
             Cell::toned(member.role, role),
             last_seen,
             Cell::or_dash(member.leader.then_some("leader")),
-            Cell::new(member.api_address),
-            Cell::new(member.cluster_address),
+            Cell::new(&member.api_address),
+            Cell::new(&member.cluster_address),
             Cell::new(age::since(member.meta.created_at, invocation.now)),
         ]);
     }

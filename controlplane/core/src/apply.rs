@@ -129,6 +129,7 @@ impl Transaction<'_> {
             C::ObserveReplicas { host, replicas } => self.observe_replicas(*host, replicas),
             C::FailOver { host, generation, moves } => self.fail_over(*host, *generation, moves),
             C::ConfirmDown { host, vms } => self.confirm_down(*host, *vms),
+            C::RecordReenrolment { host } => self.record_reenrolment(*host),
             C::RemoveLost { host } => self.remove_lost_host(*host),
             C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
@@ -157,6 +158,7 @@ impl Transaction<'_> {
             C::Migrate { vm, to, auto_converge, operation, expected } => {
                 self.migrate_vm(*vm, *to, *auto_converge, *operation, *expected)
             }
+            C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),
             C::Place { vm, host } => self.place(*vm, *host),
             C::PlaceReplica { vm, host } => self.place_replica(*vm, *host),
             C::AdoptOverride { host, vm, request } => self.adopt_override(*host, *vm, request),

@@ -104,8 +104,8 @@ impl FirstMember {
         admin: &str,
     ) -> Result<Self, BootstrapError> {
         let (addresses, request) = (config.addresses()?, KeyRequest::generate()?);
-        let ips = [addresses.cluster.ip(), addresses.api.ip()];
-        let signed = authority.sign_member(request.csr(), id, &ips, config.certificate_ttl())?;
+        let names = [&addresses.cluster, &addresses.api];
+        let signed = authority.sign_member(request.csr(), id, &names, config.certificate_ttl())?;
         let key = key_digest(request.csr())?;
         let identity = request.into_identity(&signed, authority.certificate())?;
         let member = Manifest::new(id, config.member_name()?, MemberSpec { addresses, key });
@@ -205,7 +205,7 @@ pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
 }
 
 fn save_contacts(dir: &Path, members: &[MemberAddress]) -> Result<(), BootstrapError> {
-    let members: Vec<MemberAddress> = members.iter().copied().take(MEMBERS_MAX).collect();
+    let members: Vec<MemberAddress> = members.iter().take(MEMBERS_MAX).cloned().collect();
     let bytes = record::encode(CONTACTS_FORMAT, &members).map_err(unexpected)?;
     write_file(&contacts_path(dir), &bytes)
 }

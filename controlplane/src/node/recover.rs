@@ -8,7 +8,6 @@
 //! this member even if the old members come back.
 
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,7 +18,8 @@ use novacron_protocol::api::UtcTime;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record::RecordError;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{LogIndex, MemberId, Name, Term, Timestamp};
+use novacron_protocol::{DialAddress, LogIndex, MemberId, Name, Term, Timestamp};
+use novacron_transport::dns::wildcard_for;
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::{
     CloseReason, ConnectError, Endpoint, EndpointOptions, Identity, IdentityStore,
@@ -99,7 +99,7 @@ pub struct RecoveryPlan {
     /// Timestamp of the newest command in this member's log.
     pub newest: Timestamp,
     pub now: Timestamp,
-    pub others: Vec<(Name, SocketAddr)>,
+    pub others: Vec<(Name, DialAddress)>,
 }
 
 impl QuorumRecovery {
@@ -121,7 +121,9 @@ impl QuorumRecovery {
         };
         let others = state.members().filter(|other| other.meta.id != own);
         let others: Vec<_> = others
-            .map(|other| (other.meta.id, other.meta.name.clone(), other.spec.addresses.cluster))
+            .map(|other| {
+                (other.meta.id, other.meta.name.clone(), other.spec.addresses.cluster.clone())
+            })
             .collect();
         if others.is_empty() {
             return Err(RecoverError::Alone(member.meta.name.clone()));
@@ -182,17 +184,14 @@ fn replay(loaded: &LoadedLog) -> Result<State, RecoverError> {
 /// Fails if any of `others` is reachable.
 async fn ensure_unreachable(
     identity: Identity,
-    others: &[(MemberId, Name, SocketAddr)],
+    others: &[(MemberId, Name, DialAddress)],
 ) -> Result<(), RecoverError> {
     let options = EndpointOptions {
         software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
         connect_timeout: PROBE_TIMEOUT,
         ..EndpointOptions::default()
     };
-    let any: SocketAddr = match others.iter().all(|(_, _, address)| address.is_ipv4()) {
-        true => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        false => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
+    let any = (wildcard_for(others.iter().map(|(_, _, address)| address)), 0).into();
     let endpoint = Endpoint::bind(any, IdentityStore::new(identity), options);
     let endpoint = endpoint.map_err(RecoverError::Endpoint)?;
     let reachable = others.iter().map(|other| probe(&endpoint, other));
@@ -207,13 +206,17 @@ async fn ensure_unreachable(
 /// Connects to a member and returns a description if it is reachable.
 async fn probe(
     endpoint: &Endpoint,
-    (id, name, address): &(MemberId, Name, SocketAddr),
+    (id, name, address): &(MemberId, Name, DialAddress),
 ) -> Option<String> {
-    match endpoint.connect(*address, Some(Peer::Member(*id))).await {
+    match endpoint.connect_member(*id, address, None).await {
         Ok(_) => Some(format!("{name} is reachable at {address}")),
         // An untrusted certificate means that another server now uses the address. Treat the probed
         // member as unreachable.
         Err(ConnectError::Unreachable { .. } | ConnectError::Untrusted { .. }) => None,
+        // A DNS outage says nothing about the member, which may still be part of a quorum.
+        Err(ConnectError::Unresolved(error)) => {
+            Some(format!("{name} may be running ({error}; add the name to /etc/hosts)"))
+        }
         Err(error) => Some(format!("{name} is reachable: {error}")),
     }
 }
@@ -252,7 +255,7 @@ mod tests {
     #[test]
     fn plan_warns_about_data_loss() {
         let name = |text: &str| text.parse::<Name>().unwrap();
-        let address = |n| SocketAddr::from(([10, 0, 0, n], 7410));
+        let address = |n| DialAddress::from(([10, 0, 0, n], 7410));
         let plan = RecoveryPlan {
             cluster: name("lab"),
             member: name("m1"),

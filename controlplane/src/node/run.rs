@@ -5,11 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_controlplane_core::State;
 use novacron_daemon::{Clock, systemd};
-use novacron_protocol::MemberId;
 use novacron_protocol::wire::call::CallRejection;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
+use novacron_protocol::{DialAddress, MemberId, Millis};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::{RenewError, keep_renewed};
 use novacron_transport::{
@@ -35,7 +34,7 @@ use crate::peers::PeerSessions;
 use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, StoreError};
-use crate::rpc::admission::{Admission, addresses};
+use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, SessionServer};
 use crate::telemetry::{self, MetricStore};
@@ -116,6 +115,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         cluster: cluster.clone(),
         authority: Arc::clone(&authority),
         certificate_ttl: config.certificate_ttl(),
+        grace: Millis(config.certificates.grace_s.saturating_mul(1000)),
         auditor: auditor.clone(),
         clock,
     };
@@ -273,7 +273,7 @@ async fn maintain_links(
     endpoint: Endpoint,
     sessions: Arc<SessionServer>,
     own: MemberId,
-    contacts: Vec<(MemberId, std::net::SocketAddr)>,
+    contacts: Vec<(MemberId, DialAddress)>,
 ) -> Option<MemberId> {
     let (links, mut events) = Links::new(endpoint);
     links.set_members(&contacts);
@@ -325,6 +325,9 @@ fn handle_link(
                  stopped"
             );
         }
+        LinkEvent::Failed(id, ConnectError::Unresolved(error)) => {
+            tracing::warn!(member = %id, %error, "cannot connect");
+        }
         LinkEvent::Failed(id, error) => tracing::debug!(member = %id, %error, "cannot connect"),
     }
 }
@@ -345,15 +348,6 @@ async fn sync_revocations(endpoint: Endpoint, cluster: ClusterHandle) {
         if !states.changed().await {
             return;
         }
-    }
-}
-
-fn revoked_in(state: &State) -> RevokedSet {
-    RevokedSet {
-        peers: state.revoked().copied().collect(),
-        replaced: state.rejoined().map(|(host, at)| (Peer::Host(host), at)).collect(),
-        first_member: state.last_restore().map(|from| from.first_member).unwrap_or_default(),
-        ..RevokedSet::default()
     }
 }
 

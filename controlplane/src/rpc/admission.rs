@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_controlplane_core::command::{ClusterCommand, Redemption};
+use novacron_controlplane_core::command::{ClusterCommand, HostCommand, Redemption};
 use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Actor, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberWelcome,
+    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
+    MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId};
+use novacron_protocol::{HostId, MemberId, Millis};
 use novacron_transport::pki::authority::key_digest;
-use novacron_transport::{AuthorityError, ClusterAuthority, JoinExchange};
+use novacron_transport::{AuthorityError, ClusterAuthority, JoinExchange, Peer, RevokedSet};
 use uuid::Uuid;
 
 use crate::cluster::audit::Auditor;
@@ -26,19 +27,28 @@ pub struct Admission {
     pub cluster: ClusterHandle,
     pub authority: Arc<ClusterAuthority>,
     pub certificate_ttl: Duration,
+    /// How long after its certificate's expiry a host may re-enrol.
+    pub grace: Millis,
     pub auditor: Auditor,
     pub clock: Clock,
 }
 
 impl Admission {
-    /// Responds to one join request. Rejections go to the audit log.
+    /// Responds to one join or re-enrolment request. Rejections go to the audit log.
     pub async fn handle(&self, exchange: JoinExchange) {
         let (request, from) = (exchange.request().clone(), exchange.remote_addr());
-        let response = match self.admit(&request, from.to_string()).await {
+        let (action, result) = match &request {
+            AdmissionRequest::Join(join) => {
+                (format!("join of {}", join.name), self.admit(join, from.to_string()).await)
+            }
+            AdmissionRequest::Reenrol(proof) => {
+                ("re-enrolment".to_owned(), self.reenrol(proof, from.to_string()).await)
+            }
+        };
+        let response = match result {
             Ok(response) => response,
             Err(rejection) => {
                 let actor = Actor::Unknown { address: from.ip().to_string() };
-                let action = format!("join of {}", request.name);
                 self.auditor.record(actor, &action, rejection.to_string());
                 JoinResponse::Rejected(rejection)
             }
@@ -47,7 +57,7 @@ impl Admission {
         // before acknowledging it, or the node got no response and will retry.
         if let Err(error) = exchange.respond(&response).await {
             tracing::debug!(
-                name = %request.name, %from, %error,
+                %action, %from, %error,
                 "joining node disconnected before acknowledging the response"
             );
         }
@@ -71,9 +81,9 @@ impl Admission {
     pub fn renew_member(&self, csr: &[u8], member: MemberId) -> Result<Vec<u8>, String> {
         let state = self.cluster.state();
         let known = state.member(member).ok_or("this member was removed")?;
-        let ips = [known.spec.addresses.cluster.ip(), known.spec.addresses.api.ip()];
+        let names = [&known.spec.addresses.cluster, &known.spec.addresses.api];
         self.authority
-            .sign_member(csr, member, &ips, self.certificate_ttl)
+            .sign_member(csr, member, &names, self.certificate_ttl)
             .map_err(|error| error.to_string())
     }
 
@@ -95,7 +105,7 @@ impl Admission {
             key,
             name: request.name.clone(),
             host: HostId::from_uuid(Uuid::now_v7()),
-            member: request.member,
+            member: request.member.clone(),
         };
         self.check(&redemption).await?;
         let command = ClusterCommand::Redeem(redemption).into();
@@ -109,15 +119,16 @@ impl Admission {
         let (authority, csr, ttl) = (&self.authority, &request.csr, self.certificate_ttl);
         let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
         let mut members = addresses(&self.cluster.state());
-        match (outcome, request.member) {
+        match (outcome, &request.member) {
             (Outcome::Host(host), _) => {
                 let certificate = authority.sign_host(csr, host, ttl).map_err(invalid)?;
                 tracing::info!(%host, "host joined");
                 Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members }))
             }
             (Outcome::Member(member), Some(listen)) => {
-                let ips = [listen.cluster.ip(), listen.api.ip()];
-                let certificate = authority.sign_member(csr, member, &ips, ttl).map_err(invalid)?;
+                let names = [&listen.cluster, &listen.api];
+                let certificate =
+                    authority.sign_member(csr, member, &names, ttl).map_err(invalid)?;
                 tracing::info!(%member, "member joined");
                 members.retain(|other| other.id != member);
                 let ca_key = authority.key().to_vec();
@@ -126,6 +137,41 @@ impl Admission {
             }
             (other, _) => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
         }
+    }
+
+    /// Issues a certificate to a host that holds the key of an expired one.
+    async fn reenrol(
+        &self,
+        request: &ReenrolRequest,
+        from: String,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let invalid = |error: AuthorityError| JoinRejection::Rejected(error.to_string());
+        let unavailable = |error: ClusterError| JoinRejection::Unavailable(error.to_string());
+        let authority = &self.authority;
+        let old = authority.authenticate(request).map_err(invalid)?;
+        let Peer::Host(host) = old.peer else {
+            return Err(JoinRejection::Rejected("only hosts can re-enrol".to_owned()));
+        };
+        // A stale copy of the state could lack a revocation.
+        let state = self.cluster.read(Consistency::Linearizable).await.map_err(unavailable)?.state;
+        if revoked_in(&state).covers(&old) {
+            let message = format!("the certificate of host {host} is revoked");
+            return Err(JoinRejection::Rejected(message));
+        }
+        let now = self.clock.timestamp();
+        state
+            .check_reenrolment(host, now - old.not_after, self.grace)
+            .map_err(rejection_to_wire)?;
+        let certificate =
+            authority.sign_host(&request.csr, host, self.certificate_ttl).map_err(invalid)?;
+        let command = HostCommand::RecordReenrolment { host }.into();
+        let envelope = Envelope::from_actor(now, Actor::Unknown { address: from }, command);
+        let written = self.cluster.propose(envelope).await.map_err(unavailable)?;
+        written.applied.map_err(rejection_to_wire)?;
+        tracing::info!(%host, "host re-enrolled");
+        let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
+        let members = addresses(&state);
+        Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members }))
     }
 
     /// Validates a join token before the join is proposed to Raft, so that requests with invalid
@@ -143,13 +189,26 @@ impl Admission {
     }
 }
 
+/// Returns the certificates that `state` revokes.
+pub(crate) fn revoked_in(state: &State) -> RevokedSet {
+    RevokedSet {
+        peers: state.revoked().copied().collect(),
+        replaced: state.rejoined().map(|(host, at)| (Peer::Host(host), at)).collect(),
+        first_member: state.last_restore().map(|from| from.first_member).unwrap_or_default(),
+        ..RevokedSet::default()
+    }
+}
+
 /// Returns the QUIC address of each control-plane member, except members that are being removed
 /// from the cluster.
 pub fn addresses(state: &State) -> Vec<MemberAddress> {
     state
         .members()
         .filter(|member| member.status.role != MemberRole::Leaving)
-        .map(|member| MemberAddress { id: member.meta.id, cluster: member.spec.addresses.cluster })
+        .map(|member| MemberAddress {
+            id: member.meta.id,
+            cluster: member.spec.addresses.cluster.clone(),
+        })
         .collect()
 }
 

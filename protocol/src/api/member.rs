@@ -1,12 +1,10 @@
 //! Members of the control plane.
 
-use std::net::SocketAddr;
-
 use serde::{Deserialize, Serialize};
 
 use crate::api::common::time::UtcTime;
 use crate::api::resource::ResourceMeta;
-use crate::{MemberId, Millis, Name};
+use crate::{DialAddress, MemberId, Millis, Name};
 
 /// Reference to a member by id and name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,10 +25,10 @@ pub struct MemberView {
     pub leader: bool,
     /// QUIC address, for members and agents.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub cluster_address: SocketAddr,
+    pub cluster_address: DialAddress,
     /// HTTPS address, for clients.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub api_address: SocketAddr,
+    pub api_address: DialAddress,
     /// When the member became unreachable from the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_since: Option<UtcTime>,

@@ -1,12 +1,29 @@
-//! The join exchange, in which a node trades a join token for a certificate.
-
-use std::net::SocketAddr;
+//! The join exchange, in which a node trades a join token or an expired certificate for a new
+//! certificate.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::join_token::{JoinRole, Secret};
-use crate::{ClusterId, HostId, MemberId, Name, TokenId};
+use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
+
+/// The request of a node that has no valid certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum AdmissionRequest {
+    Join(JoinRequest),
+    Reenrol(ReenrolRequest),
+}
+
+/// A host's request to replace its expired certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ReenrolRequest {
+    /// The expired certificate (DER).
+    pub certificate: Vec<u8>,
+    /// Certificate signing request for the new key (PKCS #10 DER).
+    pub csr: Vec<u8>,
+    /// Signature over `csr`, made with the key of `certificate`.
+    pub signature: Vec<u8>,
+}
 
 /// A request to join the cluster. It is idempotent: a retry with the same public key and join token
 /// gets the same host or member id.
@@ -23,12 +40,12 @@ pub struct JoinRequest {
 }
 
 /// The listen addresses of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct MemberAddresses {
     /// QUIC address, for members and agents.
-    pub cluster: SocketAddr,
+    pub cluster: DialAddress,
     /// HTTPS address, for API clients.
-    pub api: SocketAddr,
+    pub api: DialAddress,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -73,10 +90,10 @@ impl std::fmt::Debug for MemberWelcome {
 }
 
 /// A member's id and QUIC address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct MemberAddress {
     pub id: MemberId,
-    pub cluster: SocketAddr,
+    pub cluster: DialAddress,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]

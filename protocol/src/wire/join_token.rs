@@ -5,7 +5,6 @@
 //! authenticates the joining node.
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::str::FromStr;
 
 use base64::Engine as _;
@@ -15,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::codec;
 use crate::limits::{HELLO_BYTES_MAX, MEMBERS_MAX};
-use crate::{ClusterId, Digest, TokenId};
+use crate::{ClusterId, DialAddress, Digest, TokenId};
 
 const PREFIX: &str = "novacron1.";
 
@@ -56,7 +55,7 @@ pub struct JoinToken {
     /// SHA-256 of the cluster CA's certificate (DER).
     pub ca_fingerprint: [u8; 32],
     /// QUIC addresses of members at the time the token was made.
-    pub members: Vec<SocketAddr>,
+    pub members: Vec<DialAddress>,
 }
 
 /// Error parsing a [`JoinToken`].
@@ -125,10 +124,10 @@ mod tests {
     }
 
     #[test]
-    fn overlong_port_encoding_is_rejected() {
-        let members = vec![SocketAddr::from(([10, 0, 0, 1], 0x0101))];
+    fn non_canonical_encoding_is_rejected() {
+        let members = vec!["a:1".parse().unwrap()];
         let mut bytes = codec::encode(&JoinToken { members, ..token() }).unwrap();
-        *bytes.last_mut().unwrap() = 0;
+        *bytes.iter_mut().rfind(|byte| **byte == b'a').unwrap() = b'A';
         let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
         assert!(text.parse::<JoinToken>().is_err());
     }

@@ -24,8 +24,8 @@ use novacron_protocol::wire::raft::{
 };
 use novacron_protocol::wire::telemetry::{HostMetrics, HostSample, SampleBatch, VmSample};
 use novacron_protocol::{
-    Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
-    Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
+    Bitrate, ByteCount, ClusterId, DialAddress, Digest, Generation, HostId, ImageId, Labels,
+    LogIndex, MemberId, Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -76,12 +76,17 @@ fn address() -> impl Strategy<Value = SocketAddr> {
     any::<(IpAddr, u16)>().prop_map(SocketAddr::from)
 }
 
+fn dial_address() -> impl Strategy<Value = DialAddress> {
+    let named = name().prop_map(|name| format!("{name}.test:7410").parse::<DialAddress>().unwrap());
+    prop_oneof![address().prop_map(DialAddress::from), named]
+}
+
 fn member_addresses() -> impl Strategy<Value = MemberAddresses> {
-    (address(), address()).prop_map(|(cluster, api)| MemberAddresses { cluster, api })
+    (dial_address(), dial_address()).prop_map(|(cluster, api)| MemberAddresses { cluster, api })
 }
 
 fn members() -> impl Strategy<Value = Vec<MemberAddress>> {
-    let member = (number(MemberId), address());
+    let member = (number(MemberId), dial_address());
     vec(member.prop_map(|(id, cluster)| MemberAddress { id, cluster }), 0..5)
 }
 
@@ -142,7 +147,7 @@ pub(crate) fn join_response() -> impl Strategy<Value = JoinResponse> {
 pub(crate) fn join_token() -> impl Strategy<Value = JoinToken> {
     let ids = (id(ClusterId::from_uuid), id(TokenId::from_uuid));
     let secrets = any::<([u8; 32], [u8; 32])>();
-    (ids, role(), secrets, vec(address(), 1..=7)).prop_map(
+    (ids, role(), secrets, vec(dial_address(), 1..=7)).prop_map(
         |((cluster, id), role, (secret, ca_fingerprint), members)| JoinToken {
             cluster,
             role,
@@ -381,6 +386,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
         ): (_, _, (TargetState, StopMode), _, _, _)| DesiredVm {
             id,
             name,
+            domain_name: None,
             revision,
             target,
             stop_mode,

@@ -20,7 +20,7 @@ use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
-use novacron_protocol::wire::join::{JoinRequest, JoinResponse};
+use novacron_protocol::wire::join::{AdmissionRequest, JoinRequest, JoinResponse};
 use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
@@ -72,7 +72,7 @@ fn decoders() -> Vec<Decoder> {
         Decoder::of::<Hello>("hello", small, samples::hello()),
         Decoder::of::<HelloResponse>("hello response", small, samples::hello_response()),
         Decoder::of::<CertificateUpdate>("update", small, samples::certificate_update()),
-        Decoder::of::<JoinRequest>("join request", small, samples::join_request()),
+        Decoder::of::<AdmissionRequest>("join request", small, samples::join_request()),
         Decoder::of::<JoinResponse>("join response", small, samples::join_response()),
         Decoder::of::<FromAgent>("from agent", large, samples::from_agent()),
         Decoder::of::<ToAgent>("to agent", large, samples::to_agent()),

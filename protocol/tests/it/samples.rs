@@ -741,6 +741,7 @@ fn desired_set() -> DesiredSet {
     let vm = DesiredVm {
         id: vm(),
         name: name("web1"),
+        domain_name: None,
         revision: Generation(5),
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,

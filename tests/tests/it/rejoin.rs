@@ -1,5 +1,5 @@
-//! A host whose certificate expired or whose disk was lost rejoins under its old ID with a rejoin
-//! token.
+//! A host whose certificate expired re-enrols by itself. With a rejoin token, even a host that lost
+//! its disk gets its old ID back.
 
 use std::fs;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
+use novacron_transport::{ClusterAuthority, KeyRequest, renew};
 
 #[test]
 fn host_rejoins_under_its_old_id() -> Result<()> {
@@ -47,6 +48,36 @@ fn host_rejoins_under_its_old_id() -> Result<()> {
         wait_for(lab, Connectivity::Connected)?;
         ensure!(fleet.host("h1")?.meta.id == before.meta.id && fleet.hosts()?.len() == 2);
         Ok(())
+    })
+}
+
+#[test]
+fn host_with_an_expired_certificate_reenrols_unless_it_was_removed() -> Result<()> {
+    let plan = Plan { name: "reenrol".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let id = lab.fleet().host("h1")?.meta.id;
+        let context = lab.members[0].admin_context();
+        let ca = ClusterAuthority::load(context.parent().context("no data directory")?)?;
+        let key = KeyRequest::generate()?;
+        let certificate = ca.sign_host(key.csr(), id, Duration::ZERO)?;
+        let expired = key.into_identity(&certificate, ca.certificate())?;
+        let data = lab.hosts[0].data().to_owned();
+
+        // A host counts as disconnected after 10 s, which is past the certificate's last second.
+        switch_off(lab)?;
+        ensure!(renew::has_expired(&expired));
+        expired.save(&data)?;
+        lab.hosts[0].agent.start()?;
+        wait_for(lab, Connectivity::Connected)?;
+        ensure!(lab.cli().run(&["event", "list"])?.contains("h1 re-enrolled"));
+
+        lab.hosts[0].agent.kill()?;
+        lab.cli().run(&["host", "remove", "h1"])?;
+        expired.save(&data)?;
+        lab.hosts[0].agent.start()?;
+        wait::for_true("the re-enrolment to be rejected", LIMIT, || {
+            Ok(lab.hosts[0].agent.tail().contains(&format!("host {id} is revoked")))
+        })
     })
 }
 

@@ -17,6 +17,8 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 /// Upper bound of the retry interval for certificate renewal, so that renewal succeeds soon after a
 /// fault is fixed.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
+/// Upper bound of the retry interval after expiry, when the node is cut off from the cluster.
+const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(30);
 
 impl ValidityPeriod {
     /// Returns the time until the certificate should be renewed. Renewal is due after two thirds of
@@ -29,10 +31,13 @@ impl ValidityPeriod {
     }
 
     /// Returns the delay before retrying a failed renewal: a tenth of the remaining validity,
-    /// clamped and jittered, so that retries become more frequent near expiry.
+    /// clamped and jittered, so that retries become more frequent near expiry. After expiry they
+    /// slow down again, because a revoked host retries indefinitely.
     pub fn retry_in(&self, now: Timestamp, entropy: u64) -> Duration {
         let remaining = self.remaining(now);
-        let step = (remaining / 10).clamp(RETRY_MIN, RETRY_MAX);
+        let overdue = Duration::from(now - self.not_after);
+        let step =
+            (remaining / 10 + (overdue / 10).min(EXPIRED_RETRY_MAX)).clamp(RETRY_MIN, RETRY_MAX);
         step / 2 + crate::jitter(step / 2, entropy)
     }
 
@@ -78,6 +83,7 @@ mod tests {
         assert_eq!(DAY.retry_in(at(16), u64::MAX), RETRY_MAX);
         assert_eq!(DAY.retry_in(at(23), u64::MAX), Duration::from_secs(360));
         assert_eq!(DAY.retry_in(at(23), 0), Duration::from_secs(180));
-        assert_eq!(DAY.retry_in(at(25), u64::MAX), RETRY_MIN);
+        assert_eq!(DAY.retry_in(at(24), u64::MAX), RETRY_MIN);
+        assert_eq!(DAY.retry_in(at(25), u64::MAX), EXPIRED_RETRY_MAX);
     }
 }

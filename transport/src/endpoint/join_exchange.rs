@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::join::{JoinRequest, JoinResponse};
+use novacron_protocol::wire::join::{AdmissionRequest, JoinResponse};
 
 use crate::close::CloseReason;
+use crate::dns::ResolveError;
 use crate::driver::SendStream;
 use crate::session::SessionError;
 use crate::session::connection::PeerConnection;
@@ -17,6 +18,8 @@ use crate::session::writer::framed;
 /// Why a join request got no response. A rejection is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
+    #[error(transparent)]
+    Unresolved(#[from] ResolveError),
     /// The member did not respond. Retry, possibly with another member.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
@@ -31,7 +34,7 @@ pub enum JoinError {
 /// retries.
 #[derive(Debug)]
 pub struct JoinExchange {
-    request: JoinRequest,
+    request: AdmissionRequest,
     writer: SendStream,
     connection: Arc<PeerConnection>,
 }
@@ -48,7 +51,7 @@ impl JoinExchange {
         Ok(Self { request, writer: send, connection })
     }
 
-    pub fn request(&self) -> &JoinRequest {
+    pub fn request(&self) -> &AdmissionRequest {
         &self.request
     }
 

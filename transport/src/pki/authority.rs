@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ClusterId, Digest, HostId, MemberId};
+use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, MemberId};
 use pem::Pem;
 use rcgen::PublicKeyData as _;
 use rcgen::{
@@ -179,14 +179,17 @@ impl ClusterAuthority {
         &self,
         csr: &[u8],
         member: MemberId,
-        addresses: &[IpAddr],
+        addresses: &[&DialAddress],
         ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-        let others = addresses.iter().filter(|addr| !addr.is_unspecified() && !addr.is_loopback());
-        let mut names: Vec<_> =
-            loopback.iter().chain(others).map(|addr| SanType::IpAddress(*addr)).collect();
-        names.push(SanType::DnsName("localhost".try_into().expect("localhost is ASCII")));
+        let ips = addresses.iter().filter_map(|address| Some(address.literal()?.ip()));
+        let ips = ips.filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
+        let mut names: Vec<_> = loopback.into_iter().chain(ips).map(SanType::IpAddress).collect();
+        for name in addresses.iter().filter_map(|address| address.dns_name()).chain(["localhost"]) {
+            names.push(SanType::DnsName(name.try_into().map_err(AuthorityError::Signing)?));
+        }
+        names.dedup();
         self.sign(csr, Peer::Member(member), &names, ttl)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use novacron_protocol::ClusterId;
 use novacron_protocol::wire::hello::Peer;
 use pem::Pem;
-use rcgen::KeyPair;
+use rcgen::{KeyPair, SigningKey as _};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -165,6 +165,12 @@ impl Identity {
         &self.endpoint_secret
     }
 
+    /// Signs `text` with this node's key (ECDSA P-256).
+    pub(super) fn sign_message(&self, text: &[u8]) -> Result<Vec<u8>, IdentityError> {
+        let signed = KeyPair::try_from(self.key.secret_pkcs8_der()).and_then(|key| key.sign(text));
+        signed.map_err(|error| IdentityError::Key(error.to_string()))
+    }
+
     fn adopt_secret(&mut self, of: &Self) {
         self.endpoint_secret = of.endpoint_secret;
     }
@@ -178,7 +184,7 @@ impl std::fmt::Debug for Identity {
 
 /// Verifies that `ca` signed `certificate`. Uses the certificate's `not_before` as the current
 /// time, so that an expired certificate passes too.
-fn verify_issuer(
+pub(super) fn verify_issuer(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
 ) -> Result<PeerCertificate, IdentityError> {

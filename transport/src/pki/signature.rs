@@ -27,13 +27,15 @@ impl ClusterAuthority {
 impl Identity {
     /// Returns whether `signature` is the cluster CA's signature of `text`.
     pub fn verify_ca_signature(&self, text: &[u8], signature: &[u8]) -> bool {
-        let Ok((_, ca)) = X509Certificate::from_der(self.ca()) else { return false };
-        let key = UnparsedPublicKey::new(
-            &ECDSA_P256_SHA256_ASN1,
-            &ca.public_key().subject_public_key.data,
-        );
-        key.verify(text, signature).is_ok()
+        is_signed_by(self.ca(), text, signature)
     }
+}
+
+/// Returns whether the key of `certificate` (DER) made `signature` over `text`.
+pub(super) fn is_signed_by(certificate: &[u8], text: &[u8], signature: &[u8]) -> bool {
+    let Ok((_, signer)) = X509Certificate::from_der(certificate) else { return false };
+    let key = &signer.public_key().subject_public_key.data;
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(text, signature).is_ok()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::{
     AuthorityError, ClusterAuthority, Identity, IdentityStore, KeyRequest, PeerCertificate,
@@ -178,4 +179,18 @@ fn handshake(
         client.process_new_packets()?;
     }
     Ok(())
+}
+
+#[test]
+fn member_certificate_is_valid_for_its_advertised_addresses() {
+    let key = KeyRequest::generate().unwrap();
+    let [name, ip] =
+        ["cp.example.org:7411", "192.0.2.1:7410"].map(|it| it.parse::<DialAddress>().unwrap());
+    let signed = Cluster::new().authority.sign_member(key.csr(), MemberId(1), &[&name, &ip], DAY);
+    let der = CertificateDer::from(signed.unwrap());
+    let certificate = webpki::EndEntityCert::try_from(&der).unwrap();
+    let covers = |name: &str| {
+        certificate.verify_is_valid_for_subject_name(&name.try_into().unwrap()).is_ok()
+    };
+    assert!(covers("cp.example.org") && covers("192.0.2.1") && !covers("example.org"));
 }

@@ -2,9 +2,11 @@
 
 use novacron_protocol::TokenId;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::join::{HostWelcome, JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::join::{
+    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse,
+};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
-use novacron_transport::join::{join, join_any};
+use novacron_transport::join::join_any;
 use novacron_transport::{Endpoint, IncomingPeer, JoinError, JoinExchange, KeyRequest};
 
 use crate::cluster::{Cluster, DAY, SessionPair, admitted, endpoint, host_id, soon};
@@ -17,7 +19,7 @@ fn token(cluster: &Cluster, members: &[&Endpoint]) -> JoinToken {
         id,
         secret: Secret([7; 32]),
         ca_fingerprint: cluster.authority.fingerprint(),
-        members: members.iter().map(|member| member.local_addr()).collect(),
+        members: members.iter().map(|member| member.local_addr().into()).collect(),
     }
 }
 
@@ -57,10 +59,10 @@ async fn joined_host_can_open_a_session() {
     let key = KeyRequest::generate().unwrap();
     let request = request(&token, &key);
     let (response, ()) = soon(async {
-        tokio::join!(join(member.local_addr(), &token, &request), async {
+        tokio::join!(join_any(&token, &request), async {
             let exchange = accept_join(&member).await;
-            assert_eq!(exchange.request(), &request);
-            let welcome = welcome(&cluster, &exchange.request().csr);
+            assert_eq!(exchange.request(), &AdmissionRequest::Join(request.clone()));
+            let welcome = welcome(&cluster, &request.csr);
             exchange.respond(&JoinResponse::Host(welcome)).await.unwrap();
         })
     })
@@ -94,8 +96,7 @@ async fn secret_is_not_sent_to_server_with_wrong_ca() {
         let server = endpoint(impostor.member(1));
         let token = token(&ours, &[&server]);
         let request = request(&token, &KeyRequest::generate().unwrap());
-        let addr = server.local_addr();
-        let refused = soon(join(addr, &token, &request)).await.unwrap_err();
+        let refused = soon(join_any(&token, &request)).await.unwrap_err();
         assert!(matches!(&refused, JoinError::WrongCluster { .. }), "{refused}");
         // Check that the server with the wrong CA received no join request: the first connection
         // that it accepts must be this ordinary session.
@@ -123,7 +124,7 @@ async fn response_for_another_cluster_is_rejected() {
     let (response, ()) = soon(async {
         tokio::join!(join_any(&token, &request), async {
             let exchange = accept_join(&member).await;
-            let welcome = welcome(&other, &exchange.request().csr);
+            let welcome = welcome(&other, &request.csr);
             let _ = exchange.respond(&JoinResponse::Host(welcome)).await;
         })
     })

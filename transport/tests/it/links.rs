@@ -36,7 +36,8 @@ async fn every_member_of_the_set_gets_a_session() {
     let cluster = Cluster::new();
     let members: Vec<_> = (1..=3).map(|number| endpoint(cluster.member(number))).collect();
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    let set: Vec<_> = (1..).map(MemberId).zip(members.iter().map(Endpoint::local_addr)).collect();
+    let set: Vec<_> =
+        (1..).map(MemberId).zip(members.iter().map(|it| it.local_addr().into())).collect();
     links.set_members(&set);
     let mut seen = Vec::new();
     for _ in &members {
@@ -62,7 +63,7 @@ async fn link_reconnects_after_member_restarts() {
     let first = endpoint_of(&store, EndpointOptions::default());
     let addr = first.local_addr();
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    links.set_members(&[(MemberId(1), addr)]);
+    links.set_members(&[(MemberId(1), addr.into())]);
     let session = up(&mut events).await.1;
     let accepted = accept_session(&first).await;
 
@@ -110,7 +111,7 @@ async fn restarted_member_resets_old_session() {
     };
     let addr = first.local_addr();
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    links.set_members(&[(MemberId(1), addr)]);
+    links.set_members(&[(MemberId(1), addr.into())]);
     up(&mut events).await;
     // Stop the tasks first, so that dropping the endpoint sends no `CONNECTION_CLOSE`.
     let kill = move || victim.shutdown_timeout(std::time::Duration::from_secs(10));
@@ -136,9 +137,9 @@ async fn a_member_that_moved_is_dialled_at_its_new_address() {
     let cluster = Cluster::new();
     let (old, new) = (endpoint(cluster.member(1)), endpoint(cluster.member(1)));
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    links.set_members(&[(MemberId(1), old.local_addr())]);
+    links.set_members(&[(MemberId(1), old.local_addr().into())]);
     up(&mut events).await;
-    links.set_members(&[(MemberId(1), new.local_addr())]);
+    links.set_members(&[(MemberId(1), new.local_addr().into())]);
     down(&mut events).await;
     assert_eq!(up(&mut events).await.1.remote_addr(), new.local_addr());
 }
@@ -148,7 +149,7 @@ async fn failed_connection_attempts_are_reported_and_retried() {
     let cluster = Cluster::new();
     let stranger = endpoint(Cluster::numbered(2).member(1));
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    links.set_members(&[(MemberId(1), stranger.local_addr())]);
+    links.set_members(&[(MemberId(1), stranger.local_addr().into())]);
     for _ in 0..3 {
         let event = soon(events.recv()).await;
         assert!(matches!(event, Some(LinkEvent::Failed(MemberId(1), _))), "{event:?}");
@@ -160,9 +161,23 @@ async fn dropping_links_closes_sessions() {
     let cluster = Cluster::new();
     let member = endpoint(cluster.member(1));
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
-    links.set_members(&[(MemberId(1), member.local_addr())]);
+    links.set_members(&[(MemberId(1), member.local_addr().into())]);
     up(&mut events).await;
     let accepted = accept_session(&member).await;
     drop(links);
     assert_eq!(soon(accepted.closed()).await, SessionError::Closed(CloseReason::Finished));
+}
+
+#[tokio::test]
+async fn last_address_is_dialled_when_a_name_does_not_resolve() {
+    let cluster = Cluster::new();
+    let member = endpoint(cluster.member(1));
+    let (links, mut events) = Links::new(endpoint(cluster.host(1)));
+    let port = member.local_addr().port();
+    links.set_members(&[(MemberId(1), format!("localhost:{port}").parse().unwrap())]);
+    up(&mut events).await;
+    // Names under `.invalid` never resolve (RFC 6761 section 6.4).
+    links.set_members(&[(MemberId(1), format!("m1.invalid:{port}").parse().unwrap())]);
+    down(&mut events).await;
+    assert_eq!(up(&mut events).await.1.remote_addr(), member.local_addr());
 }

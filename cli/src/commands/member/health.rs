@@ -51,7 +51,7 @@ pub(super) fn run(invocation: &Invocation) -> CliResult {
 }
 
 fn examine(client: &Client, member: MemberView) -> MemberProbe {
-    let client = client.only(&Endpoint::of(member.api_address)).with_retry_timeout(RETRY_TIMEOUT);
+    let client = client.only(&Endpoint::of(&member.api_address)).with_retry_timeout(RETRY_TIMEOUT);
     let response = client.get("/cluster?consistency=stale");
     let response = response.map(|response| response.view).map_err(|error| error.to_string());
     MemberProbe { member, response }

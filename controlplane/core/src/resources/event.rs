@@ -140,6 +140,9 @@ pub enum EventKind {
     /// when an operator removes that host.
     #[strum(to_string = "vm.changed")]
     VmChanged,
+    /// A VM was renamed.
+    #[strum(to_string = "vm.renamed")]
+    VmRenamed,
     /// An agent reported a new state of a VM.
     #[strum(to_string = "vm.observed")]
     VmObserved,

@@ -187,6 +187,8 @@ samples!(commands: Command {
         operation: operation(2),
     }),
     "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
+    "rename": Command::Vm(VmCommand::Rename { .. }) =>
+        Command::Vm(VmCommand::Rename { vm: vm(1), name: name("web-2"), expected: None }),
     "record-console": Command::Vm(VmCommand::RecordConsole { .. }) => Command::Vm(VmCommand::RecordConsole {
         vm: vm(1),
         port: ConsoleKind::Serial,
@@ -343,6 +345,7 @@ samples!(event_kinds: EventKind {
     "host.uncordoned": EventKind::HostUncordoned => EventKind::HostUncordoned,
     "host.removed": EventKind::HostRemoved => EventKind::HostRemoved,
     "vm.placed": EventKind::VmPlaced => EventKind::VmPlaced,
+    "vm.renamed": EventKind::VmRenamed => EventKind::VmRenamed,
     "vm.changed": EventKind::VmChanged => EventKind::VmChanged,
     "vm.observed": EventKind::VmObserved => EventKind::VmObserved,
     "operation.ended": EventKind::OperationEnded => EventKind::OperationEnded,

@@ -207,12 +207,12 @@ mod tests {
 
     /// Builds a state in which log entry 1 emits two events and each later entry emits one.
     fn state(entries: u64) -> State {
-        let address = "127.0.0.1:1".parse().unwrap();
+        let address = || "127.0.0.1:1".parse().unwrap();
         let member = Manifest::new(
             MemberId(1),
             "one".parse().unwrap(),
             MemberSpec {
-                addresses: MemberAddresses { cluster: address, api: address },
+                addresses: MemberAddresses { cluster: address(), api: address() },
                 key: Digest([1; 32]),
             },
         );

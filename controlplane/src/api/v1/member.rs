@@ -43,8 +43,8 @@ impl ApiKind for MemberSpec {
                 CoreMemberRole::Leaving => MemberRole::Leaving,
             },
             leader: api.cluster.status().leader == Some(member.meta.id),
-            cluster_address: member.spec.addresses.cluster,
-            api_address: member.spec.addresses.api,
+            cluster_address: member.spec.addresses.cluster.clone(),
+            api_address: member.spec.addresses.api.clone(),
             unreachable_since: member.status.unreachable_since.map(Into::into),
             replaces: member.status.replaces,
         }

@@ -1,19 +1,17 @@
 //! Handlers for `/tokens`: join tokens for hosts and members.
 
-use std::net::SocketAddr;
-
 use axum::http::StatusCode;
 use novacron_controlplane_core::command::{Command, Manifest};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::resources::token::{Token, TokenSpec};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::TokenId;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
+use novacron_protocol::{DialAddress, TokenId};
 
 use super::view;
 use crate::api::auth::authorize::KindPolicy;
@@ -83,10 +81,10 @@ async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiRes
 }
 
 /// Returns the member addresses to embed in a join token.
-fn addresses(state: &State) -> Vec<SocketAddr> {
+fn addresses(state: &State) -> Vec<DialAddress> {
     let settled = |role| matches!(role, MemberRole::Learner | MemberRole::Voter);
     let members = state.members().filter(|member| settled(member.status.role));
-    members.map(|member| member.spec.addresses.cluster).collect()
+    members.map(|member| member.spec.addresses.cluster.clone()).collect()
 }
 
 fn check(request: &CreateToken) -> Result<(), ApiError> {

@@ -182,6 +182,9 @@ impl MemberProcess {
             "name = \"{}\"\ndata_dir = \"{data_dir}\"\nlisten = \"{quic}\"\napi_listen = \"{api}\"\n",
             name(number)
         );
+        // Odd members advertise a DNS name, so that every test covers both kinds of address.
+        let host = if number % 2 == 1 { "localhost" } else { "127.0.0.1" };
+        let text = format!("{text}advertise = \"{host}:{}\"\n", quic.port());
         // A longer election timeout avoids spurious elections on a loaded machine.
         fs::write(&config, text + "[raft]\ntick_ms = 50\nelection_ticks = 60\n").unwrap();
         Self { config, data, log, child: None }

@@ -1,10 +1,10 @@
-//! Admission of hosts and members with join tokens.
+//! Admission of hosts and members with join tokens, and re-enrolment of hosts.
 
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId, Timestamp};
+use novacron_protocol::{HostId, MemberId, Millis, Timestamp};
 
-use crate::apply::CERTIFICATE_TTL_MAX;
 use crate::apply::transaction::Transaction;
 use crate::command::Redemption;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
@@ -18,6 +18,31 @@ use crate::state::State;
 use crate::store::Manifest;
 
 impl State {
+    /// Checks that a host may re-enrol with a certificate that expired `overdue` ago.
+    ///
+    /// # Errors
+    /// If the host is unknown or connected, or if the `grace` period is over.
+    pub fn check_reenrolment(
+        &self,
+        id: HostId,
+        overdue: Millis,
+        grace: Millis,
+    ) -> Result<(), Rejection> {
+        let host = self.resources.hosts.require(id)?;
+        if overdue >= grace {
+            return Err(conflict!(
+                "the certificate of {host} expired more than `certificates.grace_s` ago; rejoin \
+                 with `novacron token create --role host --host {}`",
+                host.meta.name
+            ));
+        }
+        // A connected host has a valid certificate, so the request comes from a copy of an old key.
+        if host.status.connectivity == Connectivity::Connected {
+            return Err(conflict!("cannot re-enrol {host}: it is still connected"));
+        }
+        Ok(())
+    }
+
     /// Checks the token with which a node asks to join the cluster. The check runs before the join
     /// is proposed to Raft, and again when the log entry is applied.
     ///
@@ -73,6 +98,13 @@ impl Transaction<'_> {
         })
     }
 
+    pub(crate) fn record_reenrolment(&mut self, id: HostId) -> ApplyResult {
+        let message =
+            format!("{} re-enrolled after its certificate expired", self.require_host(id)?);
+        self.emit(EventKind::HostReenrolled, ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+
     fn try_redeem(&mut self, join: &Redemption) -> ApplyResult {
         self.check_redemption(join, self.clock)?;
         if let Some(outcome) = self.admitted_before(join) {
@@ -91,13 +123,13 @@ impl Transaction<'_> {
         outcome: &Outcome,
         join: &Redemption,
     ) -> Result<(), Rejection> {
-        let (Outcome::Member(id), Some(addresses)) = (outcome, join.member) else { return Ok(()) };
+        let (Outcome::Member(id), Some(addresses)) = (outcome, &join.member) else { return Ok(()) };
         let Some(member) = self.member(*id) else { return Ok(()) };
         match member.status.role {
             MemberRole::Joining | MemberRole::Learner => {
-                self.modify::<MemberSpec, _>(*id, |spec, _| spec.addresses = addresses);
+                self.modify::<MemberSpec, _>(*id, |spec, _| spec.addresses = addresses.clone());
             }
-            _ if member.spec.addresses == addresses => {}
+            _ if member.spec.addresses == *addresses => {}
             _ => {
                 return Err(conflict!(
                     "member {id} is already a voter at {}",
@@ -144,8 +176,7 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
-        let recent = self.rejoined.iter().filter(|(_, at)| clock - **at < CERTIFICATE_TTL_MAX);
-        self.rejoined = recent.map(|(host, at)| (*host, *at)).collect();
+        // The entry stays until the host is removed, because expired certificates can re-enrol.
         self.rejoined.insert(id, clock);
         self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
@@ -153,7 +184,7 @@ impl Transaction<'_> {
 
     fn admit_member(&mut self, join: &Redemption) -> ApplyResult {
         check_limit(self.resources.members.len(), MEMBERS_MAX, "members")?;
-        let Some(addresses) = join.member else {
+        let Some(addresses) = &join.member else {
             let message = "a joining member must provide its listen addresses";
             return Err(Rejection::new(RejectionCode::Invalid, message));
         };
@@ -176,7 +207,7 @@ impl Transaction<'_> {
         }
         let id = MemberId(self.last_member.0 + 1);
         self.last_member = id;
-        let spec = MemberSpec { addresses, key: join.key };
+        let spec = MemberSpec { addresses: addresses.clone(), key: join.key };
         let mut member = self.new_object(Manifest::new(id, join.name.clone(), spec));
         member.status.replaces = replaces;
         self.put(member);
