@@ -27,6 +27,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
     DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
+        domain_name: None,
         revision: Generation(1),
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,

@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 512;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 592;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
 /// Maximum frame size before a peer is authenticated.

@@ -154,6 +154,9 @@ pub enum OneShotKind {
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
+    /// Name of the libvirt domain, if it differs from `name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain_name: Option<Name>,
     /// The [`DesiredSet::generation`] at which this VM's desired state last changed. The agent
     /// includes this number in its reports. The leader can thus tell whether a reported failure
     /// belongs to the latest request.
@@ -186,6 +189,11 @@ pub struct DesiredVm {
 }
 
 impl DesiredVm {
+    /// Returns the name of the VM's libvirt domain, which stays when the VM is renamed.
+    pub fn domain_name(&self) -> &Name {
+        self.domain_name.as_ref().unwrap_or(&self.name)
+    }
+
     /// Iterates over the images that the VM needs: its boot image and its CD-ROM image.
     pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
         self.boot.iter().chain(&self.iso)

@@ -105,7 +105,7 @@ impl VmFiles {
             cmdline: vm.boot.as_ref().map(|boot| boot.cmdline.clone()).unwrap_or_default(),
         });
         Ok(DomainSpec {
-            name: vm.name.clone(),
+            name: vm.domain_name().clone(),
             revision: vm.revision,
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),

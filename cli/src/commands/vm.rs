@@ -4,6 +4,7 @@ mod console;
 mod disk;
 mod edit;
 pub(crate) mod local;
+mod rename;
 mod screenshot;
 mod snapshot;
 mod spec_file;
@@ -164,6 +165,8 @@ pub(crate) enum VmCommand {
     Resume(VmActionArgs),
     /// Hard-reset a VM; data not yet written to disk is lost
     Reset(VmActionArgs),
+    /// Rename a VM without interrupting it
+    Rename(rename::RenameArgs),
     /// Manage VM snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -402,6 +405,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Pause(args) => action(args, "pause"),
         VmCommand::Resume(args) => action(args, "resume"),
         VmCommand::Reset(args) => action(args, "reset"),
+        VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
         VmCommand::Disk(command) => disk::run(invocation, command),
         VmCommand::Delete { vm, keep_disks, detach } => {

@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use novacron_protocol::limits::NAME_LEN_MAX;
 use novacron_protocol::{LogIndex, Name};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -249,4 +250,12 @@ fn serialize_sequence<T: Serializer>(
     let mut sequence = serializer.serialize_seq(Some(len))?;
     items.try_for_each(|item| sequence.serialize_element(&item))?;
     sequence.end()
+}
+
+/// Makes a name unique by appending the end of an id: `web-1-3f2a9c0d77e1`.
+pub(crate) fn name_with_id_suffix(name: &Name, id: &[u8; 16]) -> Name {
+    let end: String = id[10..].iter().map(|byte| format!("{byte:02x}")).collect();
+    let prefix: String = name.as_str().chars().take(NAME_LEN_MAX - end.len() - 1).collect();
+    let text = format!("{}-{end}", prefix.trim_end_matches('-'));
+    text.parse().expect("a valid name with a hex suffix is valid")
 }

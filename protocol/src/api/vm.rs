@@ -90,6 +90,15 @@ pub enum StopChoice {
     Force,
 }
 
+/// Request body of `POST /vms/{vm}/rename`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RenameVm {
+    /// The new name.
+    pub name: Name,
+}
+
 /// Request body of `POST /vms/{vm}/snapshots`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,6 +4,7 @@ mod adopt;
 mod clone;
 mod migration;
 mod network;
+mod rename;
 mod replica;
 mod report;
 mod spec;
@@ -73,7 +74,8 @@ impl Transaction<'_> {
             StartPolicy::Start => TargetState::Running,
             StartPolicy::LeaveStopped => TargetState::Stopped,
         };
-        let status = StoredVmStatus { boot, iso, target, ..StoredVmStatus::default() };
+        let domain_name = self.substitute_domain_name(new.id, &new.name);
+        let status = StoredVmStatus { domain_name, boot, iso, target, ..StoredVmStatus::default() };
         Ok(Vm { status, ..self.new_object(manifest) }.measured())
     }
 

@@ -39,6 +39,8 @@ pub enum VmCommand {
     AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
     /// Records in the audit log that a user opened a VM's console.
     RecordConsole { vm: VmId, port: ConsoleKind },
+    /// Renames a VM without affecting its guest.
+    Rename { vm: VmId, name: Name, expected: Option<LogIndex> },
 }
 
 impl VmCommand {
@@ -59,6 +61,7 @@ impl VmCommand {
                 | VmAction::DeleteSnapshot(_) => Version::FIRST,
             },
             Self::Clone { .. }
+            | Self::Rename { .. }
             | Self::Migrate { .. }
             | Self::Place { .. }
             | Self::PlaceReplica { .. }

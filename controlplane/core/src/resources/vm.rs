@@ -39,6 +39,7 @@ impl Spec for VmSpec {
         [VmKey::State(vm.indexed_state()), vm.sibling_key()]
             .into_iter()
             .chain(vm.hosts().map(VmKey::Host))
+            .chain(vm.status.domain_name.clone().map(VmKey::DomainName))
             .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
             .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
             .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
@@ -63,6 +64,8 @@ pub enum VmKey {
     /// Indexes VMs by name without the trailing number, so that `web-12` and `web-13` are grouped
     /// under `web`.
     NameStem(Arc<str>),
+    /// Indexes VMs by libvirt domain name, if it differs from their own name.
+    DomainName(Name),
 }
 
 /// Builds a VM's manifest, copying the labels from the spec into the resource metadata.
@@ -74,6 +77,8 @@ pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSp
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredVmStatus {
+    /// Name of the libvirt domain, if it differs from the VM's name.
+    pub domain_name: Option<Name>,
     /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an
     /// existing libvirt domain.
     pub boot: Option<ImageBoot>,
@@ -129,6 +134,7 @@ pub struct StoredVmStatus {
 impl Default for StoredVmStatus {
     fn default() -> Self {
         Self {
+            domain_name: None,
             boot: None,
             iso: None,
             entry_bytes: ByteCount::ZERO,
@@ -393,6 +399,7 @@ impl Vm {
         DesiredVm {
             id: self.meta.id,
             name: self.meta.name.clone(),
+            domain_name: self.status.domain_name.clone(),
             revision: self.status.revision,
             target: self.status.target,
             stop_mode: self.status.stop_mode,

@@ -1,5 +1,7 @@
 //! Scenario tests of the state machine's commands.
 
+mod names;
+
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
     ClusterCommand, DecodeCommandError, HostCommand, ImageCommand, NewImage, OperationCommand,

@@ -6,14 +6,16 @@ mod explain;
 pub(super) mod migration;
 mod snapshot;
 
-use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::state::selection::VmFilter;
+use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::api::Page;
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::api::vm::{
-    CloneVm, CreateVm, PlacementExplanation, StartChoice, VmAccepted, VmDryRun, VmStatus, VmView,
+    CloneVm, CreateVm, PlacementExplanation, RenameVm, StartChoice, VmAccepted, VmDryRun, VmStatus,
+    VmView,
 };
 use novacron_protocol::limits::PAGE_LIMIT_DEFAULT;
 use novacron_protocol::vm::{VmSpec, VmState};
@@ -32,7 +34,7 @@ use crate::api::{crud, diff, find};
 use action::accepted;
 
 pub(super) fn group() -> RouteGroup {
-    let changes = routes![update, set_spec, action::delete, clone, migration::start];
+    let changes = routes![update, set_spec, rename, action::delete, clone, migration::start];
     let power = routes![action::start, action::stop, action::restart, action::reset];
     let pauses = routes![action::pause, action::resume];
     let snapshots = routes![snapshot::take, snapshot::revert, snapshot::delete];
@@ -162,6 +164,22 @@ async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
     let expected = ctx.expected;
     let command = |source| VmCommand::Clone { source, new, expected }.into();
     accepted(&ctx.change_target::<VmSpec>(command).await?)
+}
+
+/// Rename a VM.
+///
+/// The guest keeps running. The VM's id, MAC addresses and libvirt domain name do not change.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/rename",
+    request_body = RenameVm,
+    responses((status = 200, description = "The renamed VM", body = VmView)))]
+async fn rename(ctx: RequestContext, Json(request): Json<RenameVm>) -> ApiResult {
+    let (name, expected) = (request.name, ctx.expected);
+    let command = |vm| VmCommand::Rename { vm, name, expected }.into();
+    let change = ctx.change_target::<VmSpec>(command).await?;
+    let Outcome::Stored(ResourceId::Vm(id)) = change.outcome else {
+        return Err(ApiError::internal("a rename returned no VM"));
+    };
+    Ok(ApiResponse::ok(&view::vm(&change.state, change.state.store::<VmSpec>().require(id)?)))
 }
 
 /// Replace a VM's spec.

@@ -2,4 +2,5 @@
 
 mod cloud_init;
 mod hosts;
+mod names;
 mod safety;

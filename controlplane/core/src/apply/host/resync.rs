@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::host::HostInventory;
-use novacron_protocol::limits::{HOSTS_MAX, NAME_LEN_MAX, VMS_MAX};
+use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, TargetState, VmState};
 use novacron_protocol::wire::hello::Peer;
@@ -22,7 +22,7 @@ use crate::resources::host::{HostSpec, HostStatus};
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
-use crate::store::Manifest;
+use crate::store::{Manifest, name_with_id_suffix};
 
 impl Transaction<'_> {
     /// Re-registers a host that joined after the restored backup was taken. The host needs no join
@@ -234,6 +234,7 @@ impl Transaction<'_> {
         let name = self.claim_vm_name(&held.name, held.id);
         let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
         vm.status = StoredVmStatus {
+            domain_name: held.domain_name.clone(),
             boot: held.boot.clone(),
             iso: held.iso.clone(),
             target: held.target,
@@ -334,12 +335,4 @@ fn migration_of(held: &DesiredVm) -> Option<Migration> {
     // Agents do not store whether the user allowed this migration to throttle the guest's CPUs
     // (`auto_converge`). Allow throttling, so that the migration can converge.
     Some(Migration { attempt, peer, revision: Generation(0), address, phase, auto_converge: true })
-}
-
-/// Makes a name unique by appending the end of an id: `web-1-3f2a9c0d77e1`.
-fn name_with_id_suffix(name: &Name, id: &[u8; 16]) -> Name {
-    let end: String = id[10..].iter().map(|byte| format!("{byte:02x}")).collect();
-    let prefix: String = name.as_str().chars().take(NAME_LEN_MAX - end.len() - 1).collect();
-    let text = format!("{}-{end}", prefix.trim_end_matches('-'));
-    text.parse().expect("a valid name with a hex suffix is valid")
 }

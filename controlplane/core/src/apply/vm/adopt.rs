@@ -19,6 +19,11 @@ impl Transaction<'_> {
     pub(crate) fn adopt_vm(&mut self, host: HostId, new: &NewVm) -> ApplyResult {
         let boot_media = self.check_spec(&new.spec)?;
         let vm = self.new_vm(new, boot_media)?;
+        if vm.status.domain_name.is_some() {
+            return Err(conflict!(
+                "cannot adopt {vm}: the domain of a renamed VM has this name; choose another"
+            ));
+        }
         let host = self.require_host(host)?;
         // The libvirt domain already exists on this host and only comes under NovaCron's
         // management. Check the host's capacity, but accept a host that is cordoned (closed to new

@@ -1,0 +1,51 @@
+//! Renames VMs.
+//!
+//! A VM's libvirt domain keeps its name, because libvirt 9.0 cannot rename a domain that runs or has
+//! snapshots. Domain names stay unique in the cluster, so that any two VMs can share a host.
+
+use novacron_protocol::{LogIndex, Name, VmId};
+
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::vm::{VmKey, action};
+use crate::store::name_with_id_suffix;
+
+impl Transaction<'_> {
+    pub(crate) fn rename_vm(
+        &mut self,
+        id: VmId,
+        name: &Name,
+        expected: Option<LogIndex>,
+    ) -> ApplyResult {
+        let vm = self.resources.vms.require_unchanged(id, expected)?;
+        let outcome = Outcome::Stored(ResourceId::Vm(id));
+        if vm.meta.name == *name {
+            return Ok(outcome);
+        }
+        if let Some(reason) = action::edit_rejection(vm.status.target) {
+            return Err(conflict!("{vm} {reason}"));
+        }
+        self.check_not_migrating(vm)?;
+        if let Some(other) = self.resources.vms.by_name(vm.meta.project.as_str(), name) {
+            let message = format!("cannot rename {vm}: {other} already exists");
+            return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
+        }
+        let message = format!("{vm} renamed to {name}");
+        let domain_name = vm.status.domain_name.as_ref().unwrap_or(&vm.meta.name);
+        let mut renamed = vm.clone();
+        renamed.status.domain_name = (domain_name != name).then(|| domain_name.clone());
+        renamed.meta.name = name.clone();
+        self.put(renamed);
+        self.touch(id);
+        self.emit(EventKind::VmRenamed, ResourceId::Vm(id), message);
+        Ok(outcome)
+    }
+
+    /// Returns a domain name for a new VM if the domain of a renamed VM still uses `name`.
+    pub(super) fn substitute_domain_name(&self, id: VmId, name: &Name) -> Option<Name> {
+        let mut holders = self.resources.vms.with_key(&VmKey::DomainName(name.clone()));
+        holders.next().map(|_| name_with_id_suffix(name, id.as_bytes()))
+    }
+}
