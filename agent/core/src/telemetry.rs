@@ -11,8 +11,9 @@ use novacron_protocol::wire::telemetry::VmSample;
 pub struct VmCounters {
     pub cpu_time_ns: u64,
     pub memory_bytes: u64,
-    pub disk_read_bytes: u64,
-    pub disk_write_bytes: u64,
+    /// The disk counters are `None` while a job holds the domain, because libvirt 9.0 omits them.
+    pub disk_read_bytes: Option<u64>,
+    pub disk_write_bytes: Option<u64>,
     pub net_rx_bytes: u64,
     pub net_tx_bytes: u64,
 }
@@ -45,13 +46,16 @@ impl VmRates {
 fn sample(vm: VmId, before: &VmCounters, next: &VmCounters, span: Duration) -> VmSample {
     let cpu_ns = next.cpu_time_ns.saturating_sub(before.cpu_time_ns);
     let cpu_milli = u128::from(cpu_ns) * 1000 / span.as_nanos().max(1);
+    let disk_rate = |counter: fn(&VmCounters) -> Option<u64>| {
+        counter(before).zip(counter(next)).map_or(0, |(before, next)| rate(before, next, span))
+    };
     let rate = |counter: fn(&VmCounters) -> u64| rate(counter(before), counter(next), span);
     VmSample {
         vm,
         cpu_milli: u32::try_from(cpu_milli).unwrap_or(u32::MAX),
         memory_bytes: next.memory_bytes,
-        disk_read_bytes_per_s: rate(|counters| counters.disk_read_bytes),
-        disk_write_bytes_per_s: rate(|counters| counters.disk_write_bytes),
+        disk_read_bytes_per_s: disk_rate(|counters| counters.disk_read_bytes),
+        disk_write_bytes_per_s: disk_rate(|counters| counters.disk_write_bytes),
         net_rx_bytes_per_s: rate(|counters| counters.net_rx_bytes),
         net_tx_bytes_per_s: rate(|counters| counters.net_tx_bytes),
     }
@@ -71,11 +75,15 @@ mod tests {
     #[test]
     fn counters_become_rates_over_the_time_between_samples() {
         let mut rates = VmRates::default();
-        let first = VmCounters { cpu_time_ns: 5_000_000_000, ..Default::default() };
+        let first = VmCounters {
+            cpu_time_ns: 5_000_000_000,
+            disk_read_bytes: Some(0),
+            ..Default::default()
+        };
         let second = VmCounters {
             cpu_time_ns: 9_000_000_000,
             memory_bytes: 7,
-            disk_read_bytes: 2000,
+            disk_read_bytes: Some(2000),
             net_tx_bytes: 10,
             ..first
         };
@@ -85,6 +93,17 @@ mod tests {
         let some = rates.handle_counters(Duration::from_secs(3), [(vm, second)].into())[0];
         assert_eq!((some.cpu_milli, some.memory_bytes), (2000, 7));
         assert_eq!((some.disk_read_bytes_per_s, some.net_tx_bytes_per_s), (1000, 5));
+    }
+
+    #[test]
+    fn omitted_disk_counters_cause_no_false_peak() {
+        let mut rates = VmRates::default();
+        let samples = [(1, Some(9000)), (2, None), (3, Some(9020)), (4, Some(9030))];
+        let seen = samples.map(|(second, disk_read_bytes)| {
+            let counters = [(vm_id(1), VmCounters { disk_read_bytes, ..Default::default() })];
+            rates.handle_counters(Duration::from_secs(second), counters.into())[0]
+        });
+        assert_eq!(seen.map(|sample| sample.disk_read_bytes_per_s), [0, 0, 0, 10]);
     }
 
     #[test]

@@ -186,8 +186,8 @@ fn process(pid: u32) -> Option<VmCounters> {
     Some(VmCounters {
         cpu_time_ns: cpu_ns(pid),
         memory_bytes: fields.get(21)? * PAGE_BYTES,
-        disk_read_bytes: of("read_bytes:"),
-        disk_write_bytes: of("write_bytes:"),
+        disk_read_bytes: Some(of("read_bytes:")),
+        disk_write_bytes: Some(of("write_bytes:")),
         net_rx_bytes: of("rchar:"),
         net_tx_bytes: of("wchar:"),
     })

@@ -115,6 +115,7 @@ impl Connection {
             | sys::VIR_DOMAIN_STATS_BALLOON
             | sys::VIR_DOMAIN_STATS_INTERFACE
             | sys::VIR_DOMAIN_STATS_BLOCK;
+        // libvirt 9.0 and 11.3 report libvirtd's own CPU time for a domain that is shut off.
         let active = sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_ACTIVE;
         let flags = active | sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT;
         match self.all_stats(groups, flags) {

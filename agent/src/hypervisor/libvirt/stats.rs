@@ -11,7 +11,7 @@ use novacron_protocol::{Bitrate, ByteCount, VmId};
 use uuid::Uuid;
 use virt::sys;
 
-/// The domain statistics that the agent uses. Values that the driver omits are 0.
+/// The domain statistics that the agent uses. Values that the driver omits are 0 or `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StatsRecord {
     pub(super) id: VmId,
@@ -54,9 +54,11 @@ impl StatsRecord {
             // libvirt reports the memory dirty rate, in MiB/s, only after it has been measured.
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
             _ => match name.rsplit_once('.') {
-                Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.io.disk_read_bytes),
+                Some((head, "bytes")) if head.ends_with(".rd") => {
+                    add(self.io.disk_read_bytes.get_or_insert(0))
+                }
                 Some((head, "bytes")) if head.ends_with(".wr") => {
-                    add(&mut self.io.disk_write_bytes);
+                    add(self.io.disk_write_bytes.get_or_insert(0));
                 }
                 Some((head, "bytes")) if head.ends_with(".rx") => add(&mut self.io.net_rx_bytes),
                 Some((head, "bytes")) if head.ends_with(".tx") => add(&mut self.io.net_tx_bytes),
@@ -182,6 +184,7 @@ mod tests {
     #[test]
     fn numbered_disks_and_interfaces_are_added_up() {
         let mut record = StatsRecord::new(VmId::from_uuid(Uuid::nil()));
+        assert_eq!(record.counters().disk_read_bytes, None, "an omitted counter is not 0");
         for (name, value) in [
             ("state.state", 1),
             ("cpu.time", 7),
@@ -200,8 +203,8 @@ mod tests {
         let counters = VmCounters {
             cpu_time_ns: 7,
             memory_bytes: 100 << 10,
-            disk_read_bytes: 15,
-            disk_write_bytes: 3,
+            disk_read_bytes: Some(15),
+            disk_write_bytes: Some(3),
             net_rx_bytes: u64::MAX,
             net_tx_bytes: 2,
         };

@@ -35,6 +35,7 @@ fn domain_lifecycle_works() {
 
     hypervisor.define(&spec).unwrap();
     assert_eq!(state(&hypervisor, spec.vm), Some(DomainState::Off));
+    assert!(!hypervisor.counters().unwrap().contains_key(&spec.vm), "a stopped domain is sampled");
     hypervisor.start(spec.vm).unwrap();
     hypervisor.start(spec.vm).expect("start is idempotent");
     assert_eq!(state(&hypervisor, spec.vm), Some(DomainState::On));
