@@ -79,6 +79,14 @@ pub const NETWORKS_PER_HOST_MAX: usize = 2_048;
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
 /// Maximum number of NICs of a VM.
 pub const NETWORKS_MAX: usize = 8;
+/// Maximum number of CD drives of a VM.
+pub const CDROMS_MAX: usize = 4;
+/// Highest `pci_slot` of a device. Slots start at 1, and fit all NICs and disks of a VM.
+pub const PCI_SLOT_MAX: u8 = 25;
+/// Maximum number of vCPUs that an x86 guest can address without an IOMMU.
+pub const VCPUS_WITHOUT_IOMMU_MAX: u32 = 255;
+/// Maximum time in seconds for which a VM may delay the next VMs after a host boot.
+pub const START_DELAY_S_MAX: u16 = 600;
 /// Longest name of a bridge: `IFNAMSIZ` of Linux without its NUL.
 pub const INTERFACE_NAME_LEN_MAX: usize = 15;
 /// Highest VLAN (IEEE 802.1Q); 0 and 4095 are reserved.
@@ -90,7 +98,7 @@ pub const STOP_GRACE_MAX: Millis = Millis(600_000);
 pub const PRIORITY_MAX: u8 = 100;
 /// Maximum total size of a VM's cloud-init data, as in public clouds. Guests can download larger
 /// scripts.
-pub const CLOUD_INIT_BYTES_MAX: usize = 16 << 10;
+pub const CLOUD_INIT_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of SSH keys per VM.
 pub const SSH_KEYS_MAX: usize = 32;
 /// Maximum length of an SSH public key line, enough for a 16,384-bit RSA key with a comment.
@@ -147,6 +155,15 @@ pub const SCREENSHOT_BYTES_MAX: usize = 32 << 20;
 pub const GUEST_TEXT_LEN_MAX: usize = 253;
 /// Maximum number of IP addresses reported per guest. Further addresses are dropped.
 pub const GUEST_ADDRESSES_MAX: usize = 32;
+/// Maximum number of IP addresses per VM in the cluster state. Further addresses are dropped.
+pub const VM_ADDRESSES_MAX: usize = 8;
+/// Maximum size in bytes of a guest file read or write, and of a guest command's standard
+/// input. It takes 2 s at 1 Mbit/s, well within the RPC timeout.
+pub const GUEST_CHUNK_BYTES_MAX: usize = 256 << 10;
+/// Maximum total size in bytes of a guest command's arguments, which share an RPC with its input.
+pub const GUEST_ARGS_BYTES_MAX: usize = 12 << 10;
+/// A guest command's standard output and standard error are each truncated to this many bytes.
+pub const GUEST_OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 128;
 

@@ -1,5 +1,7 @@
 //! Desired and observed state of VMs.
 
+use std::net::IpAddr;
+
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
@@ -10,31 +12,37 @@ use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::replica::DesiredReplica;
 use crate::{Generation, Millis, Name, Timestamp, VmId};
 
+mod address;
 mod cloud_init;
 mod console;
 mod device;
 mod guest;
+pub mod guest_access;
 pub mod lease;
+mod platform;
 mod policy;
 mod signed;
 mod spec;
 pub mod unmanaged;
 
-pub use cloud_init::CloudInit;
+pub use cloud_init::{CloudInit, GuestHostname, GuestHostnameError};
 pub use console::ConsoleKind;
 pub use device::{
-    DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, LocalName, LocalNameError,
-    MacAddress, MacAddressError, Nic, NicModel, serial_of,
+    CdDrive, DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, IoLimits, LocalName,
+    LocalNameError, MacAddress, MacAddressError, Nic, NicModel, serial_of,
 };
 pub use guest::GuestIdentity;
-pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift};
+pub use platform::{
+    BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
+};
+pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, StopTimeout};
 pub use signed::SignedDesiredSet;
 pub use spec::{ChangeEffect, SpecError, VmSpec};
 
 /// How to stop a running VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum StopMode {
-    /// Requests an ACPI shutdown, and forces the VM off after [`STOP_GRACE`].
+    /// Requests an ACPI shutdown, and forces the VM off after [`VmSpec::stop_timeout`].
     Graceful,
     /// Forces the VM off immediately.
     Force,
@@ -42,14 +50,11 @@ pub enum StopMode {
     Within(Millis),
 }
 
-/// Default grace period of an ACPI shutdown. Most Linux guests need 2 to 5 s.
-pub const STOP_GRACE: Millis = Millis(10_000);
-
 impl StopMode {
-    /// How long the guest has to power off by itself.
-    pub const fn grace(self) -> Millis {
+    /// How long the guest has to power off by itself, given its VM's `timeout`.
+    pub const fn grace(self, timeout: StopTimeout) -> Millis {
         match self {
-            Self::Graceful => STOP_GRACE,
+            Self::Graceful => timeout.0,
             Self::Force => Millis::ZERO,
             Self::Within(grace) => grace,
         }
@@ -171,9 +176,9 @@ pub struct DesiredVm {
     /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
     /// NovaCron took over.
     pub boot: Option<ImageBoot>,
-    /// The image in the VM's CD-ROM drive.
+    /// The images in the VM's CD drives.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub iso: Option<ImageBoot>,
+    pub media: Vec<ImageBoot>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub migration_role: MigrationRole,
     /// The latest action, such as a reset or snapshot, that was requested for the VM. The agent
@@ -194,9 +199,9 @@ impl DesiredVm {
         self.domain_name.as_ref().unwrap_or(&self.name)
     }
 
-    /// Iterates over the images that the VM needs: its boot image and its CD-ROM image.
+    /// Iterates over the images that the VM needs: its boot image and its CD images.
     pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
-        self.boot.iter().chain(&self.iso)
+        self.boot.iter().chain(&self.media)
     }
 
     /// Returns the image file that backs the root disk, if the VM has a root disk.
@@ -280,9 +285,17 @@ pub struct ObservedVm {
     pub defined: Generation,
     /// Whether the VM has internal snapshots, which prevent migration.
     pub has_snapshots: bool,
+    /// Whether the agent forced the guest off in this `revision`, because a shutdown timed out.
+    pub forced_off: bool,
+    /// Last known IP addresses of a running or paused guest. At most `VM_ADDRESSES_MAX`.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl ObservedVm {
+    /// Explains [`Self::forced_off`] to users.
+    pub const FORCED_OFF: &str = "the guest did not shut down in time and was forced off; \
+        unsaved data may be lost (see `stop_timeout`)";
+
     /// Creates a VM status report with the given `state` and all other fields empty.
     pub fn new(id: VmId, revision: Generation, state: VmState) -> Self {
         Self {
@@ -296,6 +309,8 @@ impl ObservedVm {
             defined: revision,
             migration_outcome: None,
             has_snapshots: false,
+            forced_off: false,
+            addresses: Vec::new(),
         }
     }
 }

@@ -22,7 +22,8 @@ pub struct OperationView {
     /// Initiator of the operation.
     pub actor: String,
     pub status: OperationStatus,
-    /// Why the operation failed, was cancelled or is still waiting.
+    /// Why the operation failed, was cancelled or is still waiting. If the operation is done, a
+    /// warning, such as that the guest had to be forced off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Time at which the operation fails if it is still running.

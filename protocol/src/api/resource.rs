@@ -77,6 +77,9 @@ pub enum ResourceVerb {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatePlan {
     pub changes: Vec<SpecChange>,
+    /// Likely mistakes and side effects of the request, which do not prevent it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A changed field of a spec.

@@ -1,5 +1,7 @@
 //! Virtual machines.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::api::common::time::UtcTime;
@@ -35,6 +37,10 @@ pub struct CloneVm {
     /// Whether to start the clone once its disks are copied.
     #[serde(default)]
     pub start: StartChoice,
+    /// cloud-init network-config of the clone; an empty string selects DHCP. Required if the
+    /// source's has a static IP address or a MAC address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_config: Option<String>,
 }
 
 /// Whether a new VM is started.
@@ -54,8 +60,8 @@ pub enum StartChoice {
 pub struct StopVm {
     #[serde(default)]
     pub mode: StopChoice,
-    /// Time that the guest gets to shut down before it is forced off. Defaults to 10 s; the maximum
-    /// is 10 minutes.
+    /// Time that the guest gets to shut down before it is forced off. Defaults to the VM's
+    /// `stop_timeout`; the maximum is 10 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within_ms: Option<Millis>,
 }
@@ -154,6 +160,10 @@ pub struct VmView {
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,
+    /// Last known IP addresses of the guest, IPv4 first. The guest controls these values.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A replica of a VM's disks on another host, used for failover.
@@ -234,6 +244,9 @@ pub struct VmAccepted {
     pub operation: OperationView,
     /// The VM that the request acts on; `null` if it has already been deleted.
     pub vm: Option<VmView>,
+    /// Likely mistakes and side effects of the request, which do not prevent it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Response to `POST /vms?dry_run=true`: the placement that the VM would get.
@@ -243,6 +256,9 @@ pub struct VmDryRun {
     /// The chosen host; `null` if the VM would stay pending.
     pub host: Option<HostRef>,
     pub explanation: PlacementExplanation,
+    /// Likely mistakes and side effects of the request, which do not prevent it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Explanation of a placement decision, with an evaluation of each host.

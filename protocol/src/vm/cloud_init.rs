@@ -1,9 +1,50 @@
 //! First-boot configuration, passed to cloud-init as a NoCloud seed.
 
+use std::fmt;
+use std::str::FromStr;
+
 use serde::{Deserialize, Serialize};
 
-use crate::Name;
-use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
+use crate::limits::{CLOUD_INIT_BYTES_MAX, GUEST_TEXT_LEN_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
+use crate::types::repr::serde_as_text;
+
+/// A guest's short or fully qualified host name (RFC 1123 section 2.1).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuestHostname(String);
+
+/// Error parsing a [`GuestHostname`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be a host name such as `web1` or `web1.example.org`")]
+pub struct GuestHostnameError;
+
+impl GuestHostname {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for GuestHostname {
+    type Err = GuestHostnameError;
+
+    fn from_str(text: &str) -> Result<Self, GuestHostnameError> {
+        let text = text.strip_suffix('.').unwrap_or(text);
+        let is_label = |label: &str| {
+            (1..=63).contains(&label.len())
+                && label.trim_matches('-') == label
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
+        let is_valid = text.len() <= GUEST_TEXT_LEN_MAX && text.split('.').all(is_label);
+        is_valid.then(|| Self(text.to_owned())).ok_or(GuestHostnameError)
+    }
+}
+
+impl fmt::Display for GuestHostname {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+serde_as_text!(GuestHostname);
 
 /// A VM's cloud-init settings. Any user with read access to the VM can see them, so do not include
 /// secrets.
@@ -11,17 +52,23 @@ use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloudInit {
-    /// Host name of the guest. Defaults to the VM name.
-    pub hostname: Option<Name>,
+    /// Short or fully qualified host name of the guest. Defaults to the VM name.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub hostname: Option<GuestHostname>,
     /// Lines of `authorized_keys` for the image's default user.
     pub ssh_keys: Vec<String>,
-    /// cloud-init user-data: a `#cloud-config` document, a script or another supported format.
+    /// User-data: a `#cloud-config` document, a script, or other text that the guest understands.
     pub user_data: Option<String>,
     /// cloud-init network-config, version 1 or 2. Defaults to DHCP.
     pub network_config: Option<String>,
 }
 
 impl CloudInit {
+    /// Returns whether a line of `authorized_keys` is blank or a comment.
+    pub fn is_key_comment(line: &str) -> bool {
+        line.trim_start().chars().next().is_none_or(|first| first == '#')
+    }
+
     /// Returns the path and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(String, String)> {
         let invalid = |field: &str, message: String| Some((field.to_owned(), message));
@@ -29,16 +76,10 @@ impl CloudInit {
             return invalid("ssh_keys", format!("must have at most {SSH_KEYS_MAX} keys"));
         }
         for (at, key) in self.ssh_keys.iter().enumerate() {
-            if !is_ssh_key(key) {
+            if !Self::is_key_comment(key) && !is_ssh_key(key) {
                 let message = "must be a line like `ssh-ed25519 AAAA... name`";
                 return invalid(&format!("ssh_keys/{at}"), message.to_owned());
             }
-        }
-        if let Some(text) = &self.user_data
-            && !USER_DATA_PREFIXES.iter().any(|kind| text.starts_with(kind))
-        {
-            let message = "must begin with `#cloud-config`, `#!` or another cloud-init header";
-            return invalid("user_data", message.to_owned());
         }
         let texts = [("user_data", &self.user_data), ("network_config", &self.network_config)];
         for (field, text) in texts {
@@ -67,19 +108,16 @@ impl CloudInit {
     }
 }
 
-/// Valid prefixes of user-data: `#`, which starts all cloud-init headers, or a MIME header.
-const USER_DATA_PREFIXES: [&str; 3] = ["#", "Content-Type:", "MIME-Version:"];
-
+/// Checks a line of `authorized_keys`. Options such as `from="..."` may precede the key type.
 fn is_ssh_key(key: &str) -> bool {
-    let mut words = key.split(' ').filter(|word| !word.is_empty());
+    let words: Vec<&str> = key.split_whitespace().collect();
     let is_kind = |word: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|kind| word.starts_with(kind));
     let is_blob = |word: &str| {
         word.len() >= 16 && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"+/=".contains(&b))
     };
     key.len() <= SSH_KEY_LEN_MAX
-        && !key.chars().any(char::is_control)
-        && words.next().is_some_and(is_kind)
-        && words.next().is_some_and(is_blob)
+        && !key.trim_end().chars().any(|c| c.is_control() && c != '\t')
+        && words.windows(2).any(|pair| is_kind(pair[0]) && is_blob(pair[1]))
 }
 
 #[cfg(test)]
@@ -93,16 +131,34 @@ mod tests {
     }
 
     #[test]
-    fn data_that_cloud_init_would_ignore_is_rejected() {
+    fn large_or_headerless_user_data_and_whole_key_files_are_accepted() {
+        for text in ["#".repeat(20_000), "version: v1alpha1\nmachine: {}".to_owned()] {
+            assert_eq!(with(|seed| seed.user_data = Some(text)), None);
+        }
+        let lines = ["# team", "", "no-pty,from=\"10.*\" ssh-ed25519\tAAAAC3NzaC1lZDI1NTE5 ann\n"];
+        assert_eq!(with(|seed| seed.ssh_keys = lines.map(str::to_owned).into()), None);
+    }
+
+    #[test]
+    fn hostname_may_be_fully_qualified() {
+        let parse = str::parse::<GuestHostname>;
+        assert_eq!(parse("Web1.example.org.").unwrap().as_str(), "Web1.example.org");
+        for bad in ["", "a..b", "-a", "a-.b", "a\"b", &"x".repeat(64), &"abc.".repeat(64)] {
+            assert_eq!(parse(bad), Err(GuestHostnameError), "{bad}");
+        }
+    }
+
+    #[test]
+    fn invalid_keys_and_oversized_data_are_rejected() {
         let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 ann@desk";
         assert_eq!(with(|seed| seed.ssh_keys = vec![key.to_owned()]), None);
         assert_eq!(with(|seed| seed.user_data = Some("#cloud-config\n{}".to_owned())), None);
         let bad_key = |key: &str| with(|seed| seed.ssh_keys = vec![key.to_owned()]);
-        for bad in ["", "ann", "ssh-rsa", "ssh-rsa AAAA\nroot: x", "-----BEGIN PRIVATE KEY-----"] {
+        for bad in ["ann", "ssh-rsa", "ssh-rsa AAAA\nroot: x", "-----BEGIN PRIVATE KEY-----"] {
             assert_eq!(bad_key(bad).as_deref(), Some("ssh_keys/0"), "{bad}");
         }
         let text = |text: &str| with(|seed| seed.user_data = Some(text.to_owned()));
-        assert_eq!(text("packages: [vim]").as_deref(), Some("user_data"));
+        assert_eq!(text("a\0b").as_deref(), Some("user_data"));
         let long = format!("#{}", "x".repeat(CLOUD_INIT_BYTES_MAX));
         assert_eq!(text(&long).as_deref(), Some("user_data"));
     }

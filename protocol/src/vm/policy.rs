@@ -11,6 +11,33 @@ use crate::limits::STOP_AFTER_MIN;
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 
+/// Time that a guest gets to shut down before it is forced off, written like `2m`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StopTimeout(pub Millis);
+
+impl Default for StopTimeout {
+    /// Outlasts the 90 s that systemd gives a service to stop.
+    fn default() -> Self {
+        Self(Millis(120_000))
+    }
+}
+
+impl FromStr for StopTimeout {
+    type Err = DurationError;
+
+    fn from_str(text: &str) -> Result<Self, DurationError> {
+        text.parse().map(Self)
+    }
+}
+
+impl fmt::Display for StopTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+serde_as_text!(StopTimeout);
+
 /// Policy for a running VM whose host cannot reach the control plane. Written as `keep`, `fence`,
 /// or `stop-after` with a duration, as in `stop-after 10m`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -3,15 +3,21 @@
 use serde::{Deserialize, Serialize};
 
 use super::cloud_init::CloudInit;
-use super::device::{DataDisk, DiskOptions, DisplayKind, Firmware, LocalName, Nic, serial_of};
-use super::policy::{HaPolicy, OnDisconnect, OnDrift};
+use super::device::{
+    CdDrive, DataDisk, DiskBus, DiskOptions, DisplayKind, Firmware, LocalName, Nic, NicModel,
+    serial_of,
+};
+use super::platform::{
+    BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
+};
+use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
-    DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, TEXT_LEN_MAX,
-    VCPUS_MAX, VCPUS_MIN,
+    CDROMS_MAX, DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX,
+    START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
 use crate::storage::replica::ReplicationInterval;
-use crate::{ByteCount, ImageId, Labels, VcpuCount};
+use crate::{ByteCount, ImageId, Labels, Millis, VcpuCount};
 
 sparse_struct! {
     defaults = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
@@ -24,7 +30,7 @@ sparse_struct! {
     pub struct VmSpec {
         /// Number of vCPUs.
         pub cpus: VcpuCount,
-        /// Memory size.
+        /// Memory size, rounded up to whole MiB.
         pub memory: ByteCount,
         /// The image to boot from. It is required for a new VM and cannot be changed. A VM adopted
         /// from an existing libvirt domain has no image, and boots from the first of its `disks`.
@@ -56,9 +62,45 @@ sparse_struct! {
         /// Boot firmware.
         #[serde(default)]
         pub firmware: Firmware,
-        /// Graphical display. The serial console is always available.
+        /// Graphical display. Defaults to `none` for Linux, otherwise `vnc`.
         #[serde(default)]
-        pub display: DisplayKind,
+        pub display: Option<DisplayKind>,
+        /// Kind of guest OS. `linux` defaults to virtio devices; the others to SATA and e1000e.
+        #[serde(default)]
+        pub os: OsProfile,
+        /// UEFI Secure Boot with Microsoft's keys. On by default for Windows on UEFI.
+        #[serde(default)]
+        pub secure_boot: Option<bool>,
+        /// Emulated TPM 2.0. On by default for Windows on UEFI.
+        #[serde(default)]
+        pub tpm: Option<bool>,
+        /// Hyper-V enlightenments, which need KVM. On by default for Windows.
+        #[serde(default)]
+        pub hyperv: Option<bool>,
+        /// Time base of the real-time clock. Defaults to `localtime` for Windows, otherwise `utc`.
+        #[serde(default)]
+        pub clock: Option<ClockOffset>,
+        /// CPU topology. Defaults to one socket for Windows, otherwise one socket per vCPU.
+        #[serde(default)]
+        pub topology: Option<CpuTopology>,
+        /// Graphics adapter of a VM with a display. Defaults to `vga` (`virtio` on ARM).
+        #[serde(default)]
+        pub video: Option<VideoModel>,
+        /// Whether the guest has an Intel HD Audio device. Its output is discarded.
+        #[serde(default)]
+        pub sound: bool,
+        /// Controller of the disks on the `scsi` bus.
+        #[serde(default)]
+        pub scsi_controller: ScsiController,
+        /// Devices to boot from. Defaults to `disk`, then `cdrom`. Ignored for a kernel image.
+        #[serde(default = "disk_then_cdrom")]
+        pub boot_order: Vec<BootDevice>,
+        /// After a host boot, VMs with lower numbers start first. VMs without one start at once.
+        #[serde(default)]
+        pub start_order: Option<u16>,
+        /// Seconds that VMs with a higher `start_order` wait after this VM starts, at most 600.
+        #[serde(default)]
+        pub start_delay_s: u16,
         /// Bus, cache mode and storage pool of the root disk.
         #[serde(default)]
         pub root: DiskOptions,
@@ -71,9 +113,9 @@ sparse_struct! {
         /// First-boot configuration.
         #[serde(default)]
         pub cloud_init: CloudInit,
-        /// A raw disk image to insert into the CD-ROM drive.
+        /// CD drives. Adding or removing a drive needs a restart; changing its image does not.
         #[serde(default)]
-        pub iso: Option<ImageId>,
+        pub cdroms: Vec<CdDrive>,
         /// Scheduling priority from 0 to 100. Higher priorities are placed first when capacity is
         /// short.
         #[serde(default)]
@@ -99,6 +141,10 @@ sparse_struct! {
         /// Whether requests to delete the VM are rejected. A clone does not inherit this setting.
         #[serde(default)]
         pub delete_protection: bool,
+        /// Time that the guest gets to shut down before it is forced off, from 1s to 10m.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(value_type = String, example = "5m"))]
+        pub stop_timeout: StopTimeout,
         /// Free-form note about the VM: at most 1,024 bytes, without control characters.
         #[serde(default)]
         pub description: String,
@@ -106,6 +152,10 @@ sparse_struct! {
 }
 
 crate::impl_tagged!(VmSpec);
+
+fn disk_then_cdrom() -> Vec<BootDevice> {
+    vec![BootDevice::Disk, BootDevice::Cdrom]
+}
 
 fn one_nic() -> Vec<Nic> {
     vec![Nic::default()]
@@ -148,18 +198,31 @@ impl VmSpec {
             cpu_model: None,
             machine: None,
             firmware: Firmware::default(),
-            display: DisplayKind::default(),
+            display: None,
+            os: OsProfile::default(),
+            secure_boot: None,
+            tpm: None,
+            hyperv: None,
+            clock: None,
+            topology: None,
+            video: None,
+            sound: false,
+            scsi_controller: ScsiController::default(),
+            boot_order: disk_then_cdrom(),
+            start_order: None,
+            start_delay_s: 0,
             root: DiskOptions::default(),
             disks: Vec::new(),
             networks: one_nic(),
             cloud_init: CloudInit::default(),
-            iso: None,
+            cdroms: Vec::new(),
             priority: 0,
             on_disconnect: OnDisconnect::default(),
             on_drift: OnDrift::default(),
             ha: HaPolicy::default(),
             replicate: None,
             delete_protection: false,
+            stop_timeout: StopTimeout::default(),
             description: String::new(),
         }
     }
@@ -178,7 +241,14 @@ impl VmSpec {
         if let Some(disk) = self.disk {
             errors.range("disk", disk, ByteCount(1), DISK_MAX);
         }
+        errors.range("stop_timeout", self.stop_timeout.0, Millis(1_000), STOP_GRACE_MAX);
         errors.range("priority", self.priority, 0, PRIORITY_MAX);
+        errors.range("start_delay_s", self.start_delay_s, 0, START_DELAY_S_MAX);
+        if self.start_delay_s > 0 && self.start_order.is_none() {
+            errors.push("start_delay_s", "needs a start_order");
+        }
+        self.platform_errors(&mut errors);
+        self.drive_errors(&mut errors);
         self.disk_errors(&mut errors);
         self.network_errors(&mut errors);
         if let Some((field, message)) = self.cloud_init.error() {
@@ -202,6 +272,85 @@ impl VmSpec {
             errors.push("description", message);
         }
         errors.0
+    }
+
+    /// Returns the machine-wide hardware, with the defaults of the `os` profile applied.
+    pub fn platform(&self) -> Platform {
+        let is_windows = self.os == OsProfile::Windows;
+        let chipset = Chipset::of(self.machine.as_ref());
+        let uefi = match self.firmware {
+            Firmware::Default => is_windows || self.secure_boot == Some(true),
+            Firmware::Uefi => true,
+            Firmware::Bios => false,
+        };
+        let (display, disk_bus, nic_model) = match self.os {
+            OsProfile::Linux => (DisplayKind::None, DiskBus::Virtio, NicModel::Virtio),
+            _ => (DisplayKind::Vnc, chipset.emulated_bus(), NicModel::E1000e),
+        };
+        let clock = if is_windows { ClockOffset::Localtime } else { ClockOffset::Utc };
+        // Desktop editions of Windows use only one or two sockets.
+        let one_socket = CpuTopology { cores: self.cpus_max.unwrap_or(self.cpus).0, threads: 1 };
+        Platform {
+            uefi,
+            secure_boot: self.secure_boot.unwrap_or(is_windows && uefi),
+            tpm: self.tpm.unwrap_or(is_windows && uefi),
+            hyperv: self.hyperv.unwrap_or(is_windows),
+            clock: self.clock.unwrap_or(clock),
+            topology: self.topology.or(is_windows.then_some(one_socket)),
+            display: self.display.unwrap_or(display),
+            video: self.video,
+            sound: self.sound,
+            scsi_controller: self.scsi_controller,
+            disk_bus,
+            nic_model,
+        }
+    }
+
+    fn platform_errors(&self, errors: &mut SpecErrors) {
+        let (platform, vcpus) = (self.platform(), self.cpus_max.unwrap_or(self.cpus).0);
+        let is_i440fx = Chipset::of(self.machine.as_ref()) == Chipset::I440fx;
+        if platform.secure_boot && (!platform.uefi || is_i440fx) {
+            errors.push(
+                "secure_boot",
+                "needs UEFI firmware and a q35 machine; use these or set it to false",
+            );
+        }
+        if is_i440fx && vcpus > VCPUS_WITHOUT_IOMMU_MAX {
+            errors.push(
+                "machine",
+                format!("must be q35 for more than {VCPUS_WITHOUT_IOMMU_MAX} vCPUs"),
+            );
+        }
+        if self.topology.is_some_and(|topology| topology.sockets(vcpus).is_none()) {
+            errors
+                .push("topology", format!("must divide the VM's {vcpus} vCPUs into whole sockets"));
+        }
+        let order = &self.boot_order;
+        if order.is_empty() || (1..order.len()).any(|at| order[..at].contains(&order[at])) {
+            errors.push("boot_order", "must list at least one device, and none twice");
+        }
+    }
+
+    fn drive_errors(&self, errors: &mut SpecErrors) {
+        if self.cdroms.len() > CDROMS_MAX {
+            errors.push("cdroms", format!("a VM can have at most {CDROMS_MAX} CD drives"));
+        }
+        let data = self.disks.iter().enumerate();
+        let data = data.map(|(at, disk)| (format!("disks/{at}"), disk.bus, disk.limits));
+        for (path, bus, limits) in
+            data.chain([("root".to_owned(), self.root.bus, self.root.limits)])
+        {
+            if bus == Some(DiskBus::Ide) && Chipset::of(self.machine.as_ref()) != Chipset::I440fx {
+                errors.push(&format!("{path}/bus"), "`ide` needs an i440FX machine, such as `pc`");
+            }
+            if let Some(iops) = limits.iops {
+                errors.range(&format!("{path}/limits/iops"), iops, 1, u32::MAX);
+            }
+            if let Some(rate) = limits.bytes_per_second {
+                let field = format!("{path}/limits/bytes_per_second");
+                errors.range(&field, rate, ByteCount(64 << 10), ByteCount::tib(1));
+            }
+        }
     }
 
     fn disk_errors(&self, errors: &mut SpecErrors) {
@@ -265,8 +414,20 @@ impl VmSpec {
     pub fn effect_of(field: &str) -> ChangeEffect {
         match field.split('/').next().unwrap_or_default() {
             "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"
-            | "replicate" | "delete_protection" | "description" => ChangeEffect::Now,
-            "cpus" | "memory" | "disk" | "disks" => ChangeEffect::Live,
+            | "replicate" | "delete_protection" | "stop_timeout" | "description" => {
+                ChangeEffect::Now
+            }
+            "start_order" | "start_delay_s" => ChangeEffect::Now,
+            _ if matches!(
+                field.rsplit('/').next(),
+                Some("bus" | "cache" | "slot" | "pci_slot")
+            ) =>
+            {
+                ChangeEffect::NextStart
+            }
+            // A path such as `cdroms/1` means that the whole drive is added or removed.
+            "cdroms" if field.matches('/').count() == 1 => ChangeEffect::NextStart,
+            "cpus" | "memory" | "disk" | "disks" | "root" | "cdroms" => ChangeEffect::Live,
             _ => ChangeEffect::NextStart,
         }
     }
@@ -276,12 +437,25 @@ impl VmSpec {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
     }
 
+    /// Returns whether a drive differs from `before` in a way that a running guest cannot follow.
+    fn reconfigures_drives(&self, before: &Self) -> bool {
+        let fixed = |disk: &DataDisk| (disk.bus, disk.cache, disk.slot, disk.pci_slot);
+        let differs = |new: &DataDisk| {
+            before.disks.iter().any(|old| old.name == new.name && fixed(old) != fixed(new))
+        };
+        let cd_slots = |spec: &Self| spec.cdroms.iter().map(|it| it.slot).collect::<Vec<_>>();
+        self.disks.iter().any(differs)
+            || cd_slots(self) != cd_slots(before)
+            || self.root != DiskOptions { limits: self.root.limits, ..before.root.clone() }
+    }
+
     /// Compares this spec with the older spec `before`, and returns how soon all changes take
     /// effect, such as immediately or at the VM's next start. Returns `None` if the specs are
     /// equal.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
         let effect = self.changed_fields(before).map(Self::effect_of).max()?;
-        let needs_restart = effect == ChangeEffect::Live && self.exceeds_hotplug_limits(before);
+        let needs_restart = effect == ChangeEffect::Live
+            && (self.exceeds_hotplug_limits(before) || self.reconfigures_drives(before));
         Some(if needs_restart { ChangeEffect::NextStart } else { effect })
     }
 
@@ -343,15 +517,45 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_disk_serials_and_volumes_are_rejected() {
-        let disk = |name: &str| DataDisk {
-            name: name.parse().unwrap(),
-            size: ByteCount::gib(1),
-            bus: Default::default(),
-            cache: Default::default(),
-            pool: None,
-            volume: None,
+    fn hardware_that_qemu_cannot_start_is_rejected() {
+        for (fields, path) in [
+            (r#""secure_boot": true, "firmware": "bios""#, "secure_boot"),
+            (r#""os": "windows", "machine": "pc""#, "secure_boot"),
+            (r#""cpus_max": 256, "machine": "pc""#, "machine"),
+            (r#""topology": {"cores": 3}"#, "topology"),
+            (r#""topology": {"threads": 0}"#, "topology"),
+            (r#""boot_order": ["disk", "disk"]"#, "boot_order"),
+            (r#""root": {"bus": "ide"}"#, "root/bus"),
+            (r#""root": {"limits": {"iops": 0}}"#, "root/limits/iops"),
+        ] {
+            let json = format!(r#"{{"cpus": 4, "memory": "1GiB", {fields}}}"#);
+            assert_eq!(serde_json::from_str::<VmSpec>(&json).unwrap().errors()[0].field, path);
+        }
+    }
+
+    #[test]
+    fn media_and_limits_change_live_but_drives_and_buses_do_not() {
+        let mut before = VmSpec::new(VcpuCount(1), ByteCount::gib(1), None);
+        before.cdroms.push(CdDrive::default());
+        before.disks.push(DataDisk::new("data".parse().unwrap(), ByteCount::gib(1)));
+        let effect = |edit: fn(&mut VmSpec)| {
+            let mut spec = before.clone();
+            edit(&mut spec);
+            spec.effect_since(&before).unwrap()
         };
+        assert_eq!(
+            effect(|it| it.cdroms[0].image = Some(ImageId(Digest::of(b"")))),
+            ChangeEffect::Live
+        );
+        assert_eq!(effect(|it| it.root.limits.iops = Some(9)), ChangeEffect::Live);
+        assert_eq!(effect(|it| it.cdroms.clear()), ChangeEffect::NextStart);
+        assert_eq!(effect(|it| it.root.bus = Some(DiskBus::Sata)), ChangeEffect::NextStart);
+        assert_eq!(effect(|it| it.disks[0].bus = Some(DiskBus::Sata)), ChangeEffect::NextStart);
+    }
+
+    #[test]
+    fn duplicate_disk_serials_and_volumes_are_rejected() {
+        let disk = |name: &str| DataDisk::new(name.parse().unwrap(), ByteCount::gib(1));
         let mut spec = VmSpec::new(VcpuCount(1), ByteCount::gib(1), ImageId(Digest::of(b"")));
         spec.disks = vec![disk("postgres-data-volume-1"), disk("postgres-data")];
         assert_eq!(spec.errors(), []);

@@ -6,7 +6,7 @@ use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, FRAME_BYTES_MAX, NETWORKS_PER_HOST_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
-    REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
@@ -94,6 +94,7 @@ impl HostReport {
         self.vms.iter().try_for_each(|vm| {
             check_text(&vm.reason)?;
             check_text(&vm.action_failure)?;
+            check_count("addresses", vm.addresses.len(), VM_ADDRESSES_MAX)?;
             match &vm.migration_outcome {
                 Some(MigrationOutcome::Aborted { reason, .. }) => check_text(reason),
                 Some(MigrationOutcome::Completed { .. }) | None => Ok(()),

@@ -11,6 +11,7 @@ use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
 use crate::storage::replica::ReplicaFile;
 use crate::storage::volume::VolumeRequest;
+use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
 use crate::vm::{ConsoleKind, DesiredSet, GuestIdentity, VmSnapshot, VmState};
 use crate::wire::telemetry::HostMetrics;
@@ -122,6 +123,8 @@ pub enum CallRequest {
     /// migration, so that the source need not send the same data twice. The hashes follow the
     /// response on the stream, each as a big-endian `u64`.
     CacheExtension { vm: VmId, attempt: u32 },
+    /// Runs a command or accesses a file through a VM's guest agent.
+    GuestAccess { vm: VmId, request: GuestRequest },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -185,6 +188,8 @@ pub enum CallResponse {
     /// Time since the last completed update of the VM's disk replica; `None` if there is no
     /// complete replica.
     Replica { age: Option<Millis> },
+    /// The result of a command or file access in a guest.
+    GuestAccess(GuestResponse),
 }
 
 /// Result of a command that was forwarded to the leader.

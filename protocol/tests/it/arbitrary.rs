@@ -8,9 +8,9 @@ use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
-    CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions, LocalName,
-    MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, SignedDesiredSet, StopMode,
-    TargetState, VmSpec, VmState,
+    CdDrive, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
+    LocalName, MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, SignedDesiredSet,
+    StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
@@ -228,6 +228,8 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
             action_failure,
             defined,
             has_snapshots,
+            forced_off: !has_snapshots,
+            addresses: vec![actions.to_be_bytes().into()],
         },
     )
 }
@@ -271,12 +273,11 @@ fn data_disk() -> impl Strategy<Value = DataDisk> {
     let places = (option::of(name()), option::of(id(VolumeId::from_uuid)));
     (name(), number(ByteCount), kinds, places).prop_map(
         |(name, size, (bus, cache), (pool, volume)): (_, _, (DiskBus, DiskCache), _)| DataDisk {
-            name,
-            size,
-            bus,
+            bus: Some(bus),
             cache,
             pool,
             volume,
+            ..DataDisk::new(name, size)
         },
     )
 }
@@ -290,7 +291,8 @@ fn nic() -> impl Strategy<Value = Nic> {
             network,
             vlan,
             mac: vm.map(|vm| MacAddress::for_nic(vm, 0)),
-            model,
+            model: Some(model),
+            ..Nic::default()
         },
     )
 }
@@ -298,7 +300,7 @@ fn nic() -> impl Strategy<Value = Nic> {
 fn cloud_init() -> impl Strategy<Value = CloudInit> {
     (option::of(name()), vec(text(), 0..3), option::of(text()), option::of(text())).prop_map(
         |(hostname, ssh_keys, user_data, network_config)| CloudInit {
-            hostname,
+            hostname: hostname.map(|name| name.as_str().parse().unwrap()),
             ssh_keys,
             user_data,
             network_config,
@@ -336,12 +338,17 @@ fn spec() -> impl Strategy<Value = VmSpec> {
                 cpu_model: machine.1,
                 machine: machine.2,
                 firmware,
-                display,
-                root: DiskOptions { bus: root.bus, cache: root.cache, pool: root.pool },
+                display: Some(display),
+                root: DiskOptions {
+                    bus: root.bus,
+                    cache: root.cache,
+                    pool: root.pool,
+                    ..DiskOptions::default()
+                },
                 disks,
                 networks,
                 cloud_init,
-                iso: images.1.map(ImageId),
+                cdroms: vec![CdDrive { image: images.1.map(ImageId), slot: None }],
                 priority: policies.0,
                 on_disconnect: policies.1,
                 on_drift: policies.4,
@@ -372,7 +379,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
     let numbers = (number(Generation), any::<u32>());
     let action = (any::<u32>(), one_of(samples::action()))
         .prop_map(|(number, kind): (_, OneShotKind)| OneShotAction { number, kind });
-    let boots = (option::of(boot()), option::of(boot()), one_of(samples::disk_origin()));
+    let boots = (option::of(boot()), vec(boot(), 0..3), one_of(samples::disk_origin()));
     let events =
         (one_of(samples::migration_role()), option::of(action), one_of(samples::disk_retention()));
     let vm = (id(VmId::from_uuid), name(), modes, numbers, spec(), (boots, events)).prop_map(
@@ -382,7 +389,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             (target, stop_mode),
             (revision, restarts),
             spec,
-            ((boot, iso, origin), (migration_role, action, retention)),
+            ((boot, media, origin), (migration_role, action, retention)),
         ): (_, _, (TargetState, StopMode), _, _, _)| DesiredVm {
             id,
             name,
@@ -393,7 +400,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             restarts,
             spec,
             boot,
-            iso,
+            media,
             migration_role,
             action,
             origin,

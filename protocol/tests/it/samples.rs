@@ -18,12 +18,14 @@ use novacron_protocol::storage::replica::{
 };
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::version::{Version, VersionRange};
+use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::vm::{
-    CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
-    DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy, LocalName,
-    LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift, OneShotAction, OneShotKind,
-    SignedDesiredSet, StopMode, TargetState, VmSnapshot, VmSpec, VmState,
+    CdDrive, CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache,
+    DiskOptions, DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy,
+    IoLimits, LocalName, LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift,
+    OneShotAction, OneShotKind, SignedDesiredSet, StopMode, TargetState, VmSnapshot, VmSpec,
+    VmState,
 };
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
@@ -243,6 +245,7 @@ samples!(stop_mode: StopMode {
 samples!(firmware: Firmware {
     "default": Firmware::Default => Firmware::Default,
     "uefi": Firmware::Uefi => Firmware::Uefi,
+    "bios": Firmware::Bios => Firmware::Bios,
 });
 
 samples!(display: DisplayKind {
@@ -254,6 +257,7 @@ samples!(disk_bus: DiskBus {
     "virtio": DiskBus::Virtio => DiskBus::Virtio,
     "scsi": DiskBus::Scsi => DiskBus::Scsi,
     "sata": DiskBus::Sata => DiskBus::Sata,
+    "ide": DiskBus::Ide => DiskBus::Ide,
 });
 
 samples!(disk_cache: DiskCache {
@@ -267,6 +271,9 @@ samples!(disk_cache: DiskCache {
 samples!(nic_model: NicModel {
     "virtio": NicModel::Virtio => NicModel::Virtio,
     "e1000e": NicModel::E1000e => NicModel::E1000e,
+    "e1000": NicModel::E1000 => NicModel::E1000,
+    "vmxnet3": NicModel::Vmxnet3 => NicModel::Vmxnet3,
+    "rtl8139": NicModel::Rtl8139 => NicModel::Rtl8139,
 });
 
 samples!(on_disconnect: OnDisconnect {
@@ -391,6 +398,8 @@ samples!(request: CallRequest {
     "domains": CallRequest::Domains { known: _ } => CallRequest::Domains { known: vec![vm()] },
     "adopt": CallRequest::Adopt { vm: _, name: _ } =>
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
+    "guest-access": CallRequest::GuestAccess { vm: _, request: _ } =>
+        CallRequest::GuestAccess { vm: vm(), request: GuestRequest::Poll { pid: 7 } },
     "guest": CallRequest::Guest { vm: _ } => CallRequest::Guest { vm: vm() },
     "nvram": CallRequest::Nvram { vm: _, attempt: _ } => CallRequest::Nvram { vm: vm(), attempt: 3 },
     "auto-converge-allowed": CallRequest::AutoConvergeAllowed { vm: _ } => CallRequest::AutoConvergeAllowed { vm: vm() },
@@ -497,6 +506,7 @@ samples!(response: CallResponse {
         disks: vec![UnmanagedDisk { device: "vda".to_owned(), file: "/srv/old.qcow2".to_owned() }],
         adoption: Err(vec!["a sound card".to_owned()]),
     }]),
+    "guest-access": CallResponse::GuestAccess(_) => CallResponse::GuestAccess(GuestResponse::Written),
     "guest": CallResponse::Guest(_) => CallResponse::Guest(GuestIdentity {
         hostname: Some("web".to_owned()),
         os: None,
@@ -695,12 +705,20 @@ fn spec() -> VmSpec {
         cpu_model: Some(local_name("EPYC")),
         machine: Some(local_name("q35")),
         firmware: Firmware::Uefi,
-        display: DisplayKind::Vnc,
-        root: DiskOptions { bus: DiskBus::Scsi, cache: DiskCache::None, pool: Some(name("fast")) },
+        display: Some(DisplayKind::Vnc),
+        root: DiskOptions {
+            bus: Some(DiskBus::Scsi),
+            cache: DiskCache::None,
+            pool: Some(name("fast")),
+            ..DiskOptions::default()
+        },
         disks: vec![DataDisk {
             name: name("data"),
             size: ByteCount::gib(20),
-            bus: DiskBus::Sata,
+            bus: Some(DiskBus::Sata),
+            limits: IoLimits { iops: Some(500), bytes_per_second: Some(ByteCount::mib(50)) },
+            slot: Some(1),
+            pci_slot: None,
             cache: DiskCache::Unsafe,
             pool: None,
             volume: Some(volume().id),
@@ -710,15 +728,17 @@ fn spec() -> VmSpec {
             network: None,
             vlan: Some(12),
             mac: Some("52:54:00:12:34:56".parse().unwrap()),
-            model: NicModel::E1000e,
+            model: Some(NicModel::E1000e),
+            slot: Some(3),
+            pci_slot: Some(4),
         }],
         cloud_init: CloudInit {
-            hostname: Some(name("www")),
+            hostname: Some("www.example.org".parse().unwrap()),
             ssh_keys: vec!["ssh-ed25519 AAAA ann".to_owned()],
             user_data: Some("#cloud-config".to_owned()),
             network_config: Some("version: 2".to_owned()),
         },
-        iso: Some(ImageId(digest())),
+        cdroms: vec![CdDrive { image: Some(ImageId(digest())), slot: Some(2) }],
         priority: 7,
         on_disconnect: OnDisconnect::StopAfter(Millis(600_000)),
         on_drift: OnDrift::Adopt,
@@ -747,7 +767,7 @@ fn desired_set() -> DesiredSet {
         stop_mode: StopMode::Graceful,
         restarts: 1,
         spec: spec(),
-        iso: Some(boot.clone()),
+        media: vec![boot.clone()],
         boot: Some(boot),
         migration_role: MigrationRole::Resident,
         action: Some(OneShotAction { number: 3, kind: OneShotKind::Reset }),
@@ -778,6 +798,8 @@ fn observed(state: VmState, reason: &str) -> ObservedVm {
         defined: Generation(4),
         migration_outcome: None,
         has_snapshots: true,
+        forced_off: true,
+        addresses: vec![[192, 0, 2, 1].into()],
     }
 }
 
