@@ -7,6 +7,7 @@
 //! therefore ignored if the poll began before that VM's last task finished.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,8 +28,10 @@ use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
 mod poll;
+mod start_order;
 
 use poll::HypervisorPoller;
+use start_order::StartSequence;
 
 /// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +69,7 @@ pub struct HostReconciler {
     unwritten: JournalUpdate,
     writing: Option<JournalUpdate>,
     poller: HypervisorPoller,
+    start_sequence: StartSequence,
     lease: HostLease,
     /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
@@ -114,6 +118,7 @@ impl HostReconciler {
             unwritten: JournalUpdate::default(),
             writing: None,
             poller: HypervisorPoller::new(now),
+            start_sequence: StartSequence::new(&journal.desired),
             lease: HostLease::new(now),
             lease_ends: None,
             hold_until: None,
@@ -403,7 +408,10 @@ impl HostReconciler {
         let vms = self.vms.values().filter_map(|entry| entry.reconciler.poll_timeout()).min();
         let poll = self.poller.poll_timeout();
         let hold = self.hold_until.filter(|due| *due < Duration::MAX);
-        [vms, poll, self.lease_ends, hold].into_iter().flatten().min()
+        [vms, poll, self.lease_ends, hold, self.start_sequence.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
@@ -474,6 +482,19 @@ impl HostReconciler {
 
     pub fn owns(&self, vm: VmId) -> bool {
         self.vms.contains_key(&vm)
+    }
+
+    /// Returns the running VMs whose IP addresses the caller should look up now.
+    pub fn poll_address_lookups(&mut self, now: Duration) -> Vec<VmId> {
+        let vms = self.vms.iter_mut();
+        vms.filter_map(|(id, vm)| vm.reconciler.poll_address_lookup(now).then_some(*id)).collect()
+    }
+
+    /// Records the IP addresses that a lookup found for `vm`.
+    pub fn handle_addresses(&mut self, vm: VmId, found: Vec<IpAddr>) {
+        if self.vms.get_mut(&vm).is_some_and(|entry| entry.reconciler.handle_addresses(found)) {
+            self.changed();
+        }
     }
 
     /// Iterates over the VMs that may run only while this host holds a lease from the control
@@ -559,6 +580,7 @@ impl HostReconciler {
 
     fn handle_now(&mut self, now: Duration) {
         self.poller.handle_now(now);
+        self.start_sequence.expire(now);
         self.hold_until = self.hold_until.filter(|due| *due > self.poller.now());
         if self.lease_ends.is_some_and(|end| end <= self.poller.now()) {
             self.review_leases();
@@ -590,6 +612,10 @@ impl HostReconciler {
     }
 
     fn poll_vms(&mut self) -> Option<HostAction> {
+        let vms = &self.vms;
+        let turn = self
+            .start_sequence
+            .advance(self.poller.now(), |vm| vms.get(&vm).map(|entry| &entry.reconciler));
         for (vm, entry) in &mut self.vms {
             if entry.reconciler.poll_abandon() {
                 return Some(HostAction::Abandon { vm: *vm });
@@ -597,6 +623,9 @@ impl HostReconciler {
             // While reconciliation is suspended, skip all VMs except those that must be stopped
             // because the control plane has been unreachable for too long.
             if self.hold_until.is_some() && !entry.reconciler.is_held() {
+                continue;
+            }
+            if entry.reconciler.state().is_halted() && self.start_sequence.must_wait(*vm, turn) {
                 continue;
             }
             if let Some(task) = entry.reconciler.poll_task() {

@@ -17,12 +17,14 @@
 //! - A one-time action, such as a snapshot, waits until the VM is in its target state. It is
 //!   recorded in the journal before it runs.
 
+mod addresses;
 mod domain;
 mod drift;
 mod handover;
 mod task;
 pub mod transition;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +37,7 @@ use novacron_protocol::{Generation, HostId};
 
 use crate::backoff::next_delay;
 use crate::desired::VmProgress;
+use addresses::AddressTracker;
 pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
@@ -88,6 +91,9 @@ pub struct VmReconciler {
     is_checking_drift: bool,
     /// Description of external changes to the domain definition; empty if there are none.
     drift_message: String,
+    /// Whether the last shutdown in this revision timed out, so that the guest was forced off.
+    forced_off: bool,
+    addresses: AddressTracker,
 }
 
 /// The last error of a VM and the time of the next retry.
@@ -175,6 +181,8 @@ impl VmReconciler {
             shutoff_reason: ShutoffReason::Unknown,
             is_checking_drift: false,
             drift_message: String::new(),
+            forced_off: false,
+            addresses: AddressTracker::default(),
         }
     }
 
@@ -185,6 +193,7 @@ impl VmReconciler {
             return;
         }
         if self.desired.revision != desired.revision {
+            self.forced_off = false;
             self.retry = None;
             self.attempts = 0;
             self.crashes = 0;
@@ -335,6 +344,16 @@ impl VmReconciler {
         has_changed
     }
 
+    /// Returns whether the caller should look up the guest's IP addresses now.
+    pub fn poll_address_lookup(&mut self, now: Duration) -> bool {
+        self.state == VmPhase::On && self.addresses.poll_lookup(now)
+    }
+
+    /// Records the guest's IP addresses. Returns whether they changed.
+    pub fn handle_addresses(&mut self, found: Vec<IpAddr>) -> bool {
+        self.state.is_up() && self.addresses.handle_found(found)
+    }
+
     /// Records the domain state from a hypervisor poll; `None` if the domain does not exist.
     pub fn handle_seen(&mut self, now: Duration, seen: Option<DomainState>) {
         let event = match seen {
@@ -354,6 +373,9 @@ impl VmReconciler {
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let (before, was_at_rest) = (self.state, self.is_settled() || self.drift.is_pending());
         self.apply_event(now, event);
+        if was_up && self.state.is_halted() {
+            self.forced_off = false;
+        }
         if self.state != before && was_at_rest && self.hold.is_none() {
             self.drift.handle_change(now, &self.desired, self.state, self.shutoff_reason);
         }
@@ -516,6 +538,9 @@ impl VmReconciler {
             return Some(VmTask::Action(action.kind, Arc::clone(&self.desired)));
         }
         let (next, step) = self.state.towards(self.goal());
+        if matches!(step, Some(VmStep::Shutdown | VmStep::Destroy)) {
+            self.forced_off = self.state == VmPhase::Overdue;
+        }
         self.enter(next);
         self.clear_retry_if_settled();
         step.map(|step| self.task(step))
@@ -575,6 +600,9 @@ impl VmReconciler {
             _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
                 (VmState::Failed, "the migrated domain no longer exists on the destination host")
             }
+            _ if self.forced_off && self.state == VmPhase::Off && !self.is_held_off() => {
+                (self.reported_state, ObservedVm::FORCED_OFF)
+            }
             _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
             _ => (self.reported_state, self.drift_message.as_str()),
@@ -590,6 +618,8 @@ impl VmReconciler {
             action_failure: self.action_failure.clone(),
             defined: self.counts.defined,
             has_snapshots: self.has_snapshots,
+            forced_off: self.forced_off,
+            addresses: self.addresses.known().to_vec(),
         }
     }
 
@@ -685,7 +715,7 @@ impl VmReconciler {
         // is stopping because the control plane is unreachable. `desired.stop_mode` applies if the
         // user requested the stop.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
-        let grace_over = now + Duration::from(mode.grace());
+        let grace_over = now + Duration::from(mode.grace(self.desired.spec.stop_timeout));
         self.grace_until =
             (next == VmPhase::Stopping).then(|| self.grace_until.unwrap_or(grace_over));
         self.clear_retry_if_settled();
@@ -694,6 +724,9 @@ impl VmReconciler {
     fn enter(&mut self, next: VmPhase) {
         self.state = next;
         self.is_checking_drift &= !next.is_busy();
+        if next.is_halted() {
+            self.addresses = AddressTracker::default();
+        }
         if matches!(next, VmPhase::Absent | VmPhase::Migrated | VmPhase::Removed) {
             self.drift_message.clear();
         }

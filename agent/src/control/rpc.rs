@@ -98,6 +98,11 @@ impl RpcHandler {
                 result.map_or_else(CallResponse::Rejected, CallResponse::Snapshots)
             }
             CallRequest::Volume(ref order) => self.apply_request(order.clone()).await,
+            CallRequest::GuestAccess { vm, ref request } => {
+                let request = request.clone();
+                let result = self.call_slow(move |it| it.access_guest(vm, request)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::GuestAccess)
+            }
             CallRequest::Guest { vm } => {
                 let result = self.call_slow(move |hypervisor| hypervisor.identity(vm)).await;
                 result.map_or_else(CallResponse::Rejected, CallResponse::Guest)

@@ -8,6 +8,7 @@ mod adjust;
 mod connection;
 mod console;
 mod copy;
+mod guest_access;
 mod guest_agent;
 mod kvm;
 mod migration;
@@ -20,6 +21,7 @@ mod stats;
 mod unmanaged;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_protocol::host::HostNetworks;
+use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
@@ -301,7 +304,7 @@ impl Hypervisor for Libvirt {
     }
 
     fn resume(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| connection.resume(vm))
+        self.call(|connection| connection.resume(vm).inspect(|()| connection.sync_clock(vm)))
     }
 
     fn reset(&self, vm: VmId) -> HypervisorResult<()> {
@@ -325,7 +328,9 @@ impl Hypervisor for Libvirt {
     }
 
     fn revert(&self, vm: VmId, name: &Name) -> HypervisorResult<Generation> {
-        self.call(|connection| connection.revert(vm, name.as_str()))
+        self.call(|connection| {
+            connection.revert(vm, name.as_str()).inspect(|_| connection.sync_clock(vm))
+        })
     }
 
     fn delete_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
@@ -350,6 +355,14 @@ impl Hypervisor for Libvirt {
 
     fn screenshot(&self, vm: VmId) -> HypervisorResult<Vec<u8>> {
         self.call(|connection| connection.screenshot(vm))
+    }
+
+    fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
+        self.call(|connection| connection.addresses(vm))
+    }
+
+    fn access_guest(&self, vm: VmId, request: GuestRequest) -> HypervisorResult<GuestResponse> {
+        self.call(|connection| guest_access::perform(&connection.domain(vm)?, request))
     }
 
     fn identity(&self, vm: VmId) -> HypervisorResult<GuestIdentity> {

@@ -18,6 +18,7 @@ mod xml;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
 use novacron_protocol::host::{HostNetworks, PoolCapacity};
+use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
@@ -34,7 +36,7 @@ use crate::blocking::WorkerError;
 use crate::disk::{DiskCopy, StorageError};
 
 pub use definition::DefinitionDigest;
-pub use domain::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+pub use domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 pub use libvirt::Libvirt;
 use migrations::MigrationDriver;
 pub use simulated::Simulated;
@@ -143,6 +145,16 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Takes a PNG screenshot of a guest's display.
     fn screenshot(&self, _vm: VmId) -> HypervisorResult<Vec<u8>> {
         Err(unsupported("screenshots"))
+    }
+
+    /// Returns a running guest's IP addresses, from its guest agent, DHCP leases or the ARP table.
+    fn addresses(&self, _vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
+        Ok(Vec::new())
+    }
+
+    /// Runs a command or accesses a file through the guest agent.
+    fn access_guest(&self, _vm: VmId, _request: GuestRequest) -> HypervisorResult<GuestResponse> {
+        Err(unsupported("guest agents"))
     }
 
     /// Returns the hostname, OS and IP addresses reported by the guest agent.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use novacron_agent_core::TaskOutcome;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
 use super::drift_check::{self, LiveState};
 use super::input::LoopInput;
@@ -29,12 +30,20 @@ pub(super) struct HypervisorCalls {
     inputs_tx: mpsc::Sender<LoopInput>,
     is_describing: bool,
     is_counting: bool,
+    address_lookup: Option<JoinHandle<()>>,
 }
 
 impl HypervisorCalls {
     pub(super) fn new(workers: HypervisorWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
         let slow = HypervisorWorkers::new(workers.hypervisor()).with_timeout(LONG_TASK_TIMEOUT);
-        Self { workers, slow, inputs_tx, is_describing: false, is_counting: false }
+        Self {
+            workers,
+            slow,
+            inputs_tx,
+            is_describing: false,
+            is_counting: false,
+            address_lookup: None,
+        }
     }
 
     /// Runs a VM's async `task` in the background and sends [`LoopInput::TaskDone`].
@@ -93,6 +102,23 @@ impl HypervisorCalls {
         CallStatus::Started
     }
 
+    /// Sends [`LoopInput::Addresses`] for the VMs that `due` returns, unless a lookup is in flight.
+    /// Guests are queried one at a time, so that unresponsive ones cannot exhaust libvirt's workers.
+    pub(super) fn look_up_addresses(&mut self, due: impl FnOnce() -> Vec<VmId>) {
+        let is_idle = self.address_lookup.as_ref().is_none_or(JoinHandle::is_finished);
+        if !is_idle || !self.workers.hypervisor().needs_images() {
+            return;
+        }
+        let (vms, workers, inputs_tx) = (due(), self.slow.clone(), self.inputs_tx.clone());
+        self.address_lookup = Some(tokio::spawn(async move {
+            for vm in vms {
+                if let Ok(found) = workers.call(move |hypervisor| hypervisor.addresses(vm)).await {
+                    let _ = inputs_tx.send(LoopInput::Addresses(vm, found)).await;
+                }
+            }
+        }));
+    }
+
     pub(super) fn handle_counted(&mut self) {
         self.is_counting = false;
     }
@@ -106,6 +132,22 @@ impl HypervisorCalls {
     /// longer timeout.
     pub(super) fn long_task(&self, vm: VmId, task: impl DriverCall<()>) {
         self.submit(&self.slow, vm, |hypervisor| Ok(outcome(task(hypervisor))));
+    }
+
+    /// Like [`Self::long_task`], but first awaits `preparation`. If that fails, `task` is skipped.
+    pub(super) fn long_task_after(
+        &self,
+        vm: VmId,
+        preparation: impl Future<Output = HypervisorResult<()>> + Send + 'static,
+        task: impl DriverCall<()>,
+    ) {
+        let workers = self.slow.clone();
+        self.spawn(vm, async move {
+            outcome(match preparation.await {
+                Ok(()) => workers.call(task).await,
+                failed => failed,
+            })
+        });
     }
 
     pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: DiskCopier) {

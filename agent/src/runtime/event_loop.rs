@@ -99,6 +99,8 @@ impl Agent {
                     // boot clock.
                     self.core.handle_timeout(clock::since_boot());
                     self.reporter.send_heartbeat(uplink, self.heartbeat());
+                    let due = || self.core.poll_address_lookups(clock::since_boot());
+                    self.executor.calls.look_up_addresses(due);
                 }
                 _ = samples.tick() => self.begin_sample(uplink),
                 _ = upkeep.tick() => self.run_upkeep(),
@@ -165,6 +167,7 @@ impl Agent {
             LoopInput::Compared { vm, changes: Err(error) } => {
                 tracing::debug!(%vm, %error, "drift check failed");
             }
+            LoopInput::Addresses(vm, found) => self.core.handle_addresses(vm, found),
             LoopInput::Counters(counters) => self.handle_counters(now, counters, uplink),
             LoopInput::InventoryRefresh(networks, disk_space) => {
                 // If the hypervisor could not list its networks, keep the previous list.

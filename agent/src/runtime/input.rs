@@ -1,6 +1,7 @@
 //! The inputs that workers and callbacks send to the event loop.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
@@ -25,6 +26,8 @@ pub(crate) enum LoopInput {
     Hypervisor(HypervisorEvent),
     HostInfo(HypervisorResult<(HostInfo, DiskCapacity)>),
     Counters(HypervisorResult<BTreeMap<VmId, VmCounters>>),
+    /// The IP addresses of a running guest.
+    Addresses(VmId, Vec<IpAddr>),
     /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
     Compared {
         vm: VmId,

@@ -1,12 +1,13 @@
 //! Builds a VM's cloud-init NoCloud seed.
 //!
-//! The seed is a small ISO image labeled `cidata`. Its instance id depends on the content, so
-//! cloud-init applies a changed seed at the next boot.
+//! The seed is a small ISO image labeled `cidata`. Its instance id depends on the VM's `cloud_init`
+//! settings, so cloud-init applies changed settings at the next boot. It does not depend on the
+//! VM's name, because a new instance id also makes the guest replace its SSH host keys.
 
 mod iso9660;
 
 use novacron_protocol::Digest;
-use novacron_protocol::vm::{CloudInit, DesiredVm};
+use novacron_protocol::vm::{CloudInit, DesiredVm, GuestHostname};
 
 /// Whether `vm` needs a cloud-init seed image. It does if it has a boot disk or any cloud-init
 /// settings.
@@ -20,12 +21,18 @@ pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
         return None;
     }
     let cloud_init = &vm.spec.cloud_init;
-    let hostname = cloud_init.hostname.as_ref().unwrap_or(&vm.name);
-    let keys: Vec<String> = cloud_init.ssh_keys.iter().map(|key| quoted(key)).collect();
+    let configured_name = cloud_init.hostname.as_ref().map(GuestHostname::as_str);
+    let hostname = configured_name.unwrap_or(vm.name.as_str());
+    let keys = cloud_init.ssh_keys.iter().filter(|line| !CloudInit::is_key_comment(line));
+    let keys: Vec<String> = keys.map(|key| serde_json::json!(key.trim()).to_string()).collect();
     let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n");
     let network_config = cloud_init.network_config.as_deref();
-    let settings =
-        [hostname.as_str(), &keys.join("\n"), user_data, network_config.unwrap_or_default()];
+    let settings = [
+        configured_name.unwrap_or_default(),
+        &keys.join("\n"),
+        user_data,
+        network_config.unwrap_or_default(),
+    ];
     let version = Digest::of(settings.join("\0").as_bytes()).to_string();
     // cloud-init parses `meta-data` as YAML, so JSON, a subset of YAML, is accepted.
     let meta_data = format!(
@@ -39,11 +46,6 @@ pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
         files.insert(1, ("network-config", text.as_bytes()));
     }
     Some(iso9660::image("cidata", &files))
-}
-
-/// Quotes `text`, which has no control characters, as a JSON string (RFC 8259 section 7).
-fn quoted(text: &str) -> String {
-    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
 #[cfg(test)]
@@ -76,5 +78,8 @@ mod tests {
         assert!(second.contains("version: 2\n"));
         let instance = |text: &str| text[text.find("instance-id").unwrap()..][..60].to_owned();
         assert_ne!(instance(&text), instance(&second), "changed settings need a new instance id");
+        vm.name = "renamed".parse().unwrap();
+        vm.spec.cloud_init.ssh_keys.push("# a comment".to_owned());
+        assert_eq!(instance(&text_of(&seed_image(&vm).unwrap())), instance(&second));
     }
 }

@@ -25,9 +25,12 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,
         restarts: 0,
-        spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
+        spec: VmSpec {
+            stop_timeout: "10s".parse().unwrap(),
+            ..VmSpec::new(VcpuCount(1), ByteCount::mib(64), image)
+        },
         boot: Some(ImageBoot { image, files: vec![file], cmdline: String::new() }),
-        iso: None,
+        media: Vec::new(),
         migration_role: MigrationRole::Resident,
         action: None,
         origin: DiskOrigin::Image,

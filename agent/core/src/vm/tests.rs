@@ -104,6 +104,43 @@ fn guest_ignoring_shutdown_is_forced_off_after_the_grace_period() {
 }
 
 #[test]
+fn guest_gets_two_minutes_by_default_and_a_forced_stop_is_reported() {
+    for is_forced in [false, true] {
+        let mut harness = VmHarness::running();
+        harness.update(|vm| vm.spec.stop_timeout = Default::default());
+        harness.update(|vm| vm.target = TargetState::Stopped);
+        harness.steps(&["shutdown"]);
+        harness.advance(119);
+        assert_eq!(harness.next(), None);
+        if is_forced {
+            harness.advance(1);
+            harness.steps(&["destroy"]);
+        }
+        harness.observe(Some(DomainState::Off));
+        let seen = harness.reconciler.observed();
+        assert_eq!((seen.forced_off, seen.reason.contains("forced off")), (is_forced, is_forced));
+        harness.update(|vm| vm.target = TargetState::Running);
+        assert!(!harness.reconciler.observed().forced_off);
+    }
+}
+
+#[test]
+fn addresses_are_kept_until_the_guest_stops() {
+    let mut harness = VmHarness::running();
+    let [v4, v6] = ["192.0.2.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap());
+    let vm = &mut harness.reconciler;
+    let lookups: Vec<u64> =
+        (0..12).filter(|s| vm.poll_address_lookup(Duration::from_secs(*s))).collect();
+    assert_eq!(lookups, [0, 1, 3, 6, 10]);
+    assert!(vm.handle_addresses(vec![v6, v4]));
+    assert!(!vm.handle_addresses(Vec::new()));
+    assert_eq!(vm.observed().addresses, [v4, v6]);
+    harness.observe(Some(DomainState::Off));
+    assert!(!harness.reconciler.handle_addresses(vec![v4]), "a late result is ignored");
+    assert!(harness.reconciler.observed().addresses.is_empty());
+}
+
+#[test]
 fn failed_acpi_shutdown_still_stops_the_vm() {
     let mut harness = VmHarness::running();
     harness.update(|vm| vm.target = TargetState::Stopped);

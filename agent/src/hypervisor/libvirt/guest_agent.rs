@@ -5,14 +5,19 @@
 
 #![allow(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, c_int};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use novacron_daemon::Clock;
 use novacron_protocol::VmId;
 use novacron_protocol::vm::GuestIdentity;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::Semaphore;
+use uuid::Uuid;
 use virt::connect::Connect;
 use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
@@ -34,10 +39,58 @@ const THAW_PAUSE_MAX: Duration = Duration::from_secs(60);
 const OS_NAME: &str = "os.pretty-name";
 /// Fragment of the live XML that shows that the guest agent is connected.
 const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
-/// Stack size of the shutdown and thaw threads, which only wait for libvirt.
+/// Stack size of the shutdown, clock and thaw threads, which only wait for libvirt.
 const STACK_BYTES: usize = 256 << 10;
+/// A guest clock that lags by less is left alone, so that a short pause does not disturb NTP.
+const CLOCK_LAG_MIN_S: i64 = 2;
+const CLOCK_ATTEMPTS: usize = 3;
 
 impl Connection {
+    pub(super) fn addresses(&self, vm: VmId) -> CallResult<Vec<IpAddr>> {
+        let domain = self.domain(vm)?;
+        let xml = domain.xml_desc(0)?;
+        let is_own = |mac: Option<&str>| mac.is_some_and(|mac| xml.contains(mac));
+        let query = |source| -> Result<Vec<IpAddr>, Error> {
+            let mut nics = domain.interface_addresses(source, 0)?;
+            // Skip interfaces that exist only inside the guest, such as container bridges, unless
+            // no NIC of the domain has an address.
+            if nics.iter().any(|nic| is_own(nic.hwaddr.as_deref()) && !nic.addrs.is_empty()) {
+                nics.retain(|nic| is_own(nic.hwaddr.as_deref()));
+            }
+            let all = nics.iter().flat_map(|nic| &nic.addrs).filter_map(|it| it.addr.parse().ok());
+            Ok(GuestIdentity::identity("", "", all).addresses)
+        };
+        let from_agent = |_: &Domain| query(sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_AGENT);
+        if xml.contains(AGENT_CONNECTED)
+            && let Ok(found) = with_agent_timeout(&domain, QUERY_TIMEOUT_S, from_agent)
+        {
+            return Ok(found);
+        }
+        let sources = [
+            sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_LEASE,
+            sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_ARP,
+        ];
+        Ok(sources.into_iter().flat_map(query).find(|found| !found.is_empty()).unwrap_or_default())
+    }
+
+    /// Advances the clock of a guest that was paused or reverted, if it has a guest agent. Works in
+    /// the background, so that an unresponsive guest delays no operation.
+    pub(super) fn sync_clock(&self, vm: VmId) {
+        let Ok(domain) = self.domain(vm) else { return };
+        let sync = move || {
+            for _ in (0..CLOCK_ATTEMPTS).take_while(|_| is_agent_connected(&domain)) {
+                match with_agent_timeout(&domain, QUERY_TIMEOUT_S, advance_clock) {
+                    Ok(()) => return,
+                    Err(error) => tracing::debug!(%vm, %error, "cannot set the guest's clock"),
+                }
+            }
+        };
+        let thread = thread::Builder::new().name("clock".to_owned()).stack_size(STACK_BYTES);
+        if let Err(error) = thread.spawn(sync) {
+            tracing::warn!(%vm, %error, "cannot set the guest's clock");
+        }
+    }
+
     pub(super) fn identity(&self, vm: VmId) -> CallResult<GuestIdentity> {
         Ok(with_agent_timeout(&self.domain(vm)?, QUERY_TIMEOUT_S, |domain| {
             // Query the hostname first, because it fails fastest if there is no guest agent.
@@ -52,6 +105,17 @@ impl Connection {
             Ok(GuestIdentity::identity(&hostname, &os, addresses))
         })?)
     }
+}
+
+/// Sets the guest's clock to the host's time if it is behind.
+fn advance_clock(domain: &Domain) -> Result<(), Error> {
+    let (guest_s, _) = domain.time(0)?;
+    let now = Duration::from_millis(Clock::start().timestamp().0);
+    let now_s = now.as_secs().cast_signed();
+    if now_s.saturating_sub(guest_s) < CLOCK_LAG_MIN_S {
+        return Ok(());
+    }
+    domain.set_time(now_s, now.subsec_nanos().cast_signed(), 0)
 }
 
 /// Requests a shutdown through the guest agent, falling back to the ACPI power button. `permits`
@@ -150,7 +214,7 @@ fn checked(result: c_int) -> Result<(), Error> {
     if result < 0 { Err(Error::last_error()) } else { Ok(()) }
 }
 
-fn is_agent_connected(domain: &Domain) -> bool {
+pub(super) fn is_agent_connected(domain: &Domain) -> bool {
     domain.xml_desc(0).is_ok_and(|xml| xml.contains(AGENT_CONNECTED))
 }
 
@@ -189,11 +253,37 @@ fn with_agent_timeout<T>(
     timeout_s: i32,
     request: impl FnOnce(&Domain) -> Result<T, Error>,
 ) -> Result<T, Error> {
+    let _lock = TimeoutLock::acquire(domain.uuid()?);
     set_agent_timeout(domain, timeout_s)?;
     let response = request(domain);
     // Restoring the guest agent timeout fails only if the domain no longer exists.
     let _ = set_agent_timeout(domain, sys::VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK);
     response
+}
+
+/// Exclusive use of a domain's guest agent timeout. Without it, a request that ends would remove
+/// the timeout of a concurrent one.
+struct TimeoutLock(Uuid);
+
+static LOCKED_DOMAINS: Mutex<BTreeSet<Uuid>> = Mutex::new(BTreeSet::new());
+static DOMAIN_UNLOCKED: Condvar = Condvar::new();
+
+impl TimeoutLock {
+    /// Returns `None` if the holder hangs in libvirt. The caller then proceeds without the lock,
+    /// because a thaw must not wait forever.
+    fn acquire(domain: Uuid) -> Option<Self> {
+        let mut locked = LOCKED_DOMAINS.lock();
+        let limit = Duration::from_secs(15);
+        DOMAIN_UNLOCKED.wait_while_for(&mut locked, |locked| locked.contains(&domain), limit);
+        if locked.insert(domain) { Some(Self(domain)) } else { None }
+    }
+}
+
+impl Drop for TimeoutLock {
+    fn drop(&mut self) {
+        LOCKED_DOMAINS.lock().remove(&self.0);
+        DOMAIN_UNLOCKED.notify_all();
+    }
 }
 
 fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {

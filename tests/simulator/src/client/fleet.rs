@@ -98,6 +98,7 @@ impl FleetWorkload {
         self.created += 1;
         let (cpus, memory) = (VcpuCount(1 + rng.below(2) as u32), 1 + rng.below(2));
         let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), bootstrap::image_id()));
+        spec.stop_timeout = "10s".parse().expect("a valid duration");
         if self.has_leases && rng.chance(600) {
             spec.ha = HaPolicy::Recreate;
         }
