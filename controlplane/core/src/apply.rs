@@ -162,6 +162,7 @@ impl Transaction<'_> {
             C::Place { vm, host } => self.place(*vm, *host),
             C::PlaceReplica { vm, host } => self.place_replica(*vm, *host),
             C::AdoptOverride { host, vm, request } => self.adopt_override(*host, *vm, request),
+            C::RecordGuestAccess { vm, action } => self.record_guest_access(*vm, action),
             C::RecordConsole { vm, port } => self.record_console(*vm, *port),
         }
     }

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod conformance;
 mod fixture;
+mod guests;
 mod hosts;
 mod http2;
 mod images;

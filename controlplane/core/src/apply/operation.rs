@@ -52,6 +52,13 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Attaches a warning to the open operation on `subject`, if there is one.
+    pub(crate) fn warn_operation_on(&mut self, subject: OperationSubject, warning: &str) {
+        if let Some(id) = self.open_operation_on(subject).map(|operation| operation.meta.id) {
+            self.modify::<OperationSpec, _>(id, |_, it| it.warning = Some(warning.to_owned()));
+        }
+    }
+
     pub(crate) fn end_operation_on(&mut self, subject: OperationSubject, status: OperationStatus) {
         if let Some(operation) = self.open_operation_on(subject) {
             self.end_operation(operation.meta.id, status);
@@ -62,7 +69,8 @@ impl Transaction<'_> {
     pub(crate) fn end_operation(&mut self, id: OperationId, status: OperationStatus) {
         let Some(operation) = self.operation(id).filter(|it| it.is_open()) else { return };
         let mut message = format!("{} {status}", operation.spec.kind);
-        if let Some(reason) = status.reason() {
+        let warning = operation.status.warning.clone();
+        if let Some(reason) = status.reason().or(warning.as_deref()) {
             message = format!("{message}: {reason}");
         }
         if let (OperationSubject::Vm(vm), OperationStatus::Failed { .. }) =
@@ -70,7 +78,7 @@ impl Transaction<'_> {
         {
             self.drop_action(vm);
         }
-        let finished = OperationProgress { state: status, finished_at: Some(self.clock) };
+        let finished = OperationProgress { state: status, finished_at: Some(self.clock), warning };
         self.modify::<OperationSpec, _>(id, |_, progress| *progress = finished);
         self.emit(EventKind::OperationEnded, ResourceId::Operation(id), message);
         self.prune_operations();

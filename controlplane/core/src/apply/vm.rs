@@ -31,8 +31,8 @@ use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::resources::{ResourceId, ResourceKind};
 use crate::scheduler::{self, FilterReason};
 
-/// A VM's boot image and optional CD-ROM image.
-type BootMedia = (Option<ImageBoot>, Option<ImageBoot>);
+/// A VM's boot image and CD images.
+type BootMedia = (Option<ImageBoot>, Vec<ImageBoot>);
 
 impl Lifecycle for VmSpec {
     const UNSUPPORTED: Option<&str> = Some("a VM can only be changed through an operation");
@@ -67,15 +67,17 @@ impl Transaction<'_> {
 
     /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
     /// use.
-    fn new_vm(&self, new: &NewVm, (boot, iso): BootMedia) -> Result<Vm, Rejection> {
-        let manifest = vm_manifest(new.id, &new.name, &new.spec);
+    fn new_vm(&self, new: &NewVm, (boot, media): BootMedia) -> Result<Vm, Rejection> {
+        let spec = normalize(&new.spec, None, boot.as_ref())?;
+        let manifest = vm_manifest(new.id, &new.name, &spec);
         self.resources.vms.check_new(&manifest)?;
         let target = match new.start {
             StartPolicy::Start => TargetState::Running,
             StartPolicy::LeaveStopped => TargetState::Stopped,
         };
         let domain_name = self.substitute_domain_name(new.id, &new.name);
-        let status = StoredVmStatus { domain_name, boot, iso, target, ..StoredVmStatus::default() };
+        let status =
+            StoredVmStatus { domain_name, boot, media, target, ..StoredVmStatus::default() };
         Ok(Vm { status, ..self.new_object(manifest) }.measured())
     }
 
@@ -214,6 +216,12 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
+    pub(crate) fn record_guest_access(&mut self, id: VmId, action: &str) -> ApplyResult {
+        let message = format!("{}: {action}", self.resources.vms.require(id)?);
+        self.emit(EventKind::VmGuestAccessed, ResourceId::Vm(id), message);
+        Ok(Outcome::Done)
+    }
+
     /// Marks a VM's desired state as changed, so that it is sent to the VM's host and, during a
     /// migration, to the other host involved.
     pub(crate) fn touch(&mut self, id: VmId) {
@@ -250,6 +258,17 @@ impl Transaction<'_> {
         let message = format!("{vm} deleted");
         self.emit(EventKind::Deleted(ResourceKind::Vm), ResourceId::Vm(id), message);
     }
+}
+
+/// Rounds the sizes in `spec` and assigns its device addresses; see [`VmSpec::normalized`].
+fn normalize(
+    spec: &VmSpec,
+    previous: Option<&VmSpec>,
+    boot: Option<&ImageBoot>,
+) -> Result<VmSpec, Rejection> {
+    spec.normalized(previous, boot.and_then(ImageBoot::disk).is_some()).map_err(|error| {
+        Rejection::invalid(&error.field, format!("{} {}", error.field, error.message))
+    })
 }
 
 /// Rejects placing a VM on `host` if the scheduler found any `reasons` why the host is unsuitable.

@@ -39,6 +39,8 @@ pub enum VmCommand {
     AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
     /// Records in the audit log that a user opened a VM's console.
     RecordConsole { vm: VmId, port: ConsoleKind },
+    /// Records in the audit log that a user asked to run a program or access a file in a guest.
+    RecordGuestAccess { vm: VmId, action: String },
     /// Renames a VM without affecting its guest.
     Rename { vm: VmId, name: Name, expected: Option<LogIndex> },
 }
@@ -66,6 +68,7 @@ impl VmCommand {
             | Self::Place { .. }
             | Self::PlaceReplica { .. }
             | Self::AdoptOverride { .. }
+            | Self::RecordGuestAccess { .. }
             | Self::RecordConsole { .. } => Version::FIRST,
         }
     }
@@ -88,6 +91,8 @@ pub struct NewClone {
     pub name: Name,
     pub start: StartPolicy,
     pub operation: OperationId,
+    /// Replaces the source's cloud-init network-config. An empty string selects DHCP.
+    pub network_config: Option<String>,
 }
 
 /// Whether to start a VM after creating it.

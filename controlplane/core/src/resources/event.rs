@@ -152,6 +152,9 @@ pub enum EventKind {
     /// A user opened a VM's serial console or display.
     #[strum(to_string = "vm.console-opened")]
     VmConsoleOpened,
+    /// A user asked to run a program or access a file in a guest.
+    #[strum(to_string = "vm.guest-accessed")]
+    VmGuestAccessed,
     /// A migration started.
     #[strum(to_string = "vm.migrating")]
     VmMigrating,

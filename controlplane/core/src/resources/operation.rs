@@ -66,6 +66,9 @@ pub enum OperationKey {
 pub struct OperationProgress {
     pub state: OperationStatus,
     pub finished_at: Option<Timestamp>,
+    /// A harmful side effect of the operation, such as a forced stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The object that an operation acts on.

@@ -82,8 +82,8 @@ pub struct StoredVmStatus {
     /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an
     /// existing libvirt domain.
     pub boot: Option<ImageBoot>,
-    /// The image in the CD-ROM drive.
-    pub iso: Option<ImageBoot>,
+    /// The images in the CD drives.
+    pub media: Vec<ImageBoot>,
     /// Upper bound on the bytes that this VM adds to its host's desired-state message. Cached
     /// because computing it requires encoding the spec, and the scheduler needs it for every
     /// candidate host.
@@ -136,7 +136,7 @@ impl Default for StoredVmStatus {
         Self {
             domain_name: None,
             boot: None,
-            iso: None,
+            media: Vec::new(),
             entry_bytes: ByteCount::ZERO,
             target: TargetState::Stopped,
             stop_mode: StopMode::Graceful,
@@ -171,6 +171,8 @@ pub struct VmReport {
     pub action_failure: String,
     pub defined: Generation,
     pub has_snapshots: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<std::net::IpAddr>,
 }
 
 impl VmReport {
@@ -187,6 +189,7 @@ impl VmReport {
             action_failure,
             defined,
             has_snapshots,
+            addresses: report.addresses.clone(),
         }
     }
 }
@@ -346,7 +349,7 @@ impl Vm {
     /// definition. Call this after changing the VM's spec or images.
     #[must_use]
     pub(crate) fn measured(mut self) -> Self {
-        let images = self.status.boot.iter().chain(&self.status.iso);
+        let images = self.status.boot.iter().chain(&self.status.media);
         let images: usize = images.map(ImageBoot::encoded_len_max).sum();
         let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images;
         self.status.entry_bytes = ByteCount(bytes as u64);
@@ -406,7 +409,7 @@ impl Vm {
             restarts: self.status.restarts,
             spec: self.spec.clone(),
             boot: self.status.boot.clone(),
-            iso: self.status.iso.clone(),
+            media: self.status.media.clone(),
             migration_role: MigrationRole::Resident,
             action: self
                 .status

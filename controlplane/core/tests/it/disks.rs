@@ -36,7 +36,7 @@ fn volume() -> Volume {
 fn disk_of_volume() -> DataDisk {
     let (bus, cache, volume) = (DiskBus::Virtio, DiskCache::None, volume());
     let (size, volume) = (volume.size, Some(volume.id));
-    DataDisk { name: name("data"), size, bus, cache, pool: None, volume }
+    DataDisk { bus: Some(bus), cache, volume, ..DataDisk::new(name("data"), size) }
 }
 
 #[test]
@@ -327,12 +327,9 @@ fn adoption_preserves_the_domain_and_its_disks() {
     let mut new = new_vm(1, "mail");
     new.spec.image = None;
     new.spec.disks = vec![DataDisk {
-        name: name("vda"),
-        size: ByteCount::gib(2),
-        bus: DiskBus::Virtio,
         cache: DiskCache::None,
-        pool: None,
         volume: Some(VolumeId::from_uuid(fixture::id(60))),
+        ..DataDisk::new(name("vda"), ByteCount::gib(2))
     }];
     let adopt = |cpus| {
         let mut vm = new.clone();
@@ -367,6 +364,7 @@ fn adoption_preserves_the_domain_and_its_disks() {
 
 fn clone_of_web(n: u128) -> Command {
     let new = NewClone {
+        network_config: None,
         id: vm(n),
         name: name(&format!("copy-{n}")),
         start: StartPolicy::Start,

@@ -29,8 +29,7 @@ use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    ConsoleKind, DataDisk, DesiredVm, DiskBus, DiskCache, LocalOverride, ObservedVm, StopMode,
-    TargetState, VmState,
+    ConsoleKind, DataDisk, DesiredVm, LocalOverride, ObservedVm, StopMode, TargetState, VmState,
 };
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
@@ -189,6 +188,10 @@ samples!(commands: Command {
     "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
     "rename": Command::Vm(VmCommand::Rename { .. }) =>
         Command::Vm(VmCommand::Rename { vm: vm(1), name: name("web-2"), expected: None }),
+    "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
+        vm: vm(1),
+        action: "request to run id".to_owned(),
+    }),
     "record-console": Command::Vm(VmCommand::RecordConsole { .. }) => Command::Vm(VmCommand::RecordConsole {
         vm: vm(1),
         port: ConsoleKind::Serial,
@@ -196,6 +199,7 @@ samples!(commands: Command {
     "clone-vm": Command::Vm(VmCommand::Clone { .. }) => Command::Vm(VmCommand::Clone {
         source: vm(1),
         new: NewClone {
+            network_config: None,
             id: vm(2),
             name: name("web-2"),
             start: StartPolicy::Start,
@@ -371,6 +375,7 @@ samples!(event_kinds: EventKind {
     "ha.armed": EventKind::HaArmed => EventKind::HaArmed,
     "host.drained": EventKind::HostDrained => EventKind::HostDrained,
     "host.drain-stopped": EventKind::HostDrainStopped => EventKind::HostDrainStopped,
+    "vm.guest-accessed": EventKind::VmGuestAccessed => EventKind::VmGuestAccessed,
     "vm.console-opened": EventKind::VmConsoleOpened => EventKind::VmConsoleOpened,
     "vm.overridden": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
@@ -488,14 +493,7 @@ fn snapshot_has_not_changed_and_round_trips() {
     let mut lab = whole_lab();
     let mut copied = lab.state.vm(vm(1)).unwrap().spec.clone();
     copied.memory = ByteCount::mib(512);
-    copied.disks = vec![DataDisk {
-        name: name("data"),
-        size: ByteCount::gib(1),
-        bus: DiskBus::default(),
-        cache: DiskCache::default(),
-        pool: None,
-        volume: None,
-    }];
+    copied.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
     copied.replicate = Some(ReplicationInterval(Millis(900_000)));
     lab.edit(1, copied, 90).unwrap();
     lab.add_host(3, 8, 8);

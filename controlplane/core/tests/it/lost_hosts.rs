@@ -142,7 +142,13 @@ fn expired_clone_on_an_unreachable_host_is_kept() {
         lab.add_host(1, 8, 8);
         lab.run_vm(1, "web", 1);
         let name = fixture::name("copy");
-        let new = NewClone { id: vm(2), name, start: StartPolicy::Start, operation: operation(60) };
+        let new = NewClone {
+            network_config: None,
+            id: vm(2),
+            name,
+            start: StartPolicy::Start,
+            operation: operation(60),
+        };
         lab.apply(VmCommand::Clone { source: vm(1), new, expected: None }).unwrap();
         set(&mut lab, host(1), connectivity);
         lab.now += 40 * 24 * 3_600;

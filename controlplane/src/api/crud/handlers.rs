@@ -119,7 +119,7 @@ pub(super) async fn update<S: Updatable>(
     let command = Command::update(manifest, ctx.expected);
     let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
     match dry_run {
-        true => Ok(ApiResponse::ok(&UpdatePlan { changes }).read_from(&read)),
+        true => Ok(ApiResponse::ok(&UpdatePlan { changes, warnings: Vec::new() }).read_from(&read)),
         false => respond_with_target::<S>(&ctx, &change.state),
     }
 }

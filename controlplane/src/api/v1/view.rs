@@ -23,6 +23,7 @@ use novacron_protocol::api::operation::{
 use novacron_protocol::api::resource::ResourceMeta;
 use novacron_protocol::api::vm::{ObservedView, ReplicaView, VmRef, VmView};
 use novacron_protocol::host::HostCapacity;
+use novacron_protocol::vm::VmState;
 use novacron_protocol::{ByteCount, Name, VcpuCount};
 
 pub(crate) fn meta<Id: Copy>(meta: &Metadata<Id>) -> ResourceMeta<Id> {
@@ -35,6 +36,9 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
     let host = vm.status.host.and_then(|id| state.host(id));
     let observed = vm.observed(host);
     let operation = state.open_operation_of(vm.meta.id);
+    // A VM on a host that is down counts as stopped, whatever the host last reported.
+    let is_stopped = matches!(observed, ObservedState::Known { state: VmState::Stopped, .. });
+    let seen = vm.status.seen.as_ref().filter(|_| !is_stopped);
     VmView {
         meta: meta(&vm.meta),
         spec: vm.spec.clone(),
@@ -48,6 +52,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
             .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
         migration: migration(state, vm),
         replica: replica(state, vm),
+        addresses: seen.map(|seen| seen.addresses.clone()).unwrap_or_default(),
     }
 }
 
@@ -162,7 +167,12 @@ pub(crate) fn member_ref(member: &Member) -> MemberRef {
 pub(crate) fn operation(state: &State, operation: &Operation) -> OperationView {
     let reason = match operation.is_open() {
         true => Some(state.waits_for(operation)),
-        false => operation.status.state.reason().map(str::to_owned),
+        false => operation
+            .status
+            .state
+            .reason()
+            .or(operation.status.warning.as_deref())
+            .map(str::to_owned),
     };
     OperationView {
         meta: meta(&operation.meta),

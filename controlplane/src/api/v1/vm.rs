@@ -1,8 +1,10 @@
 //! Handlers for `/vms`.
 
 pub(super) mod action;
+mod cloud_init;
 mod console;
 mod explain;
+mod guest;
 pub(super) mod migration;
 mod snapshot;
 
@@ -31,7 +33,7 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::{crud, diff, find};
-use action::accepted;
+use action::{accepted, accepted_with};
 
 pub(super) fn group() -> RouteGroup {
     let changes = routes![update, set_spec, rename, action::delete, clone, migration::start];
@@ -45,6 +47,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::get::<VmSpec>()])
         .with(conditional.map(Route::conditional))
         .with(consoles.map(Route::console))
+        .with(routes![guest::exec, guest::poll, guest::read, guest::write].map(Route::console))
         .with(routes![explain, migration::show, snapshot::list, console::guest, metrics::of_vm])
 }
 
@@ -117,17 +120,22 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
     let dry_run = ctx.params.flag("dry_run")?;
     let spec = Box::new(with_labels(request.spec, &request.labels)?);
     check_spec(&spec, "/spec")?;
+    let warnings = cloud_init::warnings(&spec.cloud_init);
     let (id, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let new = NewVm { id, name: request.name, spec, start: start_policy(request.start), operation };
     let change = ctx.submit(VmCommand::Create(new), dry_run).await;
     let change = change.map_err(|error| error.with_spec_at("/spec"))?;
     if !dry_run {
-        return accepted(&change);
+        return accepted_with(&change, warnings);
     }
     let vm = change.state.store().require(id)?;
     let explanation = explain::explain(&change.state, vm, PAGE_LIMIT_DEFAULT as usize);
     let best = explanation.hosts.first().filter(|best| best.score.is_some());
-    Ok(ApiResponse::ok(&VmDryRun { host: best.map(|best| best.host.clone()), explanation }))
+    Ok(ApiResponse::ok(&VmDryRun {
+        host: best.map(|best| best.host.clone()),
+        explanation,
+        warnings,
+    }))
 }
 
 /// Adds `labels` to the labels in `spec`. API clients may send a VM's labels outside the spec, but
@@ -155,7 +163,20 @@ const fn start_policy(choice: StartChoice) -> StartPolicy {
     request_body = CloneVm,
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
+    let read = ctx.read_latest().await?;
+    // A retried request gets its first result, even if the source has changed since.
+    if ctx.previous_outcome(&read.state)?.is_none() {
+        let source = find::vm(&read.state, &ctx.target)?;
+        let mut spec = source.spec.clone();
+        let config = &mut spec.cloud_init.network_config;
+        *config = request.network_config.clone().or(config.take());
+        check_fields(
+            spec.errors().into_iter().map(|it| ("/network_config".to_owned(), it.message)),
+        )?;
+        cloud_init::check_clone(source, &spec.cloud_init)?;
+    }
     let new = NewClone {
+        network_config: request.network_config,
         id: VmId::from_uuid(ctx.new_id()),
         name: request.name,
         start: start_policy(request.start),
@@ -223,13 +244,17 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, spec: VmSpec)
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, &ctx.target)?;
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
-    let plan = dry_run.then(|| UpdatePlan { changes: diff::between_vms(&vm.spec, &spec) });
+    let warnings = cloud_init::change_warnings(&vm.spec.cloud_init, &spec.cloud_init);
+    let plan = dry_run.then(|| UpdatePlan {
+        changes: diff::between_vms(&vm.spec, &spec),
+        warnings: warnings.clone(),
+    });
     let (operation, expected) = (ctx.new_operation(), ctx.expected);
     let command = VmCommand::SetSpec { vm: vm.meta.id, spec: Box::new(spec), operation, expected };
     let change = ctx.submit(command, dry_run).await.map_err(|error| error.with_spec_at(prefix))?;
     match plan {
         Some(plan) => Ok(ApiResponse::ok(&plan).read_from(&read)),
-        None => accepted(&change),
+        None => accepted_with(&change, warnings),
     }
 }
 

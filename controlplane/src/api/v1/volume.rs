@@ -135,7 +135,7 @@ async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiR
     check_capacity(host, known.pool.as_ref(), growth).map_err(|e| e.with_spec_at("/spec"))?;
     if dry_run {
         let changes = diff::between("size", &known.size, &size);
-        return Ok(ApiResponse::ok(&UpdatePlan { changes }).after(&state));
+        return Ok(ApiResponse::ok(&UpdatePlan { changes, warnings: Vec::new() }).after(&state));
     }
     grow(&ctx, host, known, size).await
 }

@@ -32,15 +32,19 @@ impl Transaction<'_> {
         let Some(host) = self.host_of(source) else {
             return Err(conflict!("cannot clone {source}: it has no host"));
         };
-        let boot_media = (source.status.boot.clone(), source.status.iso.clone());
+        let boot_media = (source.status.boot.clone(), source.status.media.clone());
         let (id, operation) = (new.id, new.operation);
-        let like_source = NewVm {
+        let mut like_source = NewVm {
             id,
             name: new.name.clone(),
             spec: Box::new(source.spec.for_clone()),
             start: new.start,
             operation,
         };
+        if let Some(config) = &new.network_config {
+            like_source.spec.cloud_init.network_config =
+                (!config.is_empty()).then(|| config.clone());
+        }
         let mut vm = self.new_vm(&like_source, boot_media)?;
         vm.status.origin = DiskOrigin::Vm(source.meta.id);
         if let Err(mut rejection) =

@@ -85,6 +85,9 @@ impl Transaction<'_> {
             self.start_cleanup(report.id);
         }
         if let Some(result) = result {
+            if report.forced_off {
+                self.warn_operation_on(OperationSubject::Vm(report.id), ObservedVm::FORCED_OFF);
+            }
             self.end_operation_on(OperationSubject::Vm(report.id), result);
         }
         self.observe_disk_origin(report.id, report.state);

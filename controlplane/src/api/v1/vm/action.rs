@@ -21,6 +21,11 @@ pub(super) async fn act(ctx: &RequestContext, action: VmAction) -> ApiResult {
 
 /// Builds the 202 response for a command that started a VM operation.
 pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
+    accepted_with(change, Vec::new())
+}
+
+/// Like [`accepted`], with warnings about the request.
+pub(super) fn accepted_with(change: &AppliedChange, warnings: Vec<String>) -> ApiResult {
     let Outcome::Vm { vm, operation } = change.outcome else {
         return Err(unexpected_outcome(&change.outcome));
     };
@@ -33,6 +38,7 @@ pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
     let body = VmAccepted {
         operation: view::operation(&change.state, open),
         vm: vm.map(|vm| view::vm(&change.state, vm)),
+        warnings,
     };
     let response =
         ApiResponse::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(operation);

@@ -134,7 +134,7 @@ pub(crate) async fn guest(mut ctx: RequestContext) -> ApiResult {
 }
 
 /// Builds the error for a request that the VM's hypervisor rejected.
-fn rejected_by_host(vm: &Vm, reason: &str) -> ApiError {
+pub(super) fn rejected_by_host(vm: &Vm, reason: &str) -> ApiError {
     ApiError::new(ProblemCode::Conflict, format!("VM {}: {reason}", vm.meta.name))
 }
 
@@ -195,7 +195,7 @@ async fn wait_for_revocation(mut states: watch::Receiver<Arc<State>>, user: User
 
 /// Returns the VM's host, or an error if the host is unreachable or the console selected by `port`
 /// (serial or VNC) is unavailable.
-fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
+pub(super) fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
     let (name, status) = (&vm.meta.name, vm.display_status(&state.observed(vm)));
     let reject = |code, reason: &str| ApiError::new(code, format!("VM {name} {reason}"));
     match (vm.status.host.and_then(|host| state.host(host)), action::console_rejection(status)) {
@@ -203,7 +203,9 @@ fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError
             let failure = reject(ProblemCode::NotConnected, reason.unwrap_or("cannot be reached"));
             Err(failure.hint(format!("host {} is {}", host.meta.name, host.status.connectivity)))
         }
-        (Some(_), None) if port == ConsoleKind::Vnc && vm.spec.display != DisplayKind::Vnc => {
+        (Some(_), None)
+            if port == ConsoleKind::Vnc && vm.spec.platform().display != DisplayKind::Vnc =>
+        {
             let failure = reject(ProblemCode::Conflict, "has no display");
             Err(failure.hint("set its display to `vnc` with `vm edit`"))
         }
