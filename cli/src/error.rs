@@ -21,7 +21,7 @@ pub(crate) struct CliError {
 enum Reporting {
     Message,
     /// The command already printed the problem; only the exit code is set.
-    Silent,
+    Silent(u8),
     /// The reader closed stdout, as `head` does. Exits with status 0.
     BrokenPipe,
 }
@@ -33,7 +33,12 @@ impl CliError {
 
     /// Creates an error that exits with status 1 without printing a message.
     pub(crate) fn silent() -> Self {
-        Self { kind: Reporting::Silent, ..Self::new("") }
+        Self::exit_with(1)
+    }
+
+    /// Creates an error that exits with `status` without printing a message.
+    pub(crate) fn exit_with(status: u8) -> Self {
+        Self { kind: Reporting::Silent(status), ..Self::new("") }
     }
 
     pub(crate) fn unreadable(path: &Path, error: &io::Error) -> Self {
@@ -61,7 +66,11 @@ impl CliError {
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
-        u8::from(self.kind != Reporting::BrokenPipe)
+        match self.kind {
+            Reporting::Message => 1,
+            Reporting::Silent(status) => status,
+            Reporting::BrokenPipe => 0,
+        }
     }
 
     /// Returns the text for stderr, or `None` for silent errors.

@@ -114,6 +114,15 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{label} {}", crate::sanitize::one_line(text));
 }
 
+/// Prints each warning to stderr.
+pub(crate) fn warn(warnings: impl IntoIterator<Item: AsRef<str>>) {
+    let label = Tone::Warn.paint("warning:", colour_for(io::stderr().is_terminal()));
+    for text in warnings {
+        // A failure to write to stderr cannot be reported.
+        let _ = writeln!(io::stderr(), "{label} {}", crate::sanitize::one_line(text.as_ref()));
+    }
+}
+
 /// Prints an error to stderr.
 pub(crate) fn print_error(failure: &CliError) {
     let colour = colour_for(io::stderr().is_terminal());

@@ -56,11 +56,15 @@ pub(crate) fn finish(
     invocation.output.show(&ended.value, render).and(result)
 }
 
-/// Converts a failed or cancelled operation into an error with a hint.
+/// Converts a failed or cancelled operation into an error with a hint. Prints the warning of a
+/// successful one.
 pub(crate) fn ensure_done(view: &OperationView) -> CliResult {
     let reason = view.reason.as_deref().unwrap_or("no reason is given");
     let ending = match view.status {
-        OperationStatus::Done => return Ok(()),
+        OperationStatus::Done => {
+            crate::output::warn(&view.reason);
+            return Ok(());
+        }
         OperationStatus::Cancelled => "was cancelled",
         _ => "failed",
     };

@@ -154,15 +154,19 @@ impl Applier<'_> {
         let request = ApiRequest::post_json(&format!("/{}{query}", kind.plural), manifest);
         let response = self.client.execute(&request)?;
         self.wait(&response)?;
-        let token = response.json::<Value>()?.value["token"].as_str().map(str::to_owned);
+        let body = response.json::<Value>()?.value;
+        let warnings = body["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        crate::output::warn(warnings.map(|text| format!("{}: {text}", manifest.name)));
+        let token = body["token"].as_str().map(str::to_owned);
         Ok(ApplyAction::Create { token: token.filter(|_| !self.dry_run) })
     }
 
     fn update(&self, path: &str, manifest: &Manifest) -> CliResult<ApplyAction> {
         // Let the server compare the manifest with the current spec in a dry run, because the
         // server knows each field's default and unit.
-        let UpdatePlan { changes } =
+        let UpdatePlan { changes, warnings } =
             self.client.put(&format!("{path}?dry_run=true"), manifest)?.view;
+        crate::output::warn(warnings.iter().map(|text| format!("{}: {text}", manifest.name)));
         if changes.is_empty() {
             return Ok(ApplyAction::Unchanged);
         }

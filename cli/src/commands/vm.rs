@@ -1,8 +1,10 @@
 //! `novacron vm`: manages virtual machines.
 
+mod cloud_init;
 mod console;
 mod disk;
 mod edit;
+mod guest;
 pub(crate) mod local;
 mod rename;
 mod screenshot;
@@ -23,7 +25,7 @@ use novacron_protocol::api::vm::{
 };
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
 use novacron_protocol::storage::replica::ReplicationInterval;
-use novacron_protocol::vm::GuestIdentity;
+use novacron_protocol::vm::{CloudInit, GuestIdentity};
 use novacron_protocol::{ByteCount, Labels, Millis, Name};
 use serde_json::{Value, json};
 use spec_file::SpecFile;
@@ -95,6 +97,12 @@ pub(crate) enum VmCommand {
         vm: String,
         /// Name of the new VM: lower-case letters, digits and inner hyphens
         name: Name,
+        /// Give the new VM this cloud-init network-config instead of the source's
+        #[arg(long, value_name = "FILE")]
+        network_config: Option<PathBuf>,
+        /// Use DHCP in the new VM instead of the source's network-config
+        #[arg(long, conflicts_with = "network_config")]
+        dhcp: bool,
         /// Do not start the new VM
         #[arg(long)]
         stopped: bool,
@@ -220,6 +228,26 @@ pub(crate) enum VmCommand {
   novacron vm console web1 --tail 4KiB
   novacron vm console web1 --tail 256KiB --raw > web1.log")]
     Console(console::ConsoleArgs),
+    /// Connect to a VM's IP address with ssh
+    #[command(after_help = "Examples:
+  novacron vm ssh debian@web1
+  novacron vm ssh debian@web1 -- -J rack1-a uptime")]
+    Ssh(guest::SshArgs),
+    /// Run a program in a VM through its guest agent
+    ///
+    /// Prints the program's output when it ends, and exits with its status.
+    #[command(after_help = "Examples:
+  novacron vm exec web1 -- systemctl restart nginx
+  novacron vm exec web1 --stdin -- sh < setup.sh")]
+    Exec(guest::ExecArgs),
+    /// Copy a file to or from a VM through its guest agent
+    #[command(
+        visible_alias = "cp",
+        after_help = "Examples:
+  novacron vm copy nginx.conf web1:/etc/nginx/
+  novacron vm copy web1:/var/log/syslog ."
+    )]
+    Copy(guest::CopyArgs),
     /// Forward a local port to a VM's VNC display
     Vnc {
         /// Name or ID of the VM
@@ -270,7 +298,7 @@ pub(crate) struct CreateVmArgs {
     /// Authorize the SSH public keys in this file (repeatable)
     #[arg(long = "ssh-key", value_name = "FILE")]
     ssh_keys: Vec<PathBuf>,
-    /// Pass this file to cloud-init as user-data
+    /// Pass this file, which may be gzipped, to the guest as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     /// Start the VM on another host if its host fails: `restart` (the default) uses the disk replica
@@ -318,7 +346,7 @@ pub(crate) struct StopArgs {
     /// Force the VM off immediately
     #[arg(long, conflicts_with = "within")]
     force: bool,
-    /// Wait this long for a graceful shutdown, up to 10m [default: 10s]
+    /// Wait this long for a graceful shutdown, up to 10m [default: the VM's stop_timeout]
     #[arg(long, value_name = "DURATION")]
     within: Option<Millis>,
     #[command(flatten)]
@@ -351,9 +379,12 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Plan { file } => edit::apply(invocation, &file, true, Detach::default()),
         VmCommand::Apply { file, detach } => edit::apply(invocation, &file, false, detach),
         VmCommand::Resize { vm, sizes, detach } => edit::resize(invocation, &vm, &sizes, detach),
-        VmCommand::Clone { vm, name, stopped, detach } => {
+        VmCommand::Clone { vm, name, network_config, dhcp, stopped, detach } => {
+            let network_config = network_config.as_deref().map(read_text).transpose()?;
+            let network_config = network_config.or(dhcp.then(String::new));
             let vm = resolve::find::<VmView>(client, &vm)?;
-            let request = CloneVm { name: name.clone(), start: start_choice(stopped) };
+            let request =
+                CloneVm { name: name.clone(), network_config, start: start_choice(stopped) };
             let accepted = client.post(&format!("/vms/{}/clone", vm.view.meta.id), &request)?;
             await_operation(invocation, &name, accepted, detach)
         }
@@ -422,6 +453,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         }
         VmCommand::Metrics { vm } => metrics::vm(invocation, &vm),
         VmCommand::Console(console) => console::console(invocation, &console),
+        VmCommand::Ssh(args) => guest::ssh(invocation, &args),
+        VmCommand::Exec(args) => guest::exec(invocation, &args),
+        VmCommand::Copy(args) => guest::copy(invocation, &args),
         VmCommand::Vnc { vm, port } => console::vnc(invocation, &vm, port),
         VmCommand::Screenshot { vm, file } => screenshot::take(invocation, &vm, file),
     }
@@ -487,6 +521,7 @@ fn post(
     let client = invocation.client()?;
     if dry_run {
         let run: JsonResponse<VmDryRun> = client.post("/vms?dry_run=true", request)?;
+        crate::output::warn(&run.view.warnings);
         let render = || Ok(view::dry_run(invocation, name, &run.view));
         return invocation.output.show(&run.value, render);
     }
@@ -529,11 +564,12 @@ impl CreateVmArgs {
             let keys: CliResult<Vec<String>> =
                 self.ssh_keys.iter().map(|path| read_text(path)).collect();
             let lines = keys?.join("\n");
-            let lines = lines.lines().map(str::trim).filter(|line| !line.is_empty());
+            let lines =
+                lines.lines().map(str::trim).filter(|line| !CloudInit::is_key_comment(line));
             cloud_init.insert("ssh_keys".to_owned(), lines.collect());
         }
         if let Some(path) = &self.user_data {
-            cloud_init.insert("user_data".to_owned(), read_text(path)?.into());
+            cloud_init.insert("user_data".to_owned(), cloud_init::read_user_data(path)?.into());
         }
         if let Some(policy) = &self.ha {
             spec.insert("ha".to_owned(), json!(policy));
@@ -575,6 +611,7 @@ fn await_operation(
     detach: Detach,
 ) -> CliResult {
     let client = invocation.client()?;
+    crate::output::warn(&accepted.view.warnings);
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
     wait::wait_or_detach(invocation, operation, detach, |operation| {
         let took = invocation.took();

@@ -163,6 +163,7 @@ pub(super) fn replace(
     let client = invocation.client()?;
     let (id, name) = (read.view.meta.id, &read.view.meta.name);
     let plan: JsonResponse<UpdatePlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
+    output::warn(&plan.view.warnings);
     if dry_run || plan.view.changes.is_empty() {
         let render = || Ok(view::plan(invocation, name, &plan.view));
         return invocation.output.show(&plan.value, render);

@@ -64,13 +64,15 @@ fn host(vm: &VmView) -> Option<&Name> {
 }
 
 pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
-    let mut table =
-        Table::new(&["NAME", "STATE", "HOST", ">CPUS", ">MEMORY", ">DISK", ">AGE", "ID"]);
+    let mut table = Table::new(&[
+        "NAME", "STATE", "HOST", "ADDRESS", ">CPUS", ">MEMORY", ">DISK", ">AGE", "ID",
+    ]);
     for (vm, id) in resolve::with_short_ids(vms, |vm| vm.meta.id) {
         table.row(vec![
             Cell::new(&vm.meta.name),
             Cell::toned(vm.state, tone(vm.state)),
             Cell::or_dash(host(vm)),
+            Cell::or_dash(vm.addresses.first()),
             Cell::new(vm.spec.cpus),
             Cell::new(vm.spec.memory),
             Cell::or_dash(vm.spec.disk),
@@ -130,6 +132,10 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("created", Cell::new(vm.meta.created_at));
     if vm.spec.delete_protection {
         fields.push("delete protection", Cell::new("on"));
+    }
+    if !vm.addresses.is_empty() {
+        let addresses: Vec<String> = vm.addresses.iter().map(ToString::to_string).collect();
+        fields.push("addresses", Cell::new(addresses.join(", ")));
     }
     if !vm.spec.description.is_empty() {
         fields.push("description", Cell::new(&vm.spec.description));
@@ -308,11 +314,12 @@ mod tests {
 
     #[test]
     fn a_list_has_states_sizes_and_ages() {
-        let vms = [vm("web1", "running", Some("h1"), 1), vm("db", "pending", None, 2)];
+        let mut vms = [vm("web1", "running", Some("h1"), 1), vm("db", "pending", None, 2)];
+        vms[0].addresses = vec![[192, 0, 2, 1].into()];
         insta::assert_snapshot!(list(&invocation(), &vms), @r"
-        NAME  STATE    HOST  CPUS   MEMORY  DISK  AGE  ID
-        web1  running  h1       2  512 MiB     -   3m  0192ab01
-        db    pending  -        2  512 MiB     -   3m  0192ab02
+        NAME  STATE    HOST  ADDRESS    CPUS   MEMORY  DISK  AGE  ID
+        web1  running  h1    192.0.2.1     2  512 MiB     -   3m  0192ab01
+        db    pending  -     -             2  512 MiB     -   3m  0192ab02
         ");
     }
 
