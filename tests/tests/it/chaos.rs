@@ -86,9 +86,9 @@ fn send(cli: &Cli, request: &VmRequest) -> RequestOutcome {
     let args = match request.command {
         Verb::Create => create,
         Verb::Start => vec!["vm", "start", vm],
-        Verb::Stop => vec!["vm", "stop", vm],
+        Verb::Stop => vec!["vm", "stop", vm, "--within", "10s"],
         Verb::ForceStop => vec!["vm", "stop", "--force", vm],
-        Verb::Restart => vec!["vm", "restart", vm],
+        Verb::Restart => vec!["vm", "restart", vm, "--within", "10s"],
         Verb::Delete => vec!["vm", "delete", vm],
     };
     match cli.run(&[args.as_slice(), &["--detach"]].concat()) {

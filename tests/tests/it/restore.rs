@@ -43,7 +43,7 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         // The following VM changes are made after the backup, so the restored control plane can
         // learn them only from the hosts.
         fleet.create("late", "tiny")?;
-        fleet.cli.run(&["vm", "stop", "halted"])?;
+        fleet.cli.run(&["vm", "stop", "halted", "--within", "10s"])?;
         fleet.cli.run(&["vm", "delete", "deleted"])?;
         fleet.create("deleted", "tiny")?;
         let before = settled(&fleet, 15)?;
