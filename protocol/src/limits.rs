@@ -128,8 +128,8 @@ pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 2;
 pub const CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum number of chunks per image file, which limits a file to 1 TiB.
 pub const CHUNKS_MAX: usize = 1 << 20;
-/// Maximum number of files in an image: a disk, a kernel and an initrd.
-pub const IMAGE_FILES_MAX: usize = 3;
+/// Maximum number of files in an image: a root disk, a kernel, an initrd and the data disks.
+pub const IMAGE_FILES_MAX: usize = 3 + DISKS_MAX;
 
 /// Maximum size of an API request body. Larger requests get status 413.
 pub const API_BODY_BYTES_MAX: usize = 1 << 20;

@@ -38,6 +38,31 @@ fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut 
                 compare(&inner(key), old.get(key), new.get(key), changes);
             }
         }
+        (Some(Value::Array(old)), Some(Value::Array(new)))
+            if old.iter().chain(new).all(|item| device_id(item).is_some()) =>
+        {
+            // Match devices by identity, so that removing one does not appear to change the rest.
+            for (at, device) in old.iter().enumerate() {
+                if new.iter().all(|it| device_id(it) != device_id(device)) {
+                    compare(&inner(&at.to_string()), Some(device), None, changes);
+                }
+            }
+            for (at, device) in new.iter().enumerate() {
+                let before = old.iter().find(|it| device_id(it) == device_id(device));
+                compare(&inner(&at.to_string()), before, Some(device), changes);
+            }
+            let ids =
+                |list: &[Value]| list.iter().filter_map(device_id).cloned().collect::<Value>();
+            if old.len() == new.len() && new.iter().all(|it| old.contains(it)) {
+                // Only the order changed.
+                compare(
+                    field,
+                    Some(&ids(old).to_string().into()),
+                    Some(&ids(new).to_string().into()),
+                    changes,
+                );
+            }
+        }
         (Some(Value::Array(old)), Some(Value::Array(new))) => {
             for at in 0..old.len().max(new.len()) {
                 compare(&inner(&at.to_string()), old.get(at), new.get(at), changes);
@@ -50,6 +75,12 @@ fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut 
             effect: ChangeEffect::Now,
         }),
     }
+}
+
+/// Returns the name of a VM's disk, or the slot of a NIC or CD drive. `None` for other values.
+fn device_id(item: &Value) -> Option<&Value> {
+    let slot = item.get("slot").filter(|slot| !slot.is_null())?;
+    Some(item.get("name").unwrap_or(slot))
 }
 
 /// Formats a value for display: strings unquoted, null as `None`, other values as JSON.
@@ -66,6 +97,17 @@ mod tests {
     use super::*;
     use novacron_protocol::vm::{Nic, OnDisconnect};
     use novacron_protocol::{ByteCount, Digest, ImageId, Labels, VcpuCount};
+
+    #[test]
+    fn removing_the_first_nic_is_one_change() {
+        let mut old = VmSpec::new(VcpuCount(1), ByteCount::gib(1), None);
+        old.networks.push(Nic::default());
+        let old = old.normalized(None, false).unwrap();
+        let new = VmSpec { networks: old.networks[1..].to_vec(), ..old.clone() };
+        let changes: Vec<_> =
+            between_vms(&old, &new).into_iter().map(|it| (it.field, it.to)).collect();
+        assert_eq!(changes, [("networks/0".to_owned(), None)]);
+    }
 
     #[test]
     fn diff_lists_each_field_with_its_effect() {
@@ -87,7 +129,7 @@ mod tests {
         labels/tier: - -> web, Now
         memory: 1073741824 -> 2147483648, NextStart
         networks/0/bridge: - -> br0, NextStart
-        networks/1: - -> {"bridge":null,"mac":null,"model":"virtio","network":null,"vlan":null}, NextStart
+        networks/1: - -> {"bridge":null,"mac":null,"model":null,"network":null,"pci_slot":null,"slot":null,"vlan":null}, NextStart
         on_disconnect: keep -> fence, Now
         "#);
     }

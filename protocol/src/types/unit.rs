@@ -91,6 +91,15 @@ pub struct VcpuCount(pub u32);
 pub struct SizeError(String);
 
 impl ByteCount {
+    /// Size of a disk sector. QEMU rejects a disk size that is not a multiple of it.
+    pub const SECTOR: Self = Self(512);
+
+    /// Rounds up to a multiple of `unit`, which must not be zero. Saturates on overflow.
+    #[must_use]
+    pub const fn round_up(self, unit: Self) -> Self {
+        Self(self.0.div_ceil(unit.0).saturating_mul(unit.0))
+    }
+
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }

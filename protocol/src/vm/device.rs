@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, NAME_LEN_MAX, VLAN_MAX};
 use crate::types::repr::serde_as_text;
-use crate::{ByteCount, Digest, Name, VmId, VolumeId};
+use crate::{ByteCount, Digest, ImageId, Name, VmId, VolumeId};
 
 /// Name of a host-defined object such as a bridge, libvirt network or CPU model: 1 to 63 letters,
 /// digits, `.`, `_` and `-`, starting with a letter or digit.
@@ -61,11 +61,11 @@ impl fmt::Display for LocalName {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Firmware {
-    /// The machine type's default: BIOS on x86, UEFI on ARM.
+    /// UEFI for Windows, with Secure Boot and on ARM; otherwise BIOS.
     #[default]
     Default,
-    /// UEFI without secure boot.
     Uefi,
+    Bios,
 }
 
 /// Graphical display of a VM.
@@ -83,6 +83,8 @@ pub enum DisplayKind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum DiskBus {
     /// virtio-blk, the fastest bus. Needs a guest driver, which Linux includes.
     #[default]
@@ -90,6 +92,24 @@ pub enum DiskBus {
     Scsi,
     /// Emulated SATA, for guests without virtio drivers.
     Sata,
+    /// Emulated IDE. Needs an i440FX machine type, such as `pc`.
+    Ide,
+}
+
+impl DiskBus {
+    /// Returns libvirt's target name for the drive in `slot`, such as `vdb` for slot 1. Slots end
+    /// at the letter `z`.
+    pub fn target(self, slot: u8) -> String {
+        format!("{}{}", self.target_prefix(), ('a'..='z').nth(slot.into()).unwrap_or('z'))
+    }
+
+    pub(super) const fn target_prefix(self) -> &'static str {
+        match self {
+            Self::Virtio => "vd",
+            Self::Scsi | Self::Sata => "sd",
+            Self::Ide => "hd",
+        }
+    }
 }
 
 /// QEMU cache mode of a disk.
@@ -106,17 +126,45 @@ pub enum DiskCache {
     Unsafe,
 }
 
-/// Bus, cache mode and storage pool of a disk.
+/// Limits on the sum of a disk's reads and writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct IoLimits {
+    /// Maximum I/O operations per second. Unlimited by default.
+    pub iops: Option<u32>,
+    /// Maximum throughput per second. Unlimited by default.
+    pub bytes_per_second: Option<ByteCount>,
+}
+
+/// A CD drive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CdDrive {
+    /// The ISO image in the drive. Without one, the drive is empty.
+    pub image: Option<ImageId>,
+    /// Position on the bus: 0 is `sda` or `hda`. Assigned automatically and then kept.
+    pub slot: Option<u8>,
+}
+
+/// Settings of a VM's root disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskOptions {
-    /// Bus through which the disk is attached.
-    pub bus: DiskBus,
+    /// Bus through which the disk is attached. The default depends on `os`.
+    pub bus: Option<DiskBus>,
     /// QEMU cache mode.
     pub cache: DiskCache,
     /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
     pub pool: Option<Name>,
+    /// I/O limits of the disk.
+    pub limits: IoLimits,
+    /// Position on the bus: 0 is `vda`, `sda` or `hda`. Assigned automatically and then kept.
+    pub slot: Option<u8>,
+    /// PCI position of a virtio disk, 1 to 25. Assigned automatically and then kept.
+    pub pci_slot: Option<u8>,
 }
 
 /// An additional disk of a VM.
@@ -129,9 +177,9 @@ pub struct DataDisk {
     pub name: Name,
     /// Virtual size of the disk.
     pub size: ByteCount,
-    /// Bus through which the disk is attached.
+    /// Bus through which the disk is attached. The default depends on `os`.
     #[serde(default)]
-    pub bus: DiskBus,
+    pub bus: Option<DiskBus>,
     /// QEMU cache mode.
     #[serde(default)]
     pub cache: DiskCache,
@@ -141,6 +189,23 @@ pub struct DataDisk {
     /// An existing volume to attach. Without one, the disk starts empty.
     #[serde(default)]
     pub volume: Option<VolumeId>,
+    /// I/O limits of the disk.
+    #[serde(default)]
+    pub limits: IoLimits,
+    /// Position on the bus: 0 is `vda`, `sda` or `hda`. Assigned automatically and then kept.
+    #[serde(default)]
+    pub slot: Option<u8>,
+    /// PCI position of a virtio disk, 1 to 25. Assigned automatically and then kept.
+    #[serde(default)]
+    pub pci_slot: Option<u8>,
+}
+
+impl DataDisk {
+    /// Creates an empty disk with default settings.
+    pub fn new(name: Name, size: ByteCount) -> Self {
+        let DiskOptions { bus, cache, pool, limits, slot, pci_slot } = DiskOptions::default();
+        Self { name, size, bus, cache, pool, volume: None, limits, slot, pci_slot }
+    }
 }
 
 /// The serial number of the data disk `name`, by which the guest finds it.
@@ -153,11 +218,17 @@ pub fn serial_of(name: &Name) -> &str {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum NicModel {
     #[default]
     Virtio,
     /// Emulated Intel e1000e NIC, for guests without virtio drivers.
     E1000e,
+    E1000,
+    /// VMware's paravirtual NIC.
+    Vmxnet3,
+    Rtl8139,
 }
 
 /// A NIC. Without `bridge` or `network` it connects to the host's default network.
@@ -171,13 +242,23 @@ pub struct Nic {
     pub network: Option<LocalName>,
     /// VLAN id, 1 to 4094.
     pub vlan: Option<u16>,
-    /// MAC address. Defaults to a stable address derived from the VM id.
+    /// MAC address. Defaults to a stable address derived from the VM id and `slot`.
     pub mac: Option<MacAddress>,
-    /// Device model presented to the guest.
-    pub model: NicModel,
+    /// Device model presented to the guest. The default depends on `os`.
+    pub model: Option<NicModel>,
+    /// Number that identifies the NIC within the VM. Assigned automatically and then kept.
+    pub slot: Option<u8>,
+    /// PCI position, 1 to 25. Assigned automatically and then kept.
+    pub pci_slot: Option<u8>,
 }
 
 impl Nic {
+    /// Returns the MAC address of this NIC in `vm`. `index` is its position in `networks`, which
+    /// matters only until it has a slot.
+    pub fn mac_address(&self, vm: VmId, index: usize) -> MacAddress {
+        self.mac.unwrap_or_else(|| MacAddress::for_nic(vm, self.slot.map_or(index, usize::from)))
+    }
+
     /// Returns the name and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(&'static str, String)> {
         if self.bridge.is_some() && self.network.is_some() {

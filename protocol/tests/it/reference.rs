@@ -47,7 +47,8 @@ fn write_rows(
             (Some("ByteCount"), _) => "size".to_owned(),
             _ => schema["type"].as_str().or(schema["type"][0].as_str()).unwrap().to_owned(),
         };
-        let kind = if is_list { format!("list of {kind}s") } else { kind };
+        let plural = if schema["enum"].is_array() { "" } else { "s" };
+        let kind = if is_list { format!("list of {kind}{plural}") } else { kind };
         let is_required = object["required"].as_array().is_some_and(|it| it.contains(&json!(name)));
         let default = if is_required { "required".to_owned() } else { code(&defaults[name]) };
         let path = format!("{prefix}{name}");

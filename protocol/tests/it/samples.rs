@@ -293,6 +293,7 @@ samples!(file_role: FileRole {
     "qcow2-disk": FileRole::Qcow2Disk => FileRole::Qcow2Disk,
     "kernel": FileRole::Kernel => FileRole::Kernel,
     "initrd": FileRole::Initrd => FileRole::Initrd,
+    "data-disk": FileRole::DataDisk => FileRole::DataDisk,
 });
 
 samples!(migration_role: MigrationRole {

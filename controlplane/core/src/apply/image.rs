@@ -24,7 +24,9 @@ impl Lifecycle for ImageSpec {
 
     fn delete(tx: &mut Transaction<'_>, image: &Image) -> ApplyResult {
         let id = image.meta.id;
-        let uses = |vm: &&Vm| [vm.spec.image, vm.spec.iso].contains(&Some(id));
+        let uses = |vm: &&Vm| {
+            vm.spec.image == Some(id) || vm.spec.cdroms.iter().any(|drive| drive.image == Some(id))
+        };
         if let Some(vm) = tx.vms().filter(|vm| vm.status.target != TargetState::Absent).find(uses) {
             return Err(conflict!("{vm} uses {image}"));
         }

@@ -16,7 +16,7 @@ use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, TargetState, VmSpec, VmState,
+    CdDrive, DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join_token::JoinRole;
@@ -31,7 +31,7 @@ use crate::fixture::{
 
 fn data_disk() -> DataDisk {
     let (size, bus, cache) = (ByteCount::gib(2), DiskBus::Virtio, DiskCache::None);
-    DataDisk { name: name("data"), size, bus, cache, pool: None, volume: None }
+    DataDisk { bus: Some(bus), cache, ..DataDisk::new(name("data"), size) }
 }
 
 #[test]
@@ -120,8 +120,9 @@ fn spec_references_must_exist() {
     };
     let pool = create(&|spec| spec.root.pool = Some(name("fast")));
     assert_eq!(pool, ("root/pool".to_owned(), "no host has a pool fast".to_owned()));
-    assert_eq!(create(&|spec| spec.iso = Some(ImageId(Digest([9; 32])))).0, "iso");
-    let kernel = create(&|spec| spec.iso = Some(fixture::image()));
+    let cd = |image| vec![CdDrive { image: Some(image), slot: None }];
+    assert_eq!(create(&|spec| spec.cdroms = cd(ImageId(Digest([9; 32])))).0, "cdroms/0/image");
+    let kernel = create(&|spec| spec.cdroms = cd(fixture::image()));
     assert_eq!(kernel.1, "image tiny cannot be used as a CD-ROM: it has no raw disk");
     assert_eq!(create(&|spec| spec.memory = ByteCount(1)).0, "memory");
 }

@@ -70,12 +70,8 @@ fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
         return;
     }
     spec.disks = vec![DataDisk {
-        name: "data".parse().unwrap(),
-        size: ByteCount::gib(100 * size),
-        bus: Default::default(),
-        cache: Default::default(),
         pool: (n % 4 == 3).then(|| "fast".parse().unwrap()),
-        volume: None,
+        ..DataDisk::new("data".parse().unwrap(), ByteCount::gib(100 * size))
     }];
     spec.replicate = (size < 4).then_some(ReplicationInterval(Millis(60_000)));
 }

@@ -31,14 +31,7 @@ fn at(seconds: u64) -> Duration {
 fn spec(every: Option<ReplicationInterval>) -> VmSpec {
     let mut spec = *fixture::new_vm(1, "db").spec;
     (spec.ha, spec.replicate) = (every.map_or(HaPolicy::Recreate, |_| HaPolicy::Restart), every);
-    spec.disks = vec![DataDisk {
-        name: "data".parse().unwrap(),
-        size: ByteCount::gib(100),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
-        volume: None,
-    }];
+    spec.disks = vec![DataDisk::new("data".parse().unwrap(), ByteCount::gib(100))];
     spec
 }
 
@@ -153,7 +146,11 @@ fn old_disks_are_kept_until_the_replica_has_started() {
     settle(&mut lab, &mut fleet, at(1));
     let left = |lab: &Fixture| lab.state.desired_set(host(1)).unwrap().vms[0].clone();
     assert_eq!(left(&lab).target, TargetState::Stopped, "the replica may be unusable");
-    assert_eq!(left(&lab).spec, spec(EVERY), "a retained leftover keeps its full spec");
+    assert_eq!(
+        left(&lab).spec,
+        lab.state.vm(vm(1)).unwrap().spec,
+        "a retained leftover keeps its full spec"
+    );
     lab.report(1, VmState::Failed, "a file of its copy is missing").unwrap();
     assert_eq!(left(&lab).target, TargetState::Stopped);
     let before = left(&lab).revision;

@@ -91,14 +91,7 @@ fn replica_placed_after_the_backup_is_kept() {
         lab.add_host(n, 8, 8);
     }
     let mut new = fixture::new_vm(1, "db");
-    new.spec.disks = vec![DataDisk {
-        name: name("data"),
-        size: ByteCount::gib(1),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
-        volume: None,
-    }];
+    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
     new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
     lab.apply(VmCommand::Create(new)).unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();

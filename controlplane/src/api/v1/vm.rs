@@ -245,17 +245,16 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, spec: VmSpec)
     let vm = find::vm(&read.state, &ctx.target)?;
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
     let warnings = cloud_init::change_warnings(&vm.spec.cloud_init, &spec.cloud_init);
-    let plan = dry_run.then(|| UpdatePlan {
-        changes: diff::between_vms(&vm.spec, &spec),
-        warnings: warnings.clone(),
-    });
     let (operation, expected) = (ctx.new_operation(), ctx.expected);
     let command = VmCommand::SetSpec { vm: vm.meta.id, spec: Box::new(spec), operation, expected };
     let change = ctx.submit(command, dry_run).await.map_err(|error| error.with_spec_at(prefix))?;
-    match plan {
-        Some(plan) => Ok(ApiResponse::ok(&plan).read_from(&read)),
-        None => accepted_with(&change, warnings),
+    if !dry_run {
+        return accepted_with(&change, warnings);
     }
+    // Compare with the spec as it would be stored, with rounded sizes and device addresses.
+    let updated: &Vm = change.state.store().require(vm.meta.id)?;
+    let plan = UpdatePlan { changes: diff::between_vms(&vm.spec, &updated.spec), warnings };
+    Ok(ApiResponse::ok(&plan).read_from(&read))
 }
 
 /// Validates a spec and reports all invalid fields. `prefix` is the JSON pointer of the spec in the

@@ -87,7 +87,7 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
     let dry_run = ctx.params.flag("dry_run")?;
     let CreateVolume { name, labels, spec: VolumeSpec { size, host, pool } } = request;
     check_unlabelled(&labels)?;
-    check_size("/spec/size", size, ByteCount::mib(1))?;
+    let size = check_size("/spec/size", size, ByteCount::mib(1))?;
     let state = ctx.read_latest().await?.state;
     let host = find::host(&state, &host)?;
     ctx.previous_outcome(&state)?;
@@ -130,7 +130,7 @@ async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiR
     check_unchanged("/name", &known.name, &body.name)?;
     check_unchanged("/spec/host", &host.meta.id, &find::host(&state, &body.spec.host)?.meta.id)?;
     check_unchanged("/spec/pool", &known.pool, &body.spec.pool)?;
-    check_size("/spec/size", size, known.size)?;
+    let size = check_size("/spec/size", size, known.size)?;
     let growth = size.saturating_sub(known.size);
     check_capacity(host, known.pool.as_ref(), growth).map_err(|e| e.with_spec_at("/spec"))?;
     if dry_run {
@@ -148,7 +148,7 @@ async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiR
 async fn resize(ctx: RequestContext, Json(ResizeVolume { size }): Json<ResizeVolume>) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let (host, known) = by_id(&state, &ctx.target)?;
-    check_size("/size", size, known.size)?;
+    let size = check_size("/size", size, known.size)?;
     check_capacity(host, known.pool.as_ref(), size.saturating_sub(known.size))?;
     grow(&ctx, host, known, size).await
 }
@@ -233,9 +233,11 @@ async fn change_volume(
     Ok(state.unwrap_or_else(|| ctx.api.cluster.state()))
 }
 
-fn check_size(pointer: &str, size: ByteCount, min: ByteCount) -> Result<(), ApiError> {
+/// Rounds `size` up to whole sectors and checks its range.
+fn check_size(pointer: &str, size: ByteCount, min: ByteCount) -> Result<ByteCount, ApiError> {
+    let size = size.round_up(ByteCount::SECTOR);
     match (min..=DISK_MAX).contains(&size) {
-        true => Ok(()),
+        true => Ok(size),
         false => {
             Err(ApiError::invalid(pointer, format!("must be {min} to {DISK_MAX}, not {size}")))
         }

@@ -240,7 +240,7 @@ fn strip_for_removal(leftover: &mut DesiredVm) {
         replicate: leftover.spec.replicate,
         ..VmSpec::new(leftover.spec.cpus, leftover.spec.memory, leftover.spec.image)
     };
-    leftover.iso = None;
+    leftover.media = Vec::new();
     if let Some(boot) = &mut leftover.boot {
         (boot.files, boot.cmdline) = (Vec::new(), String::new());
     }

@@ -236,7 +236,7 @@ impl Transaction<'_> {
         vm.status = StoredVmStatus {
             domain_name: held.domain_name.clone(),
             boot: held.boot.clone(),
-            iso: held.iso.clone(),
+            media: held.media.clone(),
             target: held.target,
             stop_mode: held.stop_mode,
             restarts: held.restarts,

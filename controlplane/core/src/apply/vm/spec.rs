@@ -5,7 +5,7 @@ use novacron_protocol::storage::image::{FileRole, ImageBoot};
 use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, OneShotKind, VmSpec};
 use novacron_protocol::{ByteCount, ImageId, LogIndex, Name, OperationId, VmId};
 
-use super::{BootMedia, check_feasible};
+use super::{BootMedia, check_feasible, normalize};
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
@@ -25,7 +25,7 @@ impl Transaction<'_> {
                 format!("{} {}", error.field, error.message),
             ));
         }
-        let image = |id: ImageId, field| {
+        let image = |id: ImageId, field: &str| {
             let missing = || Rejection::not_found(format!("image {id}")).on(field);
             self.image(id).ok_or_else(missing)
         };
@@ -36,6 +36,13 @@ impl Transaction<'_> {
             let message = format!("disk size {disk} is less than the image size {image_disk}");
             return Err(Rejection::invalid("disk", message));
         }
+        for (at, disk) in spec.disks.iter().enumerate() {
+            let content = boot.and_then(|boot| boot.data_disk(&disk.name));
+            if let Some(size) = content.map(|it| it.virtual_size).filter(|size| disk.size < *size) {
+                let message = format!("a disk of {} cannot hold the image's {size}", disk.size);
+                return Err(Rejection::invalid(&format!("disks/{at}/size"), message));
+            }
+        }
         if spec.disk.is_some() && boot.is_some() && boot_disk.is_none() {
             let message = "the image has no disk to enlarge; use `disks` to add data disks";
             return Err(Rejection::invalid("disk", message));
@@ -44,10 +51,16 @@ impl Transaction<'_> {
             let message = "replicate requires a VM with at least one disk".to_owned();
             return Err(Rejection::invalid("replicate", message));
         }
-        let iso = spec.iso.map(|id| image(id, "iso")).transpose()?;
-        if let Some(iso) = iso.filter(|iso| iso.spec.boot.file(FileRole::RawDisk).is_none()) {
-            let message = format!("{iso} cannot be used as a CD-ROM: it has no raw disk");
-            return Err(Rejection::invalid("iso", message));
+        let mut media = Vec::new();
+        for (at, drive) in spec.cdroms.iter().enumerate() {
+            let Some(id) = drive.image else { continue };
+            let field = format!("cdroms/{at}/image");
+            let cd = image(id, &field)?;
+            if cd.spec.boot.file(FileRole::RawDisk).is_none() {
+                let message = format!("{cd} cannot be used as a CD-ROM: it has no raw disk");
+                return Err(Rejection::invalid(&field, message));
+            }
+            media.push(cd.spec.boot.clone());
         }
         let pools = spec
             .disks
@@ -60,7 +73,7 @@ impl Transaction<'_> {
                 return Err(Rejection::invalid(&field, format!("no host has a pool {pool}")));
             }
         }
-        Ok((boot.cloned(), iso.map(|iso| iso.spec.boot.clone())))
+        Ok((boot.cloned(), media))
     }
 
     pub(crate) fn set_spec(
@@ -75,11 +88,13 @@ impl Transaction<'_> {
             return Err(conflict!("{vm} {reason}"));
         }
         self.check_not_migrating(vm)?;
-        let (boot, iso) = self.check_spec(spec)?;
+        let (boot, media) = self.check_spec(spec)?;
         if spec.image != vm.spec.image {
             let message = "the image of a VM cannot be changed; create a new VM instead";
             return Err(Rejection::invalid("image", message.to_owned()));
         }
+        let spec = &normalize(spec, Some(&vm.spec), boot.as_ref())?;
+        check_secure_boot(&vm.spec, spec)?;
         self.check_volumes(id, spec, &vm.spec.disks, vm.status.host)?;
         self.check_mac_addresses(id, spec, &vm.spec.networks)?;
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
@@ -87,7 +102,7 @@ impl Transaction<'_> {
         let effect = spec.effect_since(&vm.spec);
         let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
         changed.meta.labels = spec.labels.clone();
-        (changed.status.boot, changed.status.iso) = (boot, iso);
+        (changed.status.boot, changed.status.media) = (boot, media);
         changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
         changed.status.action = self.live_update(vm, spec, effect);
@@ -194,6 +209,18 @@ impl Transaction<'_> {
         }
         Ok(())
     }
+}
+
+/// Rejects enabling Secure Boot on a UEFI VM. Keys are enrolled only when the variable store is
+/// created, and without them the firmware would silently boot unsigned code.
+fn check_secure_boot(before: &VmSpec, after: &VmSpec) -> Result<(), Rejection> {
+    let (before, after) = (before.platform(), after.platform());
+    if before.uefi && !before.secure_boot && after.secure_boot {
+        let message = "cannot enable Secure Boot on an existing UEFI VM: its firmware may have no \
+                       keys; set secure_boot to false or create a new VM";
+        return Err(Rejection::invalid("secure_boot", message));
+    }
+    Ok(())
 }
 
 /// Names of the `disks` that are not in `others`.
