@@ -92,6 +92,46 @@ fn startup_waits_for_a_desired_set_or_a_timeout() {
 }
 
 #[test]
+fn vms_start_in_order_after_a_host_boot() {
+    let boot = |database| {
+        let mut vms = vec![desired_vm(1), desired_vm(2)];
+        vms[0].spec.start_order = Some(20);
+        (vms[1].spec.start_order, vms[1].spec.start_delay_s) = (Some(10), 5);
+        let journal = JournalState { desired: set(1, vms), ..JournalState::default() };
+        let mut host = HostReconciler::new(Duration::ZERO, journal);
+        actions(&mut host);
+        host.handle_observed(
+            MS,
+            &[DomainInfo::new(vm_id(1), DomainState::Off), DomainInfo::new(vm_id(2), database)],
+        );
+        host
+    };
+    let next = [(vm_id(1), "prepare")];
+    let mut host = boot(DomainState::Off);
+    for step in ["prepare", "define", "start"] {
+        assert_eq!(tasks(&mut host), [(vm_id(2), step)]);
+        host.handle_task_done(MS, vm_id(2), TaskOutcome::Done);
+    }
+    assert_eq!(tasks(&mut host), []);
+    host.handle_timeout(MS * 5_000);
+    assert_eq!((tasks(&mut host), host.poll_timeout()), (Vec::new(), Some(MS * 5_001)));
+    host.handle_timeout(MS * 5_001);
+    assert_eq!(tasks(&mut host), next);
+
+    assert_eq!(tasks(&mut boot(DomainState::On)), next, "only the agent restarted");
+
+    let mut host = boot(DomainState::Off);
+    actions(&mut host);
+    host.handle_task_done(MS, vm_id(2), TaskOutcome::Rejected("no disk".to_owned()));
+    assert_eq!(tasks(&mut host), next, "the first VM failed");
+
+    let mut host = boot(DomainState::Off);
+    actions(&mut host);
+    host.handle_timeout(MS * 121_000);
+    assert_eq!(tasks(&mut host), next, "the first VM hangs");
+}
+
+#[test]
 fn local_override_lasts_until_the_next_revision() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
     let mut host = HostReconciler::new(Duration::ZERO, journal.clone());
