@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use novacron_protocol::VmId;
-use novacron_protocol::vm::Firmware;
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -159,7 +158,8 @@ fn run_with_disk(libvirt: &Libvirt, config: &Config, dir: &Path) -> io::Result<(
 fn uefi(libvirt: &Libvirt, config: &Config) -> HostFinding {
     let result = scratch_dir(&config.vms_dir()).and_then(|dir| {
         let nvram = Some(dir.path().join("nvram.fd"));
-        let spec = DomainSpec { firmware: Firmware::Uefi, nvram, ..test_guest() };
+        let mut spec = DomainSpec { nvram, ..test_guest() };
+        spec.platform.uefi = true;
         libvirt.try_run(&spec).map_err(io::Error::other)
     });
     HostFinding::recommend("UEFI", result.map(|()| "a test guest ran"), "install ovmf")

@@ -34,7 +34,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
         boot: Some(ImageBoot { image, files: vec![file], cmdline: String::new() }),
-        iso: None,
+        media: Vec::new(),
         migration_role: MigrationRole::Resident,
         action: None,
         origin: DiskOrigin::Image,

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 
 use novacron_protocol::vm::{
-    DiskBus, DiskCache, DisplayKind, Firmware, LocalName, MacAddress, NicModel,
+    BootDevice, Chipset, DiskBus, DiskCache, IoLimits, LocalName, MacAddress, NicModel, Platform,
+    VmSpec,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
@@ -22,16 +23,17 @@ pub struct DomainSpec {
     pub memory_max: ByteCount,
     pub cpu_model: Option<LocalName>,
     pub machine: Option<LocalName>,
-    pub firmware: Firmware,
+    pub platform: Platform,
+    pub boot_order: Vec<BootDevice>,
     /// Path of the UEFI variable store. The hypervisor creates the file if it is missing.
     pub nvram: Option<PathBuf>,
-    pub display: DisplayKind,
     pub kernel: Option<KernelBoot>,
     /// The domain's disks, starting with the root disk.
     pub disks: Vec<DomainDisk>,
     /// Paths of NovaCron-managed disks to detach. An attached disk that is in neither this list nor
     /// `disks` was added outside NovaCron and is left alone.
     pub detaching: Vec<PathBuf>,
+    pub cdroms: Vec<DomainCd>,
     pub nics: Vec<DomainNic>,
     /// Log file for the serial console, or `None` for no console.
     pub console_log: Option<PathBuf>,
@@ -55,6 +57,20 @@ pub struct DomainDisk {
     pub name: Option<Name>,
     /// Virtual size of the disk, if the VM's spec sets one.
     pub size: Option<ByteCount>,
+    pub limits: IoLimits,
+    /// Position on the bus, which determines the target name.
+    pub slot: u8,
+    /// PCI position of a virtio disk. `None` lets libvirt choose.
+    pub pci_slot: Option<u8>,
+}
+
+/// A CD drive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DomainCd {
+    /// The ISO file, which is shared with other VMs. `None` if the drive is empty.
+    pub path: Option<PathBuf>,
+    /// Position on the bus, which determines the target name.
+    pub slot: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +79,6 @@ pub enum DiskKind {
     Writable,
     /// The cloud-init seed image. Raw and read-only.
     Seed,
-    /// A CD image. Raw, read-only and shared with other VMs.
-    Cd,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +87,8 @@ pub struct DomainNic {
     pub link: NicLink,
     pub vlan: Option<u16>,
     pub model: NicModel,
+    /// PCI position. `None` lets libvirt choose.
+    pub pci_slot: Option<u8>,
 }
 
 /// The host network that a NIC attaches to.
@@ -93,6 +109,7 @@ impl DomainSpec {
     /// Creates a minimal domain with no disks or NICs.
     pub fn new(vm: VmId, cpus: VcpuCount, memory: ByteCount) -> Self {
         let name = format!("vm-{vm}").parse().expect("`vm-` and a UUID form a valid name");
+        let defaults = VmSpec::new(cpus, memory, None);
         Self {
             vm,
             name,
@@ -103,14 +120,23 @@ impl DomainSpec {
             memory_max: memory,
             cpu_model: None,
             machine: None,
-            firmware: Firmware::default(),
+            platform: defaults.platform(),
+            boot_order: defaults.boot_order,
             nvram: None,
-            display: DisplayKind::default(),
             kernel: None,
             disks: Vec::new(),
             detaching: Vec::new(),
+            cdroms: Vec::new(),
             nics: Vec::new(),
             console_log: None,
+        }
+    }
+
+    /// Returns the family of the domain's machine type on this host.
+    pub fn chipset(&self) -> Chipset {
+        match cfg!(target_arch = "aarch64") {
+            true => Chipset::Virt,
+            false => Chipset::of(self.machine.as_ref()),
         }
     }
 
@@ -124,6 +150,11 @@ impl DomainSpec {
 }
 
 impl DomainDisk {
+    /// Creates the cloud-init seed disk. Its target is `vdz`, which no other disk can have.
+    pub fn seed(path: PathBuf) -> Self {
+        Self { kind: DiskKind::Seed, slot: b'z' - b'a', ..Self::writable(path) }
+    }
+
     /// Creates a writable disk at `path` with the default bus and cache mode.
     pub fn writable(path: PathBuf) -> Self {
         Self {
@@ -133,6 +164,9 @@ impl DomainDisk {
             cache: DiskCache::default(),
             name: None,
             size: None,
+            limits: IoLimits::default(),
+            slot: 0,
+            pci_slot: None,
         }
     }
 }

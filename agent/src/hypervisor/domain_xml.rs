@@ -1,12 +1,17 @@
 //! Renders domain XML; see libvirt's "Domain XML format".
 
-use std::collections::BTreeSet;
+mod pci;
 
 use novacron_protocol::Name;
-use novacron_protocol::vm::{DiskBus, DiskCache, DisplayKind, Firmware, NicModel, serial_of};
+use novacron_protocol::limits::VCPUS_WITHOUT_IOMMU_MAX;
+use novacron_protocol::vm::{
+    BootDevice, Chipset, DiskBus, DiskCache, DisplayKind, IoLimits, ScsiController, VideoModel,
+    serial_of,
+};
 
-use super::domain::{DiskKind, DomainDisk, DomainNic, DomainSpec, NicLink};
-use super::xml::XmlWriter;
+use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, NicLink};
+use super::xml::{Attributes, XmlWriter};
+use pci::PciAddress;
 
 /// The `type` attribute of a libvirt domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,15 +53,18 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     }
     xml.leaf("vcpu", &vcpu, &spec.cpus_max.max(spec.cpus).to_string());
     render_boot(&mut xml, spec, domain_type);
-    xml.open("features", &[]);
-    // Enable ACPI, so that the guest can be shut down with the virtual power button.
-    xml.empty("acpi", &[]);
-    if cfg!(not(target_arch = "aarch64")) {
-        xml.empty("apic", &[]);
-    }
-    xml.close("features");
+    // KVM on x86 implements the Hyper-V interfaces; QEMU's emulation does not.
+    let hyperv =
+        spec.platform.hyperv && domain_type == DomainType::Kvm && spec.chipset() != Chipset::Virt;
+    render_features(&mut xml, spec, hyperv);
     render_cpu(&mut xml, spec, domain_type);
-    xml.empty("clock", &[("offset", "utc")]);
+    xml.open("clock", &[("offset", spec.platform.clock.as_str())]);
+    if hyperv {
+        xml.empty("timer", &[("name", "rtc"), ("tickpolicy", "catchup")]);
+        xml.empty("timer", &[("name", "hpet"), ("present", "no")]);
+        xml.empty("timer", &[("name", "hypervclock"), ("present", "yes")]);
+    }
+    xml.close("clock");
     xml.leaf("on_poweroff", &[], "destroy");
     xml.leaf("on_reboot", &[], "restart");
     xml.leaf("on_crash", &[], "destroy");
@@ -76,14 +84,18 @@ pub fn snapshot(name: &Name) -> String {
 }
 
 fn render_boot(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
-    match spec.firmware {
-        Firmware::Default => xml.open("os", &[]),
-        Firmware::Uefi => {
-            xml.open("os", &[("firmware", "efi")]);
-            xml.open("firmware", &[]);
+    if spec.platform.uefi {
+        xml.open("os", &[("firmware", "efi")]);
+        xml.open("firmware", &[]);
+        if spec.platform.secure_boot {
+            xml.empty("feature", &[("enabled", "yes"), ("name", "secure-boot")]);
+            xml.empty("feature", &[("enabled", "yes"), ("name", "enrolled-keys")]);
+        } else {
             xml.empty("feature", &[("enabled", "no"), ("name", "secure-boot")]);
-            xml.close("firmware");
         }
+        xml.close("firmware");
+    } else {
+        xml.open("os", &[]);
     }
     let machine = spec.machine.as_ref().map_or(MACHINE, |machine| machine.as_str());
     match domain_type {
@@ -95,60 +107,98 @@ fn render_boot(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) 
     if let Some(nvram) = &spec.nvram {
         xml.leaf("nvram", &[], &nvram.to_string_lossy());
     }
-    match &spec.kernel {
-        Some(boot) => {
-            xml.leaf("kernel", &[], &boot.kernel.to_string_lossy());
-            if let Some(initrd) = &boot.initrd {
-                xml.leaf("initrd", &[], &initrd.to_string_lossy());
-            }
-            xml.leaf("cmdline", &[], &boot.cmdline);
+    if let Some(boot) = &spec.kernel {
+        xml.leaf("kernel", &[], &boot.kernel.to_string_lossy());
+        if let Some(initrd) = &boot.initrd {
+            xml.leaf("initrd", &[], &initrd.to_string_lossy());
         }
-        None => {
-            xml.empty("boot", &[("dev", "hd")]);
-            // Fall back to the installer CD while the disk is still empty.
-            if spec.disks.iter().any(|disk| disk.kind == DiskKind::Cd) {
-                xml.empty("boot", &[("dev", "cdrom")]);
-            }
-        }
+        xml.leaf("cmdline", &[], &boot.cmdline);
     }
     xml.close("os");
+}
+
+/// Returns the boot priority, from 1, of device number `index` of a `kind`. Returns `None` if the
+/// guest does not boot from that device.
+fn boot_priority(spec: &DomainSpec, kind: BootDevice, index: usize) -> Option<usize> {
+    let count = |kind: &BootDevice| match kind {
+        BootDevice::Disk => spec.disks.len().min(1),
+        BootDevice::Cdrom => spec.cdroms.len(),
+        BootDevice::Network => spec.nics.len(),
+    };
+    let rank = spec.boot_order.iter().position(|it| *it == kind)?;
+    let earlier: usize = spec.boot_order[..rank].iter().map(count).sum();
+    (spec.kernel.is_none() && index < count(&kind)).then_some(earlier + index + 1)
+}
+
+fn render_boot_priority(xml: &mut XmlWriter, priority: Option<usize>) {
+    if let Some(priority) = priority {
+        xml.empty("boot", &[("order", &priority.to_string())]);
+    }
+}
+
+fn render_features(xml: &mut XmlWriter, spec: &DomainSpec, hyperv: bool) {
+    xml.open("features", &[]);
+    // Enable ACPI, so that the guest can be shut down with the virtual power button.
+    xml.empty("acpi", &[]);
+    if spec.chipset() != Chipset::Virt {
+        xml.empty("apic", &[]);
+        if spec.platform.secure_boot {
+            // System Management Mode keeps the guest OS from overwriting the Secure Boot keys.
+            xml.empty("smm", &[("state", "on")]);
+        }
+    }
+    if needs_iommu(spec) {
+        xml.empty("ioapic", &[("driver", "qemu")]);
+    }
+    if hyperv {
+        xml.open("hyperv", &[]);
+        for feature in HYPERV_FEATURES {
+            xml.empty(feature, &[("state", "on")]);
+        }
+        xml.empty("spinlocks", &[("state", "on"), ("retries", "8191")]);
+        xml.close("hyperv");
+    }
+    xml.close("features");
+}
+
+fn needs_iommu(spec: &DomainSpec) -> bool {
+    spec.chipset() == Chipset::Q35 && spec.cpus_max.0 > VCPUS_WITHOUT_IOMMU_MAX
 }
 
 fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
     match &spec.cpu_model {
         Some(mode) if CPU_MODES.contains(&mode.as_str()) => {
-            xml.empty("cpu", &[("mode", mode.as_str())]);
+            xml.open("cpu", &[("mode", mode.as_str())]);
         }
         Some(model) => {
             xml.open("cpu", &[("mode", "custom"), ("match", "exact"), ("check", "none")]);
             xml.leaf("model", &[("fallback", "forbid")], model.as_str());
-            xml.close("cpu");
         }
-        None if domain_type == DomainType::Kvm => xml.empty("cpu", &[("mode", "host-model")]),
-        None => {}
+        None if domain_type == DomainType::Kvm => xml.open("cpu", &[("mode", "host-model")]),
+        None if spec.platform.topology.is_some() => xml.open("cpu", &[]),
+        None => return,
     }
+    if let Some(topology) = spec.platform.topology
+        && let Some(sockets) = topology.sockets(spec.cpus_max.max(spec.cpus).0)
+    {
+        let [sockets, cores, threads] =
+            [sockets, topology.cores, topology.threads].map(|count| count.to_string());
+        xml.empty("topology", &[("sockets", &sockets), ("cores", &cores), ("threads", &threads)]);
+    }
+    xml.close("cpu");
 }
 
 fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     xml.open("devices", &[]);
-    if has_pcie(spec) {
-        // Create spare PCIe root ports now: each device needs its own port, and ports cannot be
-        // hot-plugged.
-        xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
-        for _ in 0..spec.disks.len() + spec.nics.len() + OTHER_DEVICES + SPARE_PORTS {
-            xml.empty("controller", &[("type", "pci"), ("model", "pcie-root-port")]);
-        }
+    render_controllers(xml, spec);
+    for (at, disk) in spec.disks.iter().enumerate() {
+        render_disk(xml, disk, spec, boot_priority(spec, BootDevice::Disk, at));
     }
-    let mut names = DeviceNames::default();
-    for disk in &spec.disks {
-        render_disk(xml, disk, spec, &mut names);
+    for (at, drive) in spec.cdroms.iter().enumerate() {
+        render_cd(xml, drive, spec, boot_priority(spec, BootDevice::Cdrom, at));
     }
-    if spec.disks.iter().any(|disk| disk.bus == DiskBus::Scsi) {
-        xml.empty("controller", &SCSI_CONTROLLER);
-    }
-    xml.empty("controller", &[("type", "usb"), ("model", "none")]);
-    for nic in &spec.nics {
-        render_nic(xml, nic);
+    for (at, nic) in spec.nics.iter().enumerate() {
+        render_nic(xml, nic, spec, boot_priority(spec, BootDevice::Network, at));
     }
     if let Some(log) = &spec.console_log {
         xml.open("serial", &[("type", "pty")]);
@@ -160,58 +210,204 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     xml.open("channel", &[("type", "unix")]);
     xml.empty("target", &[("type", "virtio"), ("name", "org.qemu.guest_agent.0")]);
     xml.close("channel");
-    if spec.display == DisplayKind::Vnc {
-        // VNC has no listening socket; clients are passed in through libvirt.
-        xml.open("graphics", &[("type", "vnc")]);
-        xml.empty("listen", &[("type", "none")]);
-        xml.close("graphics");
-        xml.open("video", &[]);
-        xml.empty("model", &[("type", VIDEO)]);
-        xml.close("video");
+    match spec.platform.display {
+        DisplayKind::Vnc => render_display(xml, spec),
+        DisplayKind::None => xml.empty("controller", &[("type", "usb"), ("model", "none")]),
     }
-    xml.empty("memballoon", &[("model", "virtio")]);
+    if spec.platform.sound {
+        render_pci_device(xml, "sound", &[("model", "ich9")], PciAddress::SOUND);
+    }
+    if spec.platform.tpm {
+        let model = if spec.chipset() == Chipset::Virt { "tpm-tis" } else { "tpm-crb" };
+        xml.open("tpm", &[("model", model)]);
+        xml.empty("backend", &[("type", "emulator"), ("version", "2.0")]);
+        xml.close("tpm");
+    }
+    if needs_iommu(spec) {
+        xml.open("iommu", &[("model", "intel")]);
+        xml.empty("driver", &[("intremap", "on"), ("eim", "on")]);
+        xml.close("iommu");
+    }
+    render_pci_device(xml, "memballoon", &[("model", "virtio")], PciAddress::BALLOON);
     // Without an entropy source, key generation stalls the guest's first boot.
     xml.open("rng", &[("model", "virtio")]);
     xml.leaf("backend", &[("model", "random")], "/dev/urandom");
+    PciAddress::RNG.render(xml);
     xml.close("rng");
     xml.close("devices");
 }
 
+fn render_pci_device(
+    xml: &mut XmlWriter,
+    tag: &'static str,
+    attributes: Attributes<'_>,
+    address: PciAddress,
+) {
+    xml.open(tag, attributes);
+    address.render(xml);
+    xml.close(tag);
+}
+
+fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
+    let chipset = spec.chipset();
+    if chipset != Chipset::I440fx {
+        xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
+        for index in 1..=pci::last_slot(spec) {
+            let index = index.to_string();
+            xml.empty(
+                "controller",
+                &[("type", "pci"), ("index", &index), ("model", "pcie-root-port")],
+            );
+        }
+    }
+    let last_slot_on = |wanted: DiskBus| {
+        let cds = spec.cdroms.iter().map(|drive| (chipset.emulated_bus(), drive.slot));
+        let drives = spec.disks.iter().map(|disk| (disk.bus, disk.slot)).chain(cds);
+        drives.filter(|(bus, _)| *bus == wanted).map(|(_, slot)| slot).max()
+    };
+    if last_slot_on(DiskBus::Scsi).is_some() {
+        render_scsi_controller(xml, spec, PciAddress::SCSI);
+    }
+    if let Some(slot) = last_slot_on(DiskBus::Sata) {
+        for index in 0..=slot / SATA_PORTS {
+            let address = PciAddress::sata(chipset, index);
+            render_pci_device(
+                xml,
+                "controller",
+                &[("type", "sata"), ("index", &index.to_string())],
+                address,
+            );
+        }
+    }
+    render_pci_device(
+        xml,
+        "controller",
+        &[("type", "virtio-serial"), ("index", "0")],
+        PciAddress::SERIAL,
+    );
+}
+
+fn render_scsi_controller(xml: &mut XmlWriter, spec: &DomainSpec, address: PciAddress) {
+    let model = ("model", spec.platform.scsi_controller.as_str());
+    render_pci_device(xml, "controller", &[("type", "scsi"), ("index", "0"), model], address);
+}
+
+fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
+    let chipset = spec.chipset();
+    // VNC has no listening socket; clients are passed in through libvirt.
+    xml.open("graphics", &[("type", "vnc")]);
+    xml.empty("listen", &[("type", "none")]);
+    xml.close("graphics");
+    xml.open("video", &[]);
+    xml.empty("model", &[("type", spec.platform.video.map_or(VIDEO, VideoModel::as_str))]);
+    if chipset == Chipset::Virt {
+        PciAddress::VIDEO.render(xml);
+    }
+    xml.close("video");
+    if chipset == Chipset::I440fx {
+        // Guests that need i440FX often predate USB 3.
+        xml.empty("controller", &[("type", "usb"), ("model", "piix3-uhci")]);
+    } else {
+        render_pci_device(
+            xml,
+            "controller",
+            &[("type", "usb"), ("model", "qemu-xhci")],
+            PciAddress::USB,
+        );
+    }
+    // A tablet reports absolute positions, so the guest's pointer stays under the VNC client's.
+    xml.empty("input", &[("type", "tablet"), ("bus", "usb")]);
+    if chipset == Chipset::Virt {
+        // ARM machines have no PS/2 keyboard.
+        xml.empty("input", &[("type", "keyboard"), ("bus", "usb")]);
+    }
+}
+
 /// Renders the XML for hot-plugging a disk.
-pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) -> String {
+pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec) -> String {
     let mut xml = XmlWriter::default();
-    render_disk(&mut xml, disk, spec, names);
+    render_disk(&mut xml, disk, spec, None);
     xml.into_text()
 }
 
-/// Renders the controller that must be attached before the first SCSI disk.
-pub(super) fn scsi_controller() -> String {
+/// Renders the controller that must be attached before the first SCSI disk. A PCIe machine needs a
+/// free `root_port`, because its root bus does not support hot-plug.
+pub(super) fn scsi_controller(spec: &DomainSpec, root_port: Option<u8>) -> String {
     let mut xml = XmlWriter::default();
-    xml.empty("controller", &SCSI_CONTROLLER);
+    let address =
+        root_port.map_or(PciAddress::SCSI, |port| PciAddress::of_slot(spec.chipset(), port));
+    render_scsi_controller(&mut xml, spec, address);
     xml.into_text()
 }
 
-fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) {
-    let is_cd = disk.kind == DiskKind::Cd;
-    let bus = if is_cd { cd_bus(spec) } else { bus_name(disk.bus) };
-    xml.open("disk", &[("type", "file"), ("device", if is_cd { "cdrom" } else { "disk" })]);
-    match disk.kind {
+fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: Option<usize>) {
+    xml.open("disk", &[("type", "file"), ("device", "disk")]);
+    let pci_slot = match disk.kind {
         DiskKind::Writable => {
             let cache = ("cache", cache_name(disk.cache));
             let kind = [("name", "qemu"), ("type", "qcow2"), cache, ("discard", "unmap")];
             xml.empty("driver", &kind);
+            disk.pci_slot
         }
-        DiskKind::Seed | DiskKind::Cd => xml.empty("driver", &[("name", "qemu"), ("type", "raw")]),
-    }
+        DiskKind::Seed => {
+            xml.empty("driver", &[("name", "qemu"), ("type", "raw")]);
+            xml.empty("readonly", &[]);
+            Some(pci::last_slot(spec))
+        }
+    };
     xml.empty("source", &[("file", &disk.path.to_string_lossy())]);
-    xml.empty("target", &[("dev", &names.next(bus)), ("bus", bus)]);
-    if disk.kind != DiskKind::Writable {
-        xml.empty("readonly", &[]);
+    render_target(xml, disk.bus, disk.slot, spec);
+    if let Some(slot) = pci_slot {
+        PciAddress::of_slot(spec.chipset(), slot).render(xml);
     }
     if let Some(name) = &disk.name {
         xml.leaf("serial", &[], serial_of(name));
     }
+    if disk.limits != IoLimits::default() {
+        xml.open("iotune", &[]);
+        for (name, value) in iotune(disk.limits) {
+            xml.leaf(name, &[], &value.to_string());
+        }
+        xml.close("iotune");
+    }
+    render_boot_priority(xml, boot);
     xml.close("disk");
+}
+
+/// Converts `limits` to libvirt's `iotune` settings, in which 0 means unlimited.
+pub(super) fn iotune(limits: IoLimits) -> [(&'static str, u64); 2] {
+    [
+        ("total_bytes_sec", limits.bytes_per_second.unwrap_or_default().0),
+        ("total_iops_sec", limits.iops.unwrap_or_default().into()),
+    ]
+}
+
+fn render_cd(xml: &mut XmlWriter, drive: &DomainCd, spec: &DomainSpec, boot: Option<usize>) {
+    xml.open("disk", &[("type", "file"), ("device", "cdrom")]);
+    xml.empty("driver", &[("name", "qemu"), ("type", "raw")]);
+    if let Some(path) = &drive.path {
+        xml.empty("source", &[("file", &path.to_string_lossy())]);
+    }
+    render_target(xml, spec.chipset().emulated_bus(), drive.slot, spec);
+    xml.empty("readonly", &[]);
+    render_boot_priority(xml, boot);
+    xml.close("disk");
+}
+
+fn render_target(xml: &mut XmlWriter, bus: DiskBus, slot: u8, spec: &DomainSpec) {
+    xml.empty("target", &[("dev", &bus.target(slot)), ("bus", bus.as_str())]);
+    // libvirt derives a drive's address from its target name. For SCSI, that would add another
+    // controller after every seven drives.
+    if bus == DiskBus::Scsi {
+        let position = match spec.platform.scsi_controller {
+            ScsiController::VirtioScsi | ScsiController::Lsilogic => "unit",
+            ScsiController::Vmpvscsi | ScsiController::Lsisas1068 => "target",
+        };
+        xml.empty(
+            "address",
+            &[("type", "drive"), ("controller", "0"), (position, &slot.to_string())],
+        );
+    }
 }
 
 /// Renders an `interface` element on `link`, with the XML in `parts` as additional children.
@@ -238,7 +434,7 @@ fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
     }
 }
 
-fn render_nic(xml: &mut XmlWriter, nic: &DomainNic) {
+fn render_nic(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec, boot: Option<usize>) {
     open_nic(xml, &nic.link);
     xml.empty("mac", &[("address", &nic.mac.to_string())]);
     if let Some(vlan) = nic.vlan {
@@ -246,63 +442,16 @@ fn render_nic(xml: &mut XmlWriter, nic: &DomainNic) {
         xml.empty("tag", &[("id", &vlan.to_string())]);
         xml.close("vlan");
     }
-    let model = match nic.model {
-        NicModel::Virtio => "virtio",
-        NicModel::E1000e => "e1000e",
-    };
-    xml.empty("model", &[("type", model)]);
-    // Network boot is not supported, and guests boot faster without the PXE ROM.
-    xml.empty("rom", &[("enabled", "no")]);
+    xml.empty("model", &[("type", nic.model.as_str())]);
+    render_boot_priority(xml, boot);
+    if boot.is_none() {
+        // Guests boot faster without the PXE ROM.
+        xml.empty("rom", &[("enabled", "no")]);
+    }
+    if let Some(slot) = nic.pci_slot {
+        PciAddress::of_slot(spec.chipset(), slot).render(xml);
+    }
     xml.close("interface");
-}
-
-/// Allocator of disk target names such as `vda` and `sdb`. The set contains the names that are
-/// already taken.
-#[derive(Default)]
-pub(super) struct DeviceNames(BTreeSet<String>);
-
-impl DeviceNames {
-    pub(super) fn without<'a>(taken: impl Iterator<Item = &'a str>) -> Self {
-        Self(taken.map(str::to_owned).collect())
-    }
-
-    fn next(&mut self, bus: &str) -> String {
-        let bus = match bus {
-            "virtio" => "vd",
-            "ide" => "hd",
-            _ => "sd",
-        };
-        let (one, two) = ('a'..='z', ('a'..='z').flat_map(|a| ('a'..='z').map(move |b| (a, b))));
-        let letters = one.map(String::from).chain(two.map(|(a, b)| format!("{a}{b}")));
-        let name = letters.map(|letters| format!("{bus}{letters}"));
-        let free = name.into_iter().find(|name| !self.0.contains(name));
-        let free = free.expect("a VM has at most a few dozen disks");
-        self.0.insert(free.clone());
-        free
-    }
-}
-
-const fn bus_name(bus: DiskBus) -> &'static str {
-    match bus {
-        DiskBus::Virtio => "virtio",
-        DiskBus::Scsi => "scsi",
-        DiskBus::Sata => "sata",
-    }
-}
-
-/// Returns the bus for CD drives: SATA on `q35`, IDE on i440FX and SCSI on other machine types.
-fn cd_bus(spec: &DomainSpec) -> &'static str {
-    let machine = spec.machine.as_ref().map_or(MACHINE, |machine| machine.as_str());
-    match machine {
-        _ if machine.contains("q35") => "sata",
-        _ if machine.starts_with("pc") => "ide",
-        _ => "scsi",
-    }
-}
-
-fn has_pcie(spec: &DomainSpec) -> bool {
-    let machine = spec.machine.as_ref().map_or(MACHINE, |machine| machine.as_str());
-    machine.contains("q35") || machine.starts_with("virt")
 }
 
 const fn cache_name(cache: DiskCache) -> &'static str {
@@ -326,11 +475,12 @@ const VIDEO: &str = "vga";
 const ARCH: &str = std::env::consts::ARCH;
 /// Values of `cpu_model` that name a libvirt CPU mode instead of a model.
 const CPU_MODES: [&str; 3] = ["host-model", "host-passthrough", "maximum"];
-const SCSI_CONTROLLER: [(&str, &str); 2] = [("type", "scsi"), ("model", "virtio-scsi")];
-/// PCIe ports for the balloon, RNG, SCSI controller, guest agent channel and video device.
-const OTHER_DEVICES: usize = 5;
-/// Spare PCIe ports for hot-plugged disks.
-const SPARE_PORTS: usize = 4;
+/// Number of drives per AHCI controller.
+const SATA_PORTS: u8 = 6;
+/// Enlightenments that need no particular CPU and permit live migration; see QEMU's "Hyper-V
+/// Enlightenments".
+const HYPERV_FEATURES: [&str; 8] =
+    ["relaxed", "vapic", "vpindex", "runtime", "synic", "stimer", "tlbflush", "ipi"];
 
 impl DomainType {
     pub const fn as_str(self) -> &'static str {
@@ -346,6 +496,7 @@ impl DomainType {
 mod tests {
     use super::*;
     use crate::hypervisor::KernelBoot;
+    use novacron_protocol::vm::{NicModel, OsProfile, VmSpec};
     use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
     fn id() -> VmId {
@@ -354,7 +505,7 @@ mod tests {
 
     fn nic(link: NicLink, vlan: Option<u16>) -> DomainNic {
         let mac = "52:54:00:12:34:56".parse().unwrap();
-        DomainNic { mac, link, vlan, model: NicModel::Virtio }
+        DomainNic { mac, link, vlan, model: NicModel::Virtio, pci_slot: Some(1) }
     }
 
     fn spec() -> DomainSpec {
@@ -366,14 +517,6 @@ mod tests {
             console_log: Some("/var/lib/novacron/vms/web1/console.log".into()),
             ..DomainSpec::new(id(), VcpuCount(2), ByteCount::mib(512))
         }
-    }
-
-    #[test]
-    fn a_disk_takes_the_first_name_that_is_free() {
-        let mut names = DeviceNames::without(["vda", "vdc", "sda"].into_iter());
-        assert_eq!(["virtio", "virtio", "scsi"].map(|bus| names.next(bus)), ["vdb", "vdd", "sdb"]);
-        let all = ('a'..='z').map(|letter| format!("vd{letter}"));
-        assert_eq!(DeviceNames(all.collect()).next("virtio"), "vdaa");
     }
 
     fn rendered(spec: &DomainSpec, domain_type: DomainType) -> String {
@@ -400,10 +543,15 @@ mod tests {
     #[test]
     fn renders_every_option() {
         let bridge = "br0".parse().unwrap();
-        let disk = |kind, path: &str| DomainDisk { kind, ..DomainDisk::writable(path.into()) };
+        let windows = VmSpec {
+            os: OsProfile::Windows,
+            sound: true,
+            ..VmSpec::new(VcpuCount(4), ByteCount::gib(2), None)
+        };
         let data = DomainDisk {
             bus: DiskBus::Scsi,
             cache: DiskCache::None,
+            limits: IoLimits { iops: Some(500), bytes_per_second: None },
             name: Some("a-name-longer-than-a-serial".parse().unwrap()),
             ..DomainDisk::writable("/pool/data.qcow2".into())
         };
@@ -412,18 +560,28 @@ mod tests {
             memory_max: ByteCount::gib(2),
             cpu_model: Some("Skylake-Server".parse().unwrap()),
             machine: Some("pc-q35-7.2".parse().unwrap()),
-            firmware: Firmware::Uefi,
+            platform: windows.platform(),
+            boot_order: vec![BootDevice::Cdrom, BootDevice::Disk, BootDevice::Network],
             nvram: Some("/vms/web1/nvram.fd".into()),
-            display: DisplayKind::Vnc,
+            cdroms: vec![
+                DomainCd { path: Some("/images/cd".into()), slot: 1 },
+                DomainCd { path: None, slot: 6 },
+            ],
             disks: vec![
-                disk(DiskKind::Writable, "/vms/web1/disk.qcow2"),
+                DomainDisk {
+                    pci_slot: Some(3),
+                    ..DomainDisk::writable("/vms/web1/disk.qcow2".into())
+                },
                 data,
-                disk(DiskKind::Seed, "/vms/web1/seed.iso"),
-                disk(DiskKind::Cd, "/images/cd"),
+                DomainDisk::seed("/vms/web1/seed.iso".into()),
             ],
             nics: vec![
                 nic(NicLink::OpenVswitch(bridge), Some(12)),
-                DomainNic { model: NicModel::E1000e, ..nic(NicLink::User, None) },
+                DomainNic {
+                    model: NicModel::E1000e,
+                    pci_slot: Some(2),
+                    ..nic(NicLink::User, None)
+                },
             ],
             ..spec()
         };

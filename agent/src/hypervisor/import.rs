@@ -126,7 +126,7 @@ impl ImportedDomain {
             }
             "graphics" => {
                 self.expect(tag, device, "type", &["vnc", "spice"]);
-                self.spec.display = DisplayKind::Vnc;
+                self.spec.display = Some(DisplayKind::Vnc);
             }
             "serial" | "console" => self.expect(tag, device, "type", &["pty"]),
             "watchdog" => self.expect(tag, device, "model", &["itco"]),
@@ -186,7 +186,7 @@ impl ImportedDomain {
         let size = measure(Path::new(file));
         let size = size.map_err(|why| self.blockers.push(format!("{device}: {why}"))).ok();
         if let (Some(bus), Some(cache), Some(name), Some(size)) = (bus, cache, name, size) {
-            let disk = DataDisk { name, size, bus, cache, pool: None, volume: None };
+            let disk = DataDisk { bus: Some(bus), cache, ..DataDisk::new(name, size) };
             self.spec.disks.push(disk);
         }
     }
@@ -217,7 +217,8 @@ impl ImportedDomain {
             network: self.parse(context, of("source", "network")),
             vlan: tags.first().and_then(|tag| tag.attribute("id")?.parse().ok()),
             mac: self.parse(context, of("mac", "address")),
-            model: model.unwrap_or_default(),
+            model,
+            ..Nic::default()
         };
         self.spec.networks.push(nic);
     }
@@ -327,19 +328,16 @@ mod tests {
         let ImportedDomain { spec, disks, blockers } = imported(PLAIN);
         assert_eq!(blockers, Vec::<String>::new());
         let disk = |name: &str, bus, cache| DataDisk {
-            name: name.parse().unwrap(),
-            size: ByteCount::gib(8),
-            bus,
+            bus: Some(bus),
             cache,
-            pool: None,
-            volume: None,
+            ..DataDisk::new(name.parse().unwrap(), ByteCount::gib(8))
         };
         let expected = VmSpec {
             cpus_max: Some(VcpuCount(4)),
             memory_max: Some(ByteCount::gib(2)),
             cpu_model: Some("host-passthrough".parse().unwrap()),
             machine: Some("pc-q35-7.2".parse().unwrap()),
-            display: DisplayKind::Vnc,
+            display: Some(DisplayKind::Vnc),
             disks: vec![
                 disk("vda", DiskBus::Virtio, DiskCache::None),
                 disk("spool", DiskBus::Scsi, DiskCache::Writeback),
@@ -347,6 +345,7 @@ mod tests {
             networks: vec![Nic {
                 bridge: Some("br0".parse().unwrap()),
                 vlan: Some(12),
+                model: Some(NicModel::Virtio),
                 mac: Some("52:54:00:12:34:56".parse::<MacAddress>().unwrap()),
                 ..Nic::default()
             }],

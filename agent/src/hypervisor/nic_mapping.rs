@@ -94,6 +94,7 @@ mod tests {
             link,
             vlan: None,
             model: NicModel::Virtio,
+            pci_slot: None,
         };
         let named = NicLink::Bridge("br0".parse().unwrap());
         let nics = [nic(1, NicLink::HostDefault), nic(2, named), nic(3, NicLink::HostDefault)];

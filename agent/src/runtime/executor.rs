@@ -177,7 +177,8 @@ impl Executor {
             OneShotKind::LiveUpdate { complete } => {
                 let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
                 let (desired, has_files) = (Arc::clone(desired), self.needs_images);
-                calls.long_task(vm, move |hypervisor| {
+                let media = Box::pin(self.fetch_media(Arc::clone(&desired)));
+                calls.long_task_after(vm, media, move |hypervisor| {
                     let _hold = copier.hold(vm);
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
@@ -217,6 +218,23 @@ impl Executor {
                     hypervisor.delete_snapshot(vm, &name)
                 });
             }
+        }
+    }
+
+    /// Downloads the images in the VM's CD drives that this host has not cached.
+    fn fetch_media(
+        &self,
+        desired: Arc<DesiredVm>,
+    ) -> impl Future<Output = Result<(), HypervisorError>> + Send + use<> {
+        let (images, vms, blobs) =
+            (Arc::clone(&self.images), self.vms.clone(), Arc::clone(&self.blobs));
+        let is_needed = self.needs_images && !desired.media.is_empty();
+        async move {
+            if is_needed {
+                vms.record_bases(&desired).await?;
+                images.ensure_all(&desired, &*blobs).await?;
+            }
+            Ok(())
         }
     }
 

@@ -341,14 +341,7 @@ mod tests {
             let hypervisor: Arc<dyn Hypervisor> = Arc::new(libvirt);
             let files = vm_files(dir.path());
             let images = Arc::new(ImageStore::open(dir.path().join("images")).unwrap());
-            let data = DataDisk {
-                name: "data".parse().unwrap(),
-                size: ByteCount::mib(1),
-                bus: Default::default(),
-                cache: Default::default(),
-                pool: None,
-                volume: None,
-            };
+            let data = DataDisk::new("data".parse().unwrap(), ByteCount::mib(1));
             let vms = [1, 2].map(|id| {
                 let mut vm = desired_vm(id);
                 vm.spec.disks = vec![data.clone()];

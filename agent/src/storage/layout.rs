@@ -22,12 +22,14 @@ use std::sync::Arc;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
-use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention, Firmware, MacAddress, Nic};
+use novacron_protocol::vm::{
+    CdDrive, CloudInit, DataDisk, DesiredVm, DiskRetention, Nic, OsProfile,
+};
 use novacron_protocol::{Name, VmId};
 
 use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img};
 use crate::files::make_dir;
-use crate::hypervisor::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::storage::cloud_init;
 use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
@@ -97,6 +99,11 @@ impl VmFiles {
     /// # Errors
     /// If one of its pools is unknown or not mounted.
     pub fn domain_spec(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<DomainSpec> {
+        // Device addresses end up in the domain XML, so do not rely on the sender's validation.
+        let spec = vm.spec.normalized(None, vm.boot_disk().is_some()).map_err(|error| {
+            StorageError::Refused(format!("invalid VM spec: {} {}", error.field, error.message))
+        })?;
+        let vm = &DesiredVm { spec, ..vm.clone() };
         let spec = &vm.spec;
         let path = |role| vm.boot.as_ref()?.file(role).map(|file| images.path(file.digest));
         let kernel = path(FileRole::Kernel).map(|kernel| KernelBoot {
@@ -111,11 +118,12 @@ impl VmFiles {
             memory_max: spec.memory_limit(),
             cpu_model: spec.cpu_model.clone(),
             machine: spec.machine.clone(),
-            firmware: spec.firmware,
-            nvram: (spec.firmware == Firmware::Uefi).then(|| self.of(vm.id).join(NVRAM)),
-            display: spec.display,
+            platform: spec.platform(),
+            boot_order: spec.boot_order.clone(),
+            nvram: spec.platform().uefi.then(|| self.of(vm.id).join(NVRAM)),
             kernel,
-            disks: self.domain_disks(vm, images)?,
+            disks: self.domain_disks(vm)?,
+            cdroms: spec.cdroms.iter().map(|drive| domain_cd(vm, drive, images)).collect(),
             detaching: self
                 .detached(vm)?
                 .into_iter()
@@ -127,24 +135,39 @@ impl VmFiles {
         })
     }
 
-    fn domain_disks(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<Vec<DomainDisk>> {
+    fn domain_disks(&self, vm: &DesiredVm) -> StorageResult<Vec<DomainDisk>> {
         let mut disks = Vec::new();
-        let root = &vm.spec.root;
+        let (root, default_bus) = (&vm.spec.root, vm.spec.platform().disk_bus);
         if vm.boot_disk().is_some() {
             let own = DomainDisk::writable(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
-            disks.push(DomainDisk { bus: root.bus, cache: root.cache, size: vm.spec.disk, ..own });
+            disks.push(DomainDisk {
+                bus: root.bus.unwrap_or(default_bus),
+                slot: root.slot.unwrap_or_default(),
+                pci_slot: root.pci_slot,
+                limits: root.limits,
+                cache: root.cache,
+                size: vm.spec.disk,
+                ..own
+            });
         }
         for disk in &vm.spec.disks {
             let own = DomainDisk::writable(resolve_symlink(self.data_disk(vm.id, disk)?));
             let (name, size) = (Some(disk.name.clone()), Some(disk.size));
-            disks.push(DomainDisk { bus: disk.bus, cache: disk.cache, name, size, ..own });
+            disks.push(DomainDisk {
+                bus: disk.bus.unwrap_or(default_bus),
+                slot: disk.slot.unwrap_or_default(),
+                pci_slot: disk.pci_slot,
+                limits: disk.limits,
+                cache: disk.cache,
+                name,
+                size,
+                ..own
+            });
         }
-        let raw = |kind, path| DomainDisk { kind, ..DomainDisk::writable(path) };
-        if cloud_init::is_needed(vm) {
-            disks.push(raw(DiskKind::Seed, self.of(vm.id).join(SEED)));
-        }
-        if let Some(cd) = vm.iso.as_ref().and_then(|iso| iso.file(FileRole::RawDisk)) {
-            disks.push(raw(DiskKind::Cd, images.path(cd.digest)));
+        let uses_cloud_init =
+            vm.spec.os == OsProfile::Linux || vm.spec.cloud_init != CloudInit::default();
+        if uses_cloud_init && cloud_init::is_needed(vm) {
+            disks.push(DomainDisk::seed(self.of(vm.id).join(SEED)));
         }
         Ok(disks)
     }
@@ -169,8 +192,32 @@ impl VmFiles {
     /// If a pool or volume is unavailable, or a file cannot be created.
     pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<()> {
         let base = vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)));
+        // A migration brings the disks' data and needs empty disks to write to.
+        if !matches!(vm.migration_role, MigrationRole::Destination { .. }) {
+            for data in vm.spec.disks.iter().filter(|data| data.volume.is_none()) {
+                if let Some(file) = vm.boot.as_ref().and_then(|boot| boot.data_disk(&data.name)) {
+                    let (files, id, data) = (self.clone(), vm.id, data.clone());
+                    let content = images.path(file.digest);
+                    blocking::run(move || files.fill_data_disk(id, &data, &content)).await?;
+                }
+            }
+        }
         let (files, vm) = (self.clone(), vm.clone());
         blocking::run(move || files.make_on(&vm, base)).await
+    }
+
+    /// Creates a data disk as a copy of the image file `content`, unless the disk exists.
+    fn fill_data_disk(&self, vm: VmId, data: &DataDisk, content: &Path) -> StorageResult<()> {
+        let path = self.data_disk(vm, data)?;
+        if files::optional(path.symlink_metadata()).map_err(disk)?.is_some() {
+            return Ok(());
+        }
+        make_dir(&self.dir_of(vm, data.pool.as_ref())?).map_err(disk)?;
+        let draft = path.with_extension("draft");
+        let copied = qemu_img::copy(content, &draft, None, &|| false);
+        copied.inspect_err(|_| drop(fs::remove_file(&draft)))?;
+        File::open(&draft).and_then(|file| file.sync_all()).map_err(disk)?;
+        files::rename_durably(&draft, &path).map_err(disk)
     }
 
     /// Creates the VM's files, with `base` as the root disk's backing image.
@@ -594,17 +641,32 @@ fn data_disk_name(file: &str) -> Option<Name> {
 
 /// Returns the NICs of `vm` with their MAC addresses assigned.
 pub(crate) fn nics(vm: &DesiredVm) -> Vec<DomainNic> {
-    vm.spec.networks.iter().enumerate().map(|(at, nic)| domain_nic(vm.id, at, nic)).collect()
+    vm.spec.networks.iter().enumerate().map(|(at, nic)| domain_nic(vm, at, nic)).collect()
 }
 
-fn domain_nic(vm: VmId, at: usize, nic: &Nic) -> DomainNic {
+fn domain_cd(vm: &DesiredVm, drive: &CdDrive, images: &ImageStore) -> DomainCd {
+    let image = vm.media.iter().find(|media| Some(media.image) == drive.image);
+    let file = image.and_then(|image| image.file(FileRole::RawDisk));
+    DomainCd {
+        path: file.map(|file| images.path(file.digest)),
+        slot: drive.slot.unwrap_or_default(),
+    }
+}
+
+fn domain_nic(vm: &DesiredVm, at: usize, nic: &Nic) -> DomainNic {
     let link = match (&nic.bridge, &nic.network) {
         (Some(bridge), _) => NicLink::Bridge(bridge.clone()),
         (None, Some(network)) => NicLink::Network(network.clone()),
         (None, None) => NicLink::HostDefault,
     };
-    let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm, at));
-    DomainNic { mac, link, vlan: nic.vlan, model: nic.model }
+    let model = nic.model.unwrap_or(vm.spec.platform().nic_model);
+    DomainNic {
+        mac: nic.mac_address(vm.id, at),
+        link,
+        vlan: nic.vlan,
+        model,
+        pci_slot: nic.pci_slot,
+    }
 }
 
 /// Reads the last `max` bytes of a file.

@@ -1,5 +1,8 @@
-//! Applies spec changes to a running guest: vCPU and disk hot-plug, disk resize and memory
-//! ballooning.
+//! Applies spec changes to a running guest: vCPU and disk hot-plug, disk resize, I/O limits, CD
+//! media and memory ballooning.
+
+mod media;
+mod throttle;
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -12,7 +15,7 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult, replaced};
-use crate::hypervisor::domain_xml::{self, DeviceNames};
+use crate::hypervisor::domain_xml;
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
@@ -59,6 +62,8 @@ impl Connection {
             }
             Err(why) => deferred.push(format!("disks: {why}")),
         }
+        deferred
+            .extend(media::change(&domain, &xml, spec).iter().map(|why| format!("cdroms: {why}")));
         if let Some(why) = adjust_memory(&domain, spec.memory.0.div_ceil(1 << 10))? {
             deferred.push(format!("memory: {why}"));
         }
@@ -113,8 +118,6 @@ fn adjust_disks(
     note: &mut impl FnMut(&str, Result<(), Error>),
 ) -> CallResult<bool> {
     let live: Vec<&str> = disks(xml).collect();
-    let mut names =
-        DeviceNames::without(live.iter().filter_map(|disk| attribute(disk, "target", "dev")));
     let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
     let attach = |xml: &str| domain.attach_device_flags(xml, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop);
     let mut has_scsi = xml.contains("<controller type='scsi'");
@@ -127,11 +130,18 @@ fn adjust_disks(
                 if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
                     // Attach a virtio-scsi controller explicitly, because libvirt's default SCSI
                     // controller cannot be plugged into a PCIe root port.
-                    note(field, attach(&domain_xml::scsi_controller()));
+                    note(field, attach(&domain_xml::scsi_controller(spec, last_free_port(xml))));
                 }
-                note(field, attach(&domain_xml::disk(disk, spec, &mut names)));
+                // A guest with pending changes may still have another device at the disk's PCI
+                // address. The disk then uses any free address until the next start.
+                let anywhere = DomainDisk { pci_slot: None, ..disk.clone() };
+                let attached = attach(&domain_xml::disk(disk, spec));
+                note(field, attached.or_else(|_| attach(&domain_xml::disk(&anywhere, spec))));
             }
-            Some(_) => {
+            Some(live) => {
+                let target = attribute(live, "target", "dev").unwrap_or_default();
+                let limits_field = if disk.name.is_some() { field.as_str() } else { "root" };
+                note(limits_field, throttle::set(domain, target, live, disk.limits));
                 let Some(size) = disk.size else { continue };
                 if domain.block_info(&path, 0)?.capacity < size.0 {
                     let bytes = sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES;
@@ -150,6 +160,14 @@ fn adjust_disks(
         }
     }
     Ok(!await_detached(domain, &detached)?)
+}
+
+/// Returns the highest empty PCIe root port in the live domain `xml`. Disks fill the lowest first.
+fn last_free_port(xml: &str) -> Option<u8> {
+    (1..=u8::MAX).rev().find(|port| {
+        xml.contains(&format!("index='{port}' model='pcie-root-port'"))
+            && !xml.contains(&format!("bus='{port:#04x}'"))
+    })
 }
 
 /// Waits for the guest to release the disks at `paths`. Returns `false` on timeout.

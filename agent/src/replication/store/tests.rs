@@ -87,14 +87,7 @@ impl StoreFixture {
 }
 
 fn disk(name: &str) -> DataDisk {
-    DataDisk {
-        name: name.parse().unwrap(),
-        size: ByteCount::mib(1),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
-        volume: None,
-    }
+    DataDisk::new(name.parse().unwrap(), ByteCount::mib(1))
 }
 
 fn role(name: &str) -> ReplicaFile {

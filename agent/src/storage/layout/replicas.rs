@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
-use novacron_protocol::vm::{DesiredVm, Firmware};
+use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{DISK, NVRAM, VmFiles, data_disk_file, disk, resolve_symlink};
@@ -39,7 +39,7 @@ impl VmFiles {
             let role = ReplicaFileRole::Data(data.name.clone());
             files.push((ReplicaFile { role, pool: data.pool.clone() }, path));
         }
-        if vm.spec.firmware == Firmware::Uefi {
+        if vm.spec.platform().uefi {
             let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
             files.push((file, self.of(vm.id).join(NVRAM)));
         }

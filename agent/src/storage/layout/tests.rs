@@ -58,12 +58,8 @@ fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
         names.join(" ")
     };
     let disk = |name: &str, volume| DataDisk {
-        name: name.parse().unwrap(),
-        size: novacron_protocol::ByteCount::mib(1),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
         volume,
+        ..DataDisk::new(name.parse().unwrap(), novacron_protocol::ByteCount::mib(1))
     };
     let (mut one, mut two) = (desired_vm(1), desired_vm(2));
     one.spec.disks = vec![disk("data", None), disk("logs", None)];
@@ -124,12 +120,8 @@ fn adopted_disk_is_never_moved_or_deleted() {
     assert_eq!(made(), first, "a correct link must not be recreated");
     vms.save_definition(vm.id, "<domain/>").unwrap();
     vm.spec.disks = vec![DataDisk {
-        name,
-        size: novacron_protocol::ByteCount::mib(1),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
         volume: Some(novacron_protocol::VolumeId::from_uuid(vm.id.as_uuid())),
+        ..DataDisk::new(name, novacron_protocol::ByteCount::mib(1))
     }];
     assert_eq!(vms.domain_disks(&vm, &images).unwrap(), {
         let disk = &vm.spec.disks[0];
@@ -198,14 +190,8 @@ fn disk_outside_the_spec_survives_vm_removal() {
     for name in ["data", "logs"] {
         fs::write(vms.of(vm.id).join(format!("data-{name}.qcow2")), name).unwrap();
     }
-    vm.spec.disks = vec![DataDisk {
-        name: "data".parse().unwrap(),
-        size: novacron_protocol::ByteCount::mib(1),
-        bus: Default::default(),
-        cache: Default::default(),
-        pool: None,
-        volume: None,
-    }];
+    vm.spec.disks =
+        vec![DataDisk::new("data".parse().unwrap(), novacron_protocol::ByteCount::mib(1))];
     vm.retention = DiskRetention::DetachedOnly;
     vms.mark_copying(vm.id, desired_vm(2).id).unwrap();
     vms.release_retained(&vm).unwrap();

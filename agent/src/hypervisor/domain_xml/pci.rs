@@ -1,0 +1,74 @@
+//! The PCI layout of a domain.
+//!
+//! libvirt assigns addresses in document order, so removing a device would move the later ones.
+//! Each device therefore gets an explicit address. A NIC or virtio disk with `pci_slot` N is behind
+//! PCIe root port N, or in slot N + 2 on i440FX. Other devices are at the end of the root bus, where
+//! they leave the root ports free for hot-plug.
+
+use novacron_protocol::limits::PCI_SLOT_MAX;
+use novacron_protocol::vm::Chipset;
+
+use crate::hypervisor::domain::DomainSpec;
+use crate::hypervisor::xml::XmlWriter;
+
+/// A PCI address in libvirt's notation, where `bus` is the index of a PCI controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PciAddress {
+    bus: u8,
+    slot: u8,
+    function: u8,
+}
+
+/// Number of empty root ports for hot-plugged devices. Ports themselves cannot be hot-plugged.
+const SPARE_PORTS: u8 = 6;
+
+impl PciAddress {
+    pub(super) const SCSI: Self = Self::on_root_bus(0x1d, 0);
+    /// Function 0 of a shared slot must exist, and every domain has a balloon.
+    pub(super) const BALLOON: Self = Self::on_root_bus(0x1e, 0);
+    pub(super) const RNG: Self = Self::on_root_bus(0x1e, 1);
+    pub(super) const SERIAL: Self = Self::on_root_bus(0x1e, 2);
+    pub(super) const USB: Self = Self::on_root_bus(0x1e, 3);
+    pub(super) const SOUND: Self = Self::on_root_bus(0x1e, 4);
+    /// Used only on ARM. On x86, libvirt reserves an address for the graphics adapter.
+    pub(super) const VIDEO: Self = Self::on_root_bus(0x1c, 0);
+
+    const fn on_root_bus(slot: u8, function: u8) -> Self {
+        Self { bus: 0, slot, function }
+    }
+
+    /// Returns the address of SATA controller `index`, 0 to 3. The first is built into `q35`.
+    pub(super) const fn sata(chipset: Chipset, index: u8) -> Self {
+        match (chipset, index) {
+            (Chipset::Q35, 0) => Self::on_root_bus(0x1f, 2),
+            (_, 0) => Self::on_root_bus(0x1f, 0),
+            _ => Self::on_root_bus(0x1e, 4 + index),
+        }
+    }
+
+    pub(super) const fn of_slot(chipset: Chipset, pci_slot: u8) -> Self {
+        match chipset {
+            Chipset::I440fx => Self::on_root_bus(pci_slot + 2, 0),
+            Chipset::Q35 | Chipset::Virt => Self { bus: pci_slot, slot: 0, function: 0 },
+        }
+    }
+
+    pub(super) fn render(self, xml: &mut XmlWriter) {
+        let [bus, slot, function] =
+            [self.bus, self.slot, self.function].map(|it| format!("{it:#04x}"));
+        let mut attributes =
+            vec![("type", "pci"), ("bus", &*bus), ("slot", &*slot), ("function", &*function)];
+        if self == Self::BALLOON {
+            attributes.push(("multifunction", "on"));
+        }
+        xml.empty("address", &attributes);
+    }
+}
+
+/// Returns the domain's last `pci_slot`. It holds the cloud-init seed, so that Linux enumerates the
+/// seed after the VM's own disks.
+pub(super) fn last_slot(spec: &DomainSpec) -> u8 {
+    let disks = spec.disks.iter().filter_map(|disk| disk.pci_slot);
+    let used = disks.chain(spec.nics.iter().filter_map(|nic| nic.pci_slot)).max();
+    (used.unwrap_or_default() + SPARE_PORTS).min(PCI_SLOT_MAX) + 1
+}
