@@ -5,6 +5,8 @@ mod console;
 mod disk;
 mod edit;
 mod guest;
+mod hardware;
+mod import;
 pub(crate) mod local;
 mod rename;
 mod screenshot;
@@ -128,6 +130,14 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         detach: Detach,
     },
+    /// Import a VM from an OVA, OVF or VMX file
+    ///
+    /// Keeps its CPUs, memory, firmware, disks and MAC addresses. The VM stays stopped unless
+    /// --start is given.
+    #[command(after_help = "Examples:
+  novacron vm import mail mail.ova --start
+  novacron vm import db db/db.vmx --map-network LAN=bridge:br0 --map-network DMZ=bridge:br0:20")]
+    Import(import::ImportVmArgs),
     /// List VMs
     #[command(after_help = "Examples:
   novacron vm list --state failed
@@ -181,6 +191,13 @@ pub(crate) enum VmCommand {
     /// Attach, detach and resize VM disks
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    /// Insert and eject CD images
+    #[command(subcommand)]
+    Cdrom(hardware::CdromCommand),
+    /// Set the devices that a VM boots from, beginning with its next start
+    #[command(after_help = "Examples:
+  novacron vm boot-order web1 cdrom disk")]
+    BootOrder(hardware::BootOrderArgs),
     /// Protect a VM against deletion
     Protect {
         /// Name or ID of the VM
@@ -276,6 +293,9 @@ pub(crate) struct CreateVmArgs {
     /// Boot from this image (name or ID)
     #[arg(long, value_name = "IMAGE", required_unless_present = "file")]
     image: Option<String>,
+    /// Choose hardware that suits this guest OS [default: linux]
+    #[arg(long, value_name = "OS", value_parser = ["linux", "windows", "generic"])]
+    os: Option<String>,
     /// Set the number of virtual CPUs [default: 1]
     #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(i64::from(VCPUS_MIN)..=i64::from(VCPUS_MAX)))]
@@ -397,6 +417,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
                 name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
             await_operation(invocation, &name, accepted, detach)
         }
+        VmCommand::Import(args) => {
+            await_operation(invocation, &args.name, import::import(client, &args)?, args.detach)
+        }
         VmCommand::List(filter) => resource::list(invocation, &filter.query(), view::list),
         VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(client, &vm)?;
@@ -438,6 +461,8 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Reset(args) => action(args, "reset"),
         VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
+        VmCommand::Cdrom(command) => hardware::cdrom(invocation, command),
+        VmCommand::BootOrder(args) => hardware::boot_order(invocation, &args),
         VmCommand::Disk(command) => disk::run(invocation, command),
         VmCommand::Delete { vm, keep_disks, detach } => {
             let query = if keep_disks { "?keep_disks=true" } else { "" };
@@ -541,6 +566,7 @@ impl CreateVmArgs {
             spec.extend(value.map(|value| (field.to_owned(), value)));
         };
         set("image", self.image.clone().map(Value::from));
+        set("os", self.os.clone().map(Value::from));
         set("cpus", self.cpus.map(Value::from));
         set("memory", self.memory.map(|memory| memory.0.into()));
         set("memory_max", self.memory_max.map(|memory| memory.0.into()));

@@ -246,10 +246,10 @@ fn disk_detach_removes_only_the_named_disk() {
     assert_eq!(put.json()["disks"], json!([disk("logs")]));
     let (text, _) = run(&authority, &[&member], "vm disk list web1");
     insta::assert_snapshot!(text, @r"
-    NAME   SIZE  BUS     POOL
-    root      -  virtio  -
-    data  1 GiB  virtio  -
-    logs  1 GiB  virtio  -
+    NAME   SIZE  BUS     TARGET  POOL  IOPS  BYTES/S
+    root      -  virtio  -       -        -        -
+    data  1 GiB  virtio  -       -        -        -
+    logs  1 GiB  virtio  -       -        -        -
     ");
 }
 
@@ -491,6 +491,10 @@ fn storing(
 fn disk(dir: &std::path::Path) -> (String, Vec<u8>) {
     let mut content = vec![7; 2 << 20];
     content.extend((0..(1 << 20) + 77).map(|at: u32| (at % 251) as u8));
+    // Both identical chunks get the MBR signature, which identifies a raw disk.
+    for chunk in [0, 1 << 20] {
+        content[chunk + 510..][..2].copy_from_slice(&[0x55, 0xaa]);
+    }
     let path = dir.join("disk.img");
     fs::write(&path, &content).unwrap();
     (path.to_str().unwrap().to_owned(), content)

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use novacron_protocol::api::vm::VmView;
 use novacron_protocol::api::volume::VolumeView;
-use novacron_protocol::vm::DataDisk;
+use novacron_protocol::vm::{DiskBus, IoLimits};
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
@@ -43,9 +43,9 @@ pub(crate) enum DiskCommand {
         /// Create the disk in this storage pool
         #[arg(long, value_name = "POOL", conflicts_with = "volume")]
         pool: Option<Name>,
-        /// Attach the disk to this bus
-        #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata"], default_value = "virtio")]
-        bus: String,
+        /// Attach the disk to this bus [default: virtio for Linux, otherwise sata or ide]
+        #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata", "ide"])]
+        bus: Option<String>,
         #[command(flatten)]
         detach: Detach,
     },
@@ -61,6 +61,23 @@ pub(crate) enum DiskCommand {
         vm: String,
         /// Name of the disk
         name: Name,
+        #[command(flatten)]
+        detach: Detach,
+    },
+    /// Replace the I/O limits of a disk; an omitted limit is removed
+    #[command(after_help = "Examples:
+  novacron vm disk limit db1 data --iops 2000 --bytes-per-second 100MiB")]
+    Limit {
+        /// Name or ID of the VM
+        vm: String,
+        /// Name of a data disk [default: the root disk]
+        name: Option<Name>,
+        /// Allow this many reads and writes per second
+        #[arg(long, value_name = "COUNT")]
+        iops: Option<u32>,
+        /// Allow this throughput, such as 100MiB
+        #[arg(long, value_name = "SIZE")]
+        bytes_per_second: Option<ByteCount>,
         #[command(flatten)]
         detach: Detach,
     },
@@ -107,6 +124,22 @@ pub(super) fn run(invocation: &Invocation, command: DiskCommand) -> CliResult {
             let at = disk_index(&vm.view, &name)?;
             change(invocation, &vm, detach, |disks| drop(disks.remove(at)))
         }
+        DiskCommand::Limit { vm, name, iops, bytes_per_second, detach } => {
+            let vm = resolve::find::<VmView>(client, &vm)?;
+            let mut spec = vm.value["spec"].clone();
+            let disk = match name {
+                Some(name) => &mut spec["disks"][disk_index(&vm.view, &name)?],
+                None => &mut spec["root"],
+            };
+            disk["limits"] = json!(IoLimits { iops, bytes_per_second });
+            edit::replace(
+                invocation,
+                &vm,
+                spec.as_object().cloned().unwrap_or_default(),
+                false,
+                detach,
+            )
+        }
         DiskCommand::Resize { vm, name, size, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let at = disk_index(&vm.view, &name)?;
@@ -141,22 +174,28 @@ fn change(
 }
 
 fn list(invocation: &Invocation, vm: &VmView) -> String {
-    let mut table = Table::new(&["NAME", ">SIZE", "BUS", "POOL"]);
+    let mut table = Table::new(&["NAME", ">SIZE", "BUS", "TARGET", "POOL", ">IOPS", ">BYTES/S"]);
+    let mut row = |name,
+                   size: Option<ByteCount>,
+                   bus: Option<DiskBus>,
+                   slot: Option<u8>,
+                   pool: Option<&Name>,
+                   limits: IoLimits| {
+        let bus = bus.unwrap_or(vm.spec.platform().disk_bus);
+        table.row(vec![
+            name,
+            Cell::or_dash(size),
+            Cell::new(bus.as_str()),
+            Cell::or_dash(slot.map(|slot| bus.target(slot))),
+            Cell::or_dash(pool),
+            Cell::or_dash(limits.iops),
+            Cell::or_dash(limits.bytes_per_second),
+        ]);
+    };
     let root = &vm.spec.root;
-    table.row(vec![
-        Cell::dim("root"),
-        Cell::or_dash(vm.spec.disk),
-        Cell::new(variant_name(&root.bus)),
-        Cell::or_dash(root.pool.as_ref()),
-    ]);
-    for DataDisk { name, size, bus, pool, .. } in &vm.spec.disks {
-        let (name, size, bus) = (Cell::new(name), Cell::new(size), Cell::new(variant_name(bus)));
-        table.row(vec![name, size, bus, Cell::or_dash(pool.as_ref())]);
+    row(Cell::dim("root"), vm.spec.disk, root.bus, root.slot, root.pool.as_ref(), root.limits);
+    for it in &vm.spec.disks {
+        row(Cell::new(&it.name), Some(it.size), it.bus, it.slot, it.pool.as_ref(), it.limits);
     }
     invocation.output.table_or(&table, "")
-}
-
-/// Returns the serialized name of an enum variant.
-fn variant_name(value: &impl serde::Serialize) -> String {
-    json!(value).as_str().unwrap_or_default().to_owned()
 }

@@ -25,10 +25,8 @@ pub(super) struct SpecFile {
 /// The default CPU count and memory are enough for a small Linux guest.
 const CPUS: u32 = 1;
 const MEMORY: ByteCount = ByteCount::mib(512);
-/// Spec fields that refer to an image.
-const IMAGES: [&str; 2] = ["image", "iso"];
 /// Names of fields, at any depth, that hold a byte count.
-pub(super) const SIZES: [&str; 4] = ["memory", "memory_max", "disk", "size"];
+pub(super) const SIZES: [&str; 5] = ["memory", "memory_max", "disk", "size", "bytes_per_second"];
 
 impl SpecFile {
     pub(super) fn read(path: &Path) -> CliResult<Self> {
@@ -42,8 +40,8 @@ impl SpecFile {
     /// Renders a spec from the API as TOML.
     pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> CliResult<String> {
         let mut spec = spec.clone();
-        for field in IMAGES {
-            if let Some(Value::String(id)) = spec.get_mut(field)
+        for field in spec.as_object_mut().into_iter().flat_map(image_fields) {
+            if let Value::String(id) = field
                 && let Ok(image) = client.get::<ImageView>(&format!("/images/{id}"))
             {
                 *id = image.view.meta.name.to_string();
@@ -61,12 +59,28 @@ impl SpecFile {
 pub(crate) fn complete_spec(client: &Client, spec: &mut Map<String, Value>) -> CliResult {
     spec.entry("cpus").or_insert(CPUS.into());
     spec.entry("memory").or_insert(MEMORY.0.into());
-    for field in IMAGES {
-        if let Some(Value::String(text)) = spec.get_mut(field) {
+    for field in image_fields(spec) {
+        if let Value::String(text) = field {
             *text = resolve::find::<ImageView>(client, text)?.view.meta.id.to_string();
         }
     }
     Ok(())
+}
+
+/// Returns the fields of `spec` that refer to an image.
+fn image_fields(spec: &mut Map<String, Value>) -> Vec<&mut Value> {
+    let mut fields = Vec::new();
+    for (name, value) in spec {
+        match name.as_str() {
+            "image" => fields.push(value),
+            "cdroms" => {
+                let drives = value.as_array_mut().into_iter().flatten();
+                fields.extend(drives.filter_map(|drive| drive.get_mut("image")));
+            }
+            _ => {}
+        }
+    }
+    fields
 }
 
 /// Removes nulls, which TOML cannot represent, and formats sizes with units.

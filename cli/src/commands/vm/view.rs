@@ -8,7 +8,7 @@ use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
 use novacron_protocol::api::vm::{
     HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmStatus, VmView,
 };
-use novacron_protocol::vm::{ChangeEffect, GuestIdentity, MacAddress, Nic};
+use novacron_protocol::vm::{ChangeEffect, GuestIdentity, Nic, OsProfile};
 use novacron_protocol::{ByteCount, Name};
 
 use crate::invocation::Invocation;
@@ -44,7 +44,7 @@ fn networks(vm: &VmView) -> Option<String> {
         let on = [nic.bridge.as_ref(), nic.network.as_ref()].into_iter().flatten().next();
         let on = on.map_or("default", |name| name.as_str());
         let vlan = nic.vlan.map(|vlan| format!(" VLAN {vlan}")).unwrap_or_default();
-        let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm.meta.id, at));
+        let mac = nic.mac_address(vm.meta.id, at);
         format!("{on}{vlan} {mac}")
     };
     let nics: Vec<String> = vm.spec.networks.iter().enumerate().map(nic).collect();
@@ -130,6 +130,21 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.meta.created_at));
+    let platform = vm.spec.platform();
+    let traits = [
+        (vm.spec.os != OsProfile::Linux, vm.spec.os.as_str()),
+        (platform.uefi, "UEFI"),
+        (platform.secure_boot, "Secure Boot"),
+        (platform.tpm, "TPM 2.0"),
+    ];
+    let traits: Vec<_> = traits.iter().filter_map(|(has, name)| has.then_some(*name)).collect();
+    if !traits.is_empty() {
+        fields.push("platform", Cell::new(traits.join(", ")));
+    }
+    if !vm.spec.cdroms.is_empty() {
+        let order: Vec<_> = vm.spec.boot_order.iter().map(|device| device.as_str()).collect();
+        fields.push("boot order", Cell::new(order.join(", ")));
+    }
     if vm.spec.delete_protection {
         fields.push("delete protection", Cell::new("on"));
     }
