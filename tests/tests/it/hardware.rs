@@ -27,7 +27,7 @@ image = "tiny"
 memory = "256MiB"
 cpu_model = "Nehalem"
 firmware = "uefi"
-iso = "cd"
+cdroms = [{ image = "cd" }]
 root = { cache = "writethrough", pool = "fast" }
 disks = [
     { name = "data", size = "3MiB", cache = "none", pool = "fast" },
@@ -111,7 +111,7 @@ fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
 /// A VM with an empty disk boots from its ISO, as for an OS installation.
 fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["image", "import", "empty", "--disk", &lab.guest.blank.to_string_lossy()])?;
-    let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\ncpus_max = 2\niso = 'cd'\n\
+    let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\ncpus_max = 2\ncdroms = [{ image = 'cd' }]\n\
                 root = { bus = 'sata' }\nnetworks = [{ model = 'e1000e' }]";
     lab.create_vm(spec)?;
     wait::for_true("a boot from the CD", LIMIT, || {

@@ -483,7 +483,7 @@ const TEXTS: &[(&str, &str)] = &[
     ("machine = @", "spec.machine"),
     ("firmware = @", "spec.firmware"),
     ("display = @", "spec.display"),
-    ("iso = @", "not found"),
+    ("cdroms = [{ image = @ }]", "not found"),
     ("root = { bus = @ }", "spec.root.bus"),
     ("root = { cache = @ }", "spec.root.cache"),
     ("root = { pool = @ }", "spec.root.pool"),
