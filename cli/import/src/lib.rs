@@ -1,0 +1,20 @@
+//! Turns downloads, archives and other hypervisors' files into raw or qcow2 disks.
+//!
+//! Create a [`Workspace`], [`fetch`] the source, and pass the file to [`disk::load`] or
+//! [`appliance::Appliance::load`]. All input is untrusted and is never modified. Intermediate files
+//! live until the workspace is dropped.
+
+pub mod appliance;
+mod archive;
+pub mod catalogue;
+mod checksum;
+pub mod disk;
+mod download;
+mod error;
+mod format;
+mod qemu_img;
+mod workspace;
+
+pub use download::fetch;
+pub use error::{ImportError, ImportResult};
+pub use workspace::Workspace;
