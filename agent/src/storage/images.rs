@@ -285,7 +285,7 @@ impl PartialDownload {
             return Err(StorageError::Refused(text));
         }
         self.file.set_len(file.size.0).map_err(disk)?;
-        if file.role == FileRole::Qcow2Disk {
+        if matches!(file.role, FileRole::Qcow2Disk | FileRole::DataDisk) {
             crate::disk::qemu_img::check_base(&self.path)?;
         }
         self.file.sync_all().map_err(disk)?;

@@ -40,7 +40,7 @@ fn check_disk(inner: &BlobDir, whole: &ManifestFile) -> Result<(), BlobError> {
     let file = &whole.file;
     let expected = match file.role {
         FileRole::RawDisk => file.size.0,
-        FileRole::Qcow2Disk => qcow2_virtual_size(inner, whole)?,
+        FileRole::Qcow2Disk | FileRole::DataDisk => qcow2_virtual_size(inner, whole)?,
         FileRole::Kernel | FileRole::Initrd => 0,
     };
     if file.virtual_size.0 == expected {

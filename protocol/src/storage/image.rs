@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::codec::{self, CodecError};
 use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES, CHUNKS_MAX, IMAGE_FILES_MAX, TEXT_LEN_MAX};
-use crate::{ByteCount, Digest, ImageId};
+use crate::{ByteCount, Digest, ImageId, Name};
 
 /// Purpose of a file in an image.
 #[derive(
@@ -25,6 +25,9 @@ pub enum FileRole {
     Kernel,
     /// The initrd that goes with the kernel.
     Initrd,
+    /// A qcow2 disk with the initial content of a data disk. A VM's disk `image-1` starts as a copy
+    /// of the first such file, `image-2` of the second, and so on.
+    DataDisk,
 }
 
 /// One file of an image. The agent fetches all files before it starts a VM.
@@ -160,6 +163,17 @@ impl ImageBoot {
 
     pub fn disk(&self) -> Option<&ImageFile> {
         self.file(FileRole::RawDisk).or_else(|| self.file(FileRole::Qcow2Disk))
+    }
+
+    /// Iterates over the data disks, each with the name of the VM disk that it initializes.
+    pub fn data_disks(&self) -> impl Iterator<Item = (String, &ImageFile)> {
+        let files = self.files.iter().filter(|file| file.role == FileRole::DataDisk);
+        files.enumerate().map(|(index, file)| (format!("image-{}", index + 1), file))
+    }
+
+    /// Returns the initial content of the VM's data disk `name`, if the image has any.
+    pub fn data_disk(&self, name: &Name) -> Option<&ImageFile> {
+        self.data_disks().find(|(disk, _)| disk == name.as_str()).map(|(_, file)| file)
     }
 
     pub fn size(&self) -> ByteCount {
