@@ -132,7 +132,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start ## Run every benchmark
+bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import ## Run every benchmark
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -182,6 +182,12 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 bench-link: ## Measure the accuracy of the link emulator (root)
 	@packaging/setup.sh build lab
 	$(CARGO) run --release --package novacron-emulator -- calibrate
+
+.PHONY: bench-import
+bench-import: ## Compare `image import` of a VMDK with `qemu-img convert` (root)
+	@packaging/setup.sh build lab
+	$(BUILD_RELEASE)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench import
 
 .PHONY: bench-start
 bench-start: ## Compare `vm start` with `virsh start` (root)

@@ -12,6 +12,7 @@ mod dwcp;
 mod fleet;
 mod harness;
 mod hde;
+mod import;
 mod migration;
 mod predict;
 mod scale;
@@ -38,6 +39,8 @@ enum Benchmark {
     Dwcp(dwcp::DwcpArguments),
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
+    /// Compare `novacron image import` of a VMDK with `qemu-img convert`
+    Import(import::ImportArguments),
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
     /// Compare `novacron vm start` with `virsh start`
@@ -65,6 +68,7 @@ fn main() -> ExitCode {
         Benchmark::Scale(arguments) => scale::run(arguments),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Hde(arguments) => hde::run(arguments),
+        Benchmark::Import(arguments) => import::run(arguments),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Start(arguments) => start::run(arguments),
         Benchmark::Predict(arguments) => predict::run(arguments),
