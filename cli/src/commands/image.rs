@@ -1,23 +1,28 @@
 //! `novacron image`: imports and manages VM boot images.
 
 mod import;
+mod source;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use novacron_import::catalogue::{self, CatalogueEntry};
+use novacron_import::disk::{self, TargetFormat};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageSpec, ImageView};
 use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 
-use self::import::{PreparedImage, SourceFile, SourceRole, UploadError};
+use self::import::{PreparedImage, UploadError};
+pub(super) use self::import::{SourceFile, SourceRole};
+pub(super) use self::source::WorkDir;
 use super::resource;
 use crate::client::{ApiRequest, Client, ClientError, JsonResponse};
 use crate::error::{CliError, CliResult};
-use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -33,8 +38,16 @@ pub(crate) enum ImageCommand {
     /// import.
     #[command(after_help = "Examples:
   novacron image import debian --disk debian-12-genericcloud-amd64.qcow2
+  novacron image import router --disk https://example.org/router.vmdk.xz --checksum sha256:HEX
   novacron image import tiny --kernel vmlinuz --initrd initrd.gz --cmdline console=ttyS0")]
     Import(ImportArgs),
+    /// Download a cloud image from the catalogue, verify it and import it
+    #[command(after_help = "Examples:
+  novacron image pull debian-13
+  novacron image pull ubuntu-24-04 --name ubuntu")]
+    Pull(PullArgs),
+    /// List the cloud images that `image pull` knows
+    Catalogue(CatalogueArgs),
     /// List images
     List,
     /// Show one image and its files
@@ -54,9 +67,15 @@ pub(crate) enum ImageCommand {
 pub(crate) struct ImportArgs {
     /// Name the image, using lower-case letters, digits and inner hyphens
     name: Name,
-    /// Import a bootable disk, raw or qcow2 (detected automatically)
-    #[arg(long, value_name = "FILE")]
-    disk: Option<PathBuf>,
+    /// Import a raw, qcow2, VMDK, VHD, VHDX, VDI or ISO file, which may be compressed or archived
+    #[arg(long, value_name = "FILE_OR_URL")]
+    disk: Option<String>,
+    /// Verify the disk file against sha256:HEX, sha512:HEX or the URL of a checksum list
+    #[arg(long, requires = "disk")]
+    checksum: Option<String>,
+    /// Import the file as a raw disk, without detecting its format
+    #[arg(long, requires = "disk")]
+    raw: bool,
     /// Import a Linux kernel for direct boot
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
@@ -73,54 +92,145 @@ pub(crate) struct ImportArgs {
     )]
     cmdline: String,
     #[command(flatten)]
+    work_dir: WorkDir,
+    #[command(flatten)]
     detach: Detach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PullArgs {
+    /// Name of the catalogue entry
+    entry: Name,
+    /// Name the image [default: the entry's name]
+    #[arg(long)]
+    name: Option<Name>,
+    #[command(flatten)]
+    catalogue: CatalogueArgs,
+    #[command(flatten)]
+    work_dir: WorkDir,
+    #[command(flatten)]
+    detach: Detach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CatalogueArgs {
+    /// Read more entries from this file, after images.toml in /etc/novacron and beside the context
+    /// file (repeatable)
+    #[arg(long = "catalogue", value_name = "FILE")]
+    files: Vec<PathBuf>,
 }
 
 pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
     match command {
         ImageCommand::Import(import) => self::import(invocation, import),
+        ImageCommand::Pull(args) => pull(invocation, args),
+        ImageCommand::Catalogue(args) => {
+            let entries = args.load(invocation)?;
+            let mut table = Table::new(&["NAME", "URL"]);
+            for (name, entry) in &entries {
+                table.row(vec![Cell::new(name), Cell::new(&entry.url)]);
+            }
+            invocation
+                .output
+                .print(&serde_json::json!(entries), table.render(invocation.output.colour))
+        }
         ImageCommand::List => resource::list(invocation, "", list),
         ImageCommand::Show { image } => resource::show(invocation, &image, show),
         ImageCommand::Delete { image } => resource::delete::<ImageView>(invocation, &image),
     }
 }
 
-impl ImportArgs {
-    fn sources(&self) -> Vec<SourceFile> {
-        let part =
-            |path: &Option<PathBuf>, role| path.clone().map(|path| SourceFile { path, role });
-        [
-            part(&self.disk, SourceRole::Disk),
-            part(&self.kernel, SourceRole::Kernel),
-            part(&self.initrd, SourceRole::Initrd),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+impl CatalogueArgs {
+    fn load(self, invocation: &Invocation) -> CliResult<BTreeMap<String, CatalogueEntry>> {
+        let mut files = vec![PathBuf::from("/etc/novacron/images.toml")];
+        files.extend(invocation.context_path().ok().map(|it| it.with_file_name("images.toml")));
+        files.retain(|file| file.exists());
+        files.extend(self.files);
+        Ok(catalogue::load(&files)?)
     }
 }
 
-fn import(invocation: &Invocation, import: ImportArgs) -> CliResult {
-    let client = invocation.client()?;
-    let _hint = InterruptHint::set("repeat the command to resume the import");
-    let prepared = {
-        let progress = Progress::start();
-        let mut read = ByteCount::ZERO;
-        import::prepare(import.sources(), import.cmdline, |path, bytes| {
-            read += bytes;
-            progress.set(format!("reading {}", path.display()), read.to_string());
-        })?
+fn pull(invocation: &Invocation, args: PullArgs) -> CliResult {
+    let Some(entry) = args.catalogue.load(invocation)?.remove(args.entry.as_str()) else {
+        return Err(CliError::new(format!("the catalogue has no image {}", args.entry))
+            .hint("list its entries with `novacron image catalogue`"));
     };
-    let request = CreateImage::new(import.name, ImageSpec { manifest: prepared.id.0 });
-    if let Some(image) = existing(client, &prepared, &request.name)? {
-        return resume(invocation, &image, import.detach);
+    let args = ImportArgs {
+        name: args.name.unwrap_or(args.entry),
+        disk: Some(entry.url),
+        checksum: Some(entry.checksum),
+        raw: false,
+        kernel: None,
+        initrd: None,
+        cmdline: String::new(),
+        work_dir: args.work_dir,
+        detach: args.detach,
+    };
+    import(invocation, args)
+}
+
+fn import(invocation: &Invocation, args: ImportArgs) -> CliResult {
+    let client = invocation.client()?;
+    let (stored, size) = args.work_dir.run(|workspace, progress| {
+        let mut sources = Vec::new();
+        if let Some(source) = &args.disk {
+            let path = novacron_import::fetch(workspace, source, args.checksum.as_deref())?;
+            sources.push(if args.raw {
+                SourceFile { path, role: SourceRole::RawDisk }
+            } else {
+                let path = disk::load(workspace, &path, TargetFormat::RawOrQcow2)?;
+                SourceFile { path, role: SourceRole::Disk }
+            });
+        }
+        sources.extend(args.kernel.map(|path| SourceFile { path, role: SourceRole::Kernel }));
+        sources.extend(args.initrd.map(|path| SourceFile { path, role: SourceRole::Initrd }));
+        let prepared = hash(sources, args.cmdline, progress)?;
+        Ok((store(client, &args.name, &prepared, progress)?, prepared.size()))
+    })?;
+    match stored {
+        StoredImage::Existing(image) => resume(invocation, &image, args.detach),
+        StoredImage::New(operation) => {
+            wait::wait_or_detach(invocation, *operation, args.detach, |_| {
+                Ok(format!("imported image {}, {size} ({})\n", args.name, invocation.took()))
+            })
+        }
     }
-    let accepted = send(client, &prepared, &request)?;
-    let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, operation, import.detach, |_| {
-        let took = invocation.took();
-        Ok(format!("imported image {}, {} ({took})\n", request.name, prepared.size()))
+}
+
+/// Validates and hashes the files of an image.
+pub(super) fn hash(
+    sources: Vec<SourceFile>,
+    cmdline: String,
+    progress: &Progress,
+) -> CliResult<PreparedImage> {
+    let mut read = ByteCount::ZERO;
+    import::prepare(sources, cmdline, |path, bytes| {
+        read += bytes;
+        progress.set(format!("reading {}", path.display()), read.to_string());
     })
+}
+
+/// Outcome of [`store`].
+pub(super) enum StoredImage {
+    /// The cluster already has the same content under the same name.
+    Existing(Box<JsonResponse<ImageView>>),
+    /// The image was created, and this operation replicates it.
+    New(Box<JsonResponse<OperationView>>),
+}
+
+/// Uploads and creates the image `name`, unless it exists.
+pub(super) fn store(
+    client: &Client,
+    name: &Name,
+    prepared: &PreparedImage,
+    progress: &Progress,
+) -> CliResult<StoredImage> {
+    if let Some(image) = existing(client, prepared, name)? {
+        return Ok(StoredImage::Existing(Box::new(image)));
+    }
+    let request = CreateImage::new(name.clone(), ImageSpec { manifest: prepared.id.0 });
+    let accepted = send(client, prepared, &request, progress)?;
+    Ok(StoredImage::New(Box::new(wait::operation_of(&accepted.value, accepted.view.operation))))
 }
 
 /// Handles a repeated import of an existing image. If the earlier import is still replicating the
@@ -172,6 +282,7 @@ fn send(
     client: &Client,
     prepared: &PreparedImage,
     request: &CreateImage,
+    progress: &Progress,
 ) -> CliResult<JsonResponse<ImageAccepted>> {
     let create = ApiRequest::post_json("/images", request)
         .extend_timeout(verification_timeout(prepared.size()));
@@ -182,7 +293,7 @@ fn send(
         client.prefer(endpoint);
         let member = client.only(endpoint);
         let member = if is_last { member } else { member.with_retry_timeout(MEMBER_RETRY_TIMEOUT) };
-        match send_to(&member, prepared, &create) {
+        match send_to(&member, prepared, &create, progress) {
             Ok(accepted) => return Ok(accepted),
             Err(UploadError::Member(error)) if should_fail_over(&error) => {
                 if let Some(next) = endpoints.get(at + 1) {
@@ -219,8 +330,8 @@ fn send_to(
     member: &Client,
     prepared: &PreparedImage,
     create: &ApiRequest,
+    progress: &Progress,
 ) -> Result<JsonResponse<ImageAccepted>, UploadError> {
-    let progress = Progress::start();
     // Several threads report progress; keep the maximum so that the count never decreases.
     let most = Mutex::new(0);
     import::upload(member, prepared, |uploaded, there| {
@@ -248,6 +359,7 @@ fn role(role: FileRole) -> &'static str {
     match role {
         FileRole::RawDisk => "raw disk",
         FileRole::Qcow2Disk => "qcow2 disk",
+        FileRole::DataDisk => "data disk",
         FileRole::Kernel => "kernel",
         FileRole::Initrd => "initrd",
     }

@@ -24,7 +24,7 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         // Random data makes the backup span several encrypted chunks.
         let disk = lab.dir().join("random.raw");
         fs::write(&disk, rand::random_iter().take(512 << 10).collect::<Vec<u8>>())?;
-        fleet.cli.run(&["image", "import", "tiny", "--disk", &disk.to_string_lossy()])?;
+        fleet.cli.run(&["image", "import", "tiny", "--raw", "--disk", &disk.to_string_lossy()])?;
         for vm in ["kept-1", "kept-2", "halted", "deleted"] {
             fleet.create(vm, "tiny")?;
         }

@@ -34,6 +34,10 @@ pub(crate) struct SourceFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceRole {
     Disk,
+    /// A disk that is taken as raw whatever it contains.
+    RawDisk,
+    /// A qcow2 file with the content of a data disk.
+    DataDisk,
     Kernel,
     Initrd,
 }
@@ -104,7 +108,9 @@ fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> CliResul
     let size = ByteCount(size);
     let virtual_size = match role {
         FileRole::RawDisk => size,
-        FileRole::Qcow2Disk | FileRole::Kernel | FileRole::Initrd => virtual_size,
+        FileRole::Qcow2Disk | FileRole::DataDisk | FileRole::Kernel | FileRole::Initrd => {
+            virtual_size
+        }
     };
     let digest = Digest(*whole.finalize().as_bytes());
     Ok(ManifestFile { file: ImageFile { role, digest, size, virtual_size }, chunks })
