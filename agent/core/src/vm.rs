@@ -21,6 +21,8 @@ mod addresses;
 mod domain;
 mod drift;
 mod handover;
+mod retry;
+mod shutdown;
 mod task;
 pub mod transition;
 
@@ -42,8 +44,10 @@ pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
+use retry::{CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF};
+use shutdown::ShutdownTimer;
 pub use task::{TaskOutcome, VmTask};
-use transition::{VmEvent, VmGoal, VmPhase, VmStep};
+use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};
 
 /// The state machine that reconciles one VM with its desired state.
 #[derive(Debug)]
@@ -72,7 +76,7 @@ pub struct VmReconciler {
     attempts: u32,
     crashes: u32,
     on_since: Option<Duration>,
-    grace_until: Option<Duration>,
+    shutdown: Option<ShutdownTimer>,
     abandon: AbandonState,
     handover: Handover,
     drift: DriftTracker,
@@ -96,24 +100,6 @@ pub struct VmReconciler {
     addresses: AddressTracker,
 }
 
-/// The last error of a VM and the time of the next retry.
-#[derive(Debug)]
-struct RetryState {
-    kind: RetryKind,
-    step: Option<VmStep>,
-    reason: String,
-    /// Time of the next retry; `None` once the retry is due.
-    until: Option<Duration>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RetryKind {
-    Failed,
-    Waiting,
-    /// The guest stopped without a request from the reconciler.
-    Crashed,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AbandonState {
     No,
@@ -121,15 +107,6 @@ enum AbandonState {
     Requested,
 }
 
-/// Initial and maximum delay before retrying a VM task that ended with [`TaskOutcome::Rejected`].
-/// The delays are long because such errors rarely clear by themselves.
-const FAILED_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// Initial and maximum retry delay while a dependency is unavailable, short enough to notice a
-/// recovered link within seconds.
-const WAITING_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
-/// Initial and maximum restart delay for a crashed guest, so that a boot loop does not load the
-/// host.
-const CRASHED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 /// Reason reported for a guest that the hypervisor has paused.
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
 /// Reason reported when the hypervisor connection fails during a step.
@@ -171,7 +148,7 @@ impl VmReconciler {
             attempts: 0,
             crashes: 0,
             on_since: None,
-            grace_until: None,
+            shutdown: None,
             abandon: AbandonState::No,
             handover: Handover::new(outcome),
             drift: DriftTracker::default(),
@@ -393,7 +370,7 @@ impl VmReconciler {
     pub fn handle_unreachable(&mut self) {
         if !self.state.is_busy() {
             self.state = VmPhase::Unknown;
-            self.grace_until = None;
+            self.shutdown = None;
             self.on_since = None;
         }
     }
@@ -458,7 +435,7 @@ impl VmReconciler {
     }
 
     pub fn handle_timeout(&mut self, now: Duration) {
-        if self.grace_until.is_some_and(|until| until <= now) {
+        if self.shutdown.as_mut().is_some_and(|timer| timer.handle_timeout(now)) {
             self.apply_event(now, VmEvent::GraceOver);
         }
         if let Some(retry) = &mut self.retry {
@@ -537,7 +514,12 @@ impl VmReconciler {
             };
             return Some(VmTask::Action(action.kind, Arc::clone(&self.desired)));
         }
-        let (next, step) = self.state.towards(self.goal());
+        let repeats_shutdown = self.state == VmPhase::Stopping
+            && self.shutdown.as_mut().is_some_and(ShutdownTimer::poll_repeat);
+        let (next, step) = match VmPhase::On.towards(self.goal()) {
+            request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
+            _ => self.state.towards(self.goal()),
+        };
         if matches!(step, Some(VmStep::Shutdown | VmStep::Destroy)) {
             self.forced_off = self.state == VmPhase::Overdue;
         }
@@ -558,7 +540,9 @@ impl VmReconciler {
 
     pub fn poll_timeout(&self) -> Option<Duration> {
         let retry = self.retry.as_ref().and_then(|retry| retry.until);
-        [self.grace_until, retry, self.drift.poll_timeout()].into_iter().flatten().min()
+        let shutdown = self.shutdown.filter(|_| self.state == VmPhase::Stopping);
+        let shutdown = shutdown.map(ShutdownTimer::poll_timeout);
+        [shutdown, retry, self.drift.poll_timeout()].into_iter().flatten().min()
     }
 
     pub fn desired(&self) -> &Arc<DesiredVm> {
@@ -715,9 +699,12 @@ impl VmReconciler {
         // is stopping because the control plane is unreachable. `desired.stop_mode` applies if the
         // user requested the stop.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
-        let grace_over = now + Duration::from(mode.grace(self.desired.spec.stop_timeout));
-        self.grace_until =
-            (next == VmPhase::Stopping).then(|| self.grace_until.unwrap_or(grace_over));
+        let grace = mode.grace(self.desired.spec.stop_timeout).into();
+        self.shutdown = match next {
+            VmPhase::Stopping => self.shutdown.or(Some(ShutdownTimer::start(now, grace))),
+            VmPhase::Signalling => self.shutdown,
+            _ => None,
+        };
         self.clear_retry_if_settled();
     }
 
@@ -779,32 +766,6 @@ impl VmReconciler {
             VmStep::Resume => VmTask::Resume,
         }
     }
-}
-
-/// Maps a reconciler phase to the VM state reported to the control plane. `None` leaves the
-/// reported state unchanged.
-const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
-    Some(match state {
-        VmPhase::Unknown | VmPhase::Migrating | VmPhase::InAction => return None,
-        // The guest has moved to the destination, but the move must not be reported until the
-        // migration outcome is journaled.
-        VmPhase::Migrated | VmPhase::Confirming => return None,
-        VmPhase::Removed if matches!(target, TargetState::Absent) => VmState::Absent,
-        // The domain is gone, but the VM's files may remain. Do not report `Absent` yet, or the
-        // control plane would drop the VM before its files are deleted.
-        VmPhase::Absent if matches!(target, TargetState::Absent) => VmState::Stopped,
-        VmPhase::Absent | VmPhase::Removed => VmState::Preparing,
-        VmPhase::Preparing | VmPhase::Prepared | VmPhase::Defining => VmState::Preparing,
-        // A stop was requested while the VM was starting. The VM will finish starting and then
-        // stop.
-        VmPhase::Starting if matches!(target, TargetState::Stopped) => VmState::Stopping,
-        VmPhase::Defined | VmPhase::Off | VmPhase::Starting | VmPhase::Removing => VmState::Stopped,
-        VmPhase::On | VmPhase::Pausing => VmState::Running,
-        VmPhase::Paused | VmPhase::Resuming | VmPhase::Blocked => VmState::Paused,
-        VmPhase::Signalling | VmPhase::Stopping | VmPhase::Overdue | VmPhase::Destroying => {
-            VmState::Stopping
-        }
-    })
 }
 
 fn truncate_reason(mut text: String) -> String {

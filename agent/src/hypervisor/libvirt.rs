@@ -23,7 +23,6 @@ mod unmanaged;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
@@ -34,7 +33,6 @@ use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
@@ -44,15 +42,13 @@ use super::{
     Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
     unsupported,
 };
-use crate::disk::DiskCopy;
+use crate::disk::{DiskCopy, link};
 use connection::Connection;
 use copy::CopyPauses;
 use stats::StatsRecord;
 
 /// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
-/// libvirt's default directory for UEFI variable stores.
-const NVRAM_DIR: &str = "/var/lib/libvirt/qemu/nvram";
 
 /// Driver for one libvirt URI.
 pub struct Libvirt {
@@ -66,7 +62,7 @@ pub struct Libvirt {
     domain_type: Mutex<Option<DomainType>>,
     copy_pauses: CopyPauses,
     /// Limits how many shutdown requests to QEMU guest agents (`qemu-ga`) run at once.
-    powering_off: Arc<Semaphore>,
+    powering_off: guest_agent::PendingShutdowns,
 }
 
 impl Libvirt {
@@ -79,7 +75,7 @@ impl Libvirt {
             connection: Mutex::new(None),
             domain_type: Mutex::new(None),
             copy_pauses: CopyPauses::default(),
-            powering_off: Arc::new(Semaphore::new(guest_agent::POWERING_OFF_MAX)),
+            powering_off: Arc::default(),
         }
     }
 
@@ -216,6 +212,7 @@ impl Hypervisor for Libvirt {
                 cpus: VcpuCount(node.cpus),
                 memory: ByteCount(node.memory_kib << 10),
                 disk: None,
+                platform: connection.platform(domain_type)?.map(Box::new),
                 pools: BTreeMap::new(),
                 // Report the other resources even if libvirt's network driver is down.
                 networks: network::all(connection, domain_type).unwrap_or_default(),
@@ -270,7 +267,10 @@ impl Hypervisor for Libvirt {
                 }
             }
             if let Some(path) = &spec.nvram {
-                connection.take_nvram(spec.vm, Path::new(NVRAM_DIR), path)?;
+                // An adopted guest writes to its original variable store until it stops.
+                link::replace_with_copy(path).map_err(|error| {
+                    CallError::Refused(format!("cannot import UEFI variables: {error}"))
+                })?;
             }
             connection.rename(spec.vm, spec.name.as_str())?;
             connection.define(&domain_xml::render(&spec, domain_type))
@@ -421,6 +421,12 @@ type CallResult<T> = Result<T, CallError>;
 impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         Self::Libvirt(error)
+    }
+}
+
+impl From<roxmltree::Error> for CallError {
+    fn from(error: roxmltree::Error) -> Self {
+        Self::Refused(format!("cannot parse libvirt's XML: {error}"))
     }
 }
 

@@ -111,6 +111,7 @@ fn guest_gets_two_minutes_by_default_and_a_forced_stop_is_reported() {
         harness.update(|vm| vm.target = TargetState::Stopped);
         harness.steps(&["shutdown"]);
         harness.advance(119);
+        harness.steps(&["shutdown"]);
         assert_eq!(harness.next(), None);
         if is_forced {
             harness.advance(1);
@@ -122,6 +123,21 @@ fn guest_gets_two_minutes_by_default_and_a_forced_stop_is_reported() {
         harness.update(|vm| vm.target = TargetState::Running);
         assert!(!harness.reconciler.observed().forced_off);
     }
+}
+
+#[test]
+fn shutdown_request_is_repeated_until_the_stop_is_cancelled() {
+    let mut harness = VmHarness::running();
+    let mode = StopMode::Within(novacron_protocol::Millis(60_000));
+    harness.update(|vm| (vm.target, vm.stop_mode) = (TargetState::Stopped, mode));
+    for _ in 0..3 {
+        harness.steps(&["shutdown"]);
+        harness.advance(9);
+        assert_eq!(harness.next(), None);
+        harness.advance(1);
+    }
+    harness.update(|vm| vm.target = TargetState::Running);
+    assert_eq!(harness.next(), None);
 }
 
 #[test]
@@ -362,6 +378,7 @@ fn custom_grace_period_is_honoured() {
     harness.update(|vm| (vm.target, vm.stop_mode) = (TargetState::Stopped, mode));
     harness.steps(&["shutdown"]);
     harness.advance(59);
+    harness.steps(&["shutdown"]);
     assert_eq!(harness.next(), None);
     harness.advance(1);
     harness.steps(&["destroy"]);

@@ -8,7 +8,7 @@
 //! The phase is not saved to disk. After an agent restart it is [`VmPhase::Unknown`] until the
 //! hypervisor is polled. A task may then run a second time, so these tasks must be idempotent.
 
-use novacron_protocol::vm::StopMode;
+use novacron_protocol::vm::{StopMode, TargetState, VmState};
 
 /// The reconciler's state for one VM, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
@@ -308,6 +308,32 @@ impl VmPhase {
             _ => (self, None),
         }
     }
+}
+
+/// Maps a reconciler phase to the VM state reported to the control plane. `None` leaves the
+/// reported state unchanged.
+pub(super) const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
+    Some(match state {
+        VmPhase::Unknown | VmPhase::Migrating | VmPhase::InAction => return None,
+        // The guest has moved to the destination, but the move must not be reported until the
+        // migration outcome is journaled.
+        VmPhase::Migrated | VmPhase::Confirming => return None,
+        VmPhase::Removed if matches!(target, TargetState::Absent) => VmState::Absent,
+        // The domain is gone, but the VM's files may remain. Do not report `Absent` yet, or the
+        // control plane would drop the VM before its files are deleted.
+        VmPhase::Absent if matches!(target, TargetState::Absent) => VmState::Stopped,
+        VmPhase::Absent | VmPhase::Removed => VmState::Preparing,
+        VmPhase::Preparing | VmPhase::Prepared | VmPhase::Defining => VmState::Preparing,
+        // A stop was requested while the VM was starting. The VM will finish starting and then
+        // stop.
+        VmPhase::Starting if matches!(target, TargetState::Stopped) => VmState::Stopping,
+        VmPhase::Defined | VmPhase::Off | VmPhase::Starting | VmPhase::Removing => VmState::Stopped,
+        VmPhase::On | VmPhase::Pausing => VmState::Running,
+        VmPhase::Paused | VmPhase::Resuming | VmPhase::Blocked => VmState::Paused,
+        VmPhase::Signalling | VmPhase::Stopping | VmPhase::Overdue | VmPhase::Destroying => {
+            VmState::Stopping
+        }
+    })
 }
 
 #[cfg(test)]

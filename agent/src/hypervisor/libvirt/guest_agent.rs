@@ -16,7 +16,6 @@ use novacron_daemon::Clock;
 use novacron_protocol::VmId;
 use novacron_protocol::vm::GuestIdentity;
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 use virt::connect::Connect;
 use virt::domain::{Domain, DomainState};
@@ -28,7 +27,7 @@ use super::connection::Connection;
 
 /// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
 /// threads for up to a minute.
-pub(super) const POWERING_OFF_MAX: usize = 8;
+const POWERING_OFF_MAX: usize = 8;
 /// Timeout for guest agent queries, which only read local files.
 const QUERY_TIMEOUT_S: i32 = 2;
 /// Timeout for a file system freeze, which flushes the guest's dirty pages.
@@ -43,7 +42,8 @@ const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
 const STACK_BYTES: usize = 256 << 10;
 /// A guest clock that lags by less is left alone, so that a short pause does not disturb NTP.
 const CLOCK_LAG_MIN_S: i64 = 2;
-const CLOCK_ATTEMPTS: usize = 3;
+const CLOCK_ATTEMPTS: usize = 10;
+const CLOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Connection {
     pub(super) fn addresses(&self, vm: VmId) -> CallResult<Vec<IpAddr>> {
@@ -83,6 +83,7 @@ impl Connection {
                     Ok(()) => return,
                     Err(error) => tracing::debug!(%vm, %error, "cannot set the guest's clock"),
                 }
+                thread::sleep(CLOCK_RETRY_DELAY);
             }
         };
         let thread = thread::Builder::new().name("clock".to_owned()).stack_size(STACK_BYTES);
@@ -118,28 +119,34 @@ fn advance_clock(domain: &Domain) -> Result<(), Error> {
     domain.set_time(now_s, now.subsec_nanos().cast_signed(), 0)
 }
 
-/// Requests a shutdown through the guest agent, falling back to the ACPI power button. `permits`
-/// limits concurrent guest agent requests.
-pub(super) fn shut_down(uri: &str, domain: &Domain, permits: &Arc<Semaphore>) -> CallResult<()> {
-    let permit = Arc::clone(permits).try_acquire_owned();
-    let Some(permit) = permit.ok().filter(|_| is_agent_connected(domain)) else {
+/// libvirt ids of the domains whose guest agent has a shutdown request in progress. A domain gets a
+/// new id at each start.
+pub(super) type PendingShutdowns = Arc<Mutex<BTreeSet<u32>>>;
+
+/// Requests a shutdown through the guest agent, falling back to the ACPI power button.
+pub(super) fn shut_down(uri: &str, domain: &Domain, pending: &PendingShutdowns) -> CallResult<()> {
+    let Some(id) = domain.id().filter(|_| is_agent_connected(domain)) else {
         return Ok(press_power_button(domain)?);
     };
-    let (uri, guest) = (uri.to_owned(), domain.clone());
+    let (uri, guest, shared) = (uri.to_owned(), domain.clone(), Arc::clone(pending));
     let request_shutdown = move || {
-        let _permit = permit;
         if let Err(error) = shut_down_via_agent(&uri, &guest) {
             tracing::debug!(%error, "shutdown through the guest agent failed");
             if let Err(error) = press_power_button(&guest) {
                 tracing::warn!(%error, "cannot press the guest's ACPI power button");
             }
         }
+        shared.lock().remove(&id);
     };
     let thread = thread::Builder::new().name("shutdown".to_owned()).stack_size(STACK_BYTES);
-    match thread.spawn(request_shutdown) {
-        Ok(_) => Ok(()),
-        Err(_) => Ok(press_power_button(domain)?),
+    let mut ids = pending.lock();
+    if ids.contains(&id) || (ids.len() < POWERING_OFF_MAX && thread.spawn(request_shutdown).is_ok())
+    {
+        ids.insert(id);
+        return Ok(());
     }
+    drop(ids);
+    Ok(press_power_button(domain)?)
 }
 
 /// Runs `work` with the guest's file systems frozen, if its guest agent supports that.
@@ -224,10 +231,10 @@ fn shut_down_via_agent(uri: &str, domain: &Domain) -> Result<(), Error> {
     let connect = Connect::open(Some(uri))?;
     let find = || connect.lookup_domain_by_uuid(domain.uuid()?);
     let own = find()?;
-    with_agent_timeout(&own, QUERY_TIMEOUT_S, |own| {
+    let responded = with_agent_timeout(&own, QUERY_TIMEOUT_S, |own| {
         own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)
-    })?;
-    match own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT) {
+    });
+    match responded.and_then(|_| own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT)) {
         // Despite the error, the guest did shut down, because its libvirt domain id has changed.
         // Report success, or the caller would fall back to the ACPI power button and could shut
         // down a guest that has since restarted.

@@ -55,7 +55,7 @@ impl StatsRecord {
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
             _ => match name.rsplit_once('.') {
                 Some((head, "bytes")) if head.ends_with(".rd") => {
-                    add(self.io.disk_read_bytes.get_or_insert(0))
+                    add(self.io.disk_read_bytes.get_or_insert(0));
                 }
                 Some((head, "bytes")) if head.ends_with(".wr") => {
                     add(self.io.disk_write_bytes.get_or_insert(0));

@@ -1,0 +1,36 @@
+//! The last error of a VM, and the delays before a retry.
+
+use std::time::Duration;
+
+use super::transition::VmStep;
+
+/// The last error of a VM and the time of the next retry.
+#[derive(Debug)]
+pub(super) struct RetryState {
+    pub(super) kind: RetryKind,
+    pub(super) step: Option<VmStep>,
+    pub(super) reason: String,
+    /// Time of the next retry; `None` once the retry is due.
+    pub(super) until: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetryKind {
+    Failed,
+    Waiting,
+    /// The guest stopped without a request from the reconciler.
+    Crashed,
+}
+
+/// Initial and maximum delay before retrying a VM task that ended with [`TaskOutcome::Rejected`].
+/// The delays are long because such errors rarely clear by themselves.
+pub(super) const FAILED_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(10), Duration::from_secs(300));
+/// Initial and maximum retry delay while a dependency is unavailable, short enough to notice a
+/// recovered link within seconds.
+pub(super) const WAITING_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(8));
+/// Initial and maximum restart delay for a crashed guest, so that a boot loop does not load the
+/// host.
+pub(super) const CRASHED_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(64));
