@@ -20,6 +20,8 @@ use super::{CallError, CallResult};
 
 /// Timeout of one guest agent command, below the 10 s after which the member abandons its RPC.
 const COMMAND_TIMEOUT_S: i32 = 8;
+/// libvirt 9.0's error for a guest agent response of more than 4 MiB.
+const RESPONSE_TOO_LARGE: &str = "Unable to encode message payload";
 const CHMOD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHMOD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -166,7 +168,16 @@ impl GuestAgent<'_> {
         let request = json!({ "execute": command, "arguments": arguments }).to_string();
         // No error is passed on as temporary, because the command may have taken effect.
         let response = self.0.qemu_agent_command(&request, COMMAND_TIMEOUT_S, 0);
-        let response = response.map_err(|error| CallError::Refused(error.message().to_owned()))?;
+        let response = response.map_err(|error| {
+            let reason = match error.message() {
+                text if text.contains(RESPONSE_TOO_LARGE) => {
+                    "the program has ended, but its output exceeds libvirt's limit of 3 MB; \
+                     redirect the output to a file"
+                }
+                text => text,
+            };
+            CallError::Refused(reason.to_owned())
+        })?;
         let invalid = |_| CallError::Refused(format!("invalid guest agent response to {command}"));
         serde_json::from_str(&response).map(|it: Success<T>| it.r#return).map_err(invalid)
     }
