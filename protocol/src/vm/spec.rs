@@ -53,10 +53,12 @@ sparse_struct! {
         /// `memory`.
         #[serde(default)]
         pub memory_max: Option<ByteCount>,
-        /// QEMU CPU model, such as `Skylake-Server`. Defaults to the host's CPU.
+        /// QEMU CPU model, such as `Skylake-Server`, or `host-model` or `host-passthrough`.
+        /// Defaults to the best CPU that the cluster's hosts share when the VM is placed.
         #[serde(default)]
         pub cpu_model: Option<LocalName>,
-        /// QEMU machine type. Defaults to the newest `q35` (`virt` on ARM).
+        /// QEMU machine type. Defaults to `q35` (`virt` on ARM). A type without a version is pinned
+        /// to the newest version that the cluster's hosts share.
         #[serde(default)]
         pub machine: Option<LocalName>,
         /// Boot firmware.
@@ -315,6 +317,14 @@ impl VmSpec {
                 "needs UEFI firmware and a q35 machine; use these or set it to false",
             );
         }
+        // OVMF 2022.11 has no drivers for the others; see `findings/ovmf-scsi-controllers.sh`.
+        if platform.uefi
+            && self.root.bus == Some(DiskBus::Scsi)
+            && self.scsi_controller != ScsiController::VirtioScsi
+        {
+            let message = "must be virtio-scsi for UEFI to boot from it; or set root.bus to sata";
+            errors.push("scsi_controller", message);
+        }
         if is_i440fx && vcpus > VCPUS_WITHOUT_IOMMU_MAX {
             errors.push(
                 "machine",
@@ -525,6 +535,10 @@ mod tests {
             (r#""topology": {"cores": 3}"#, "topology"),
             (r#""topology": {"threads": 0}"#, "topology"),
             (r#""boot_order": ["disk", "disk"]"#, "boot_order"),
+            (
+                r#""firmware": "uefi", "root": {"bus": "scsi"}, "scsi_controller": "vmpvscsi""#,
+                "scsi_controller",
+            ),
             (r#""root": {"bus": "ide"}"#, "root/bus"),
             (r#""root": {"limits": {"iops": 0}}"#, "root/limits/iops"),
         ] {
