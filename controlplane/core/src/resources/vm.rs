@@ -14,7 +14,7 @@ use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DesiredVm, DiskOrigin, DiskRetention, LocalOverride, MacAddress, ObservedVm, OneShotAction,
-    OneShotKind, StopMode, TargetState, VmSpec, VmState,
+    OneShotKind, PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::{ByteCount, Generation, HostId, Name, Timestamp, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -79,6 +79,12 @@ pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSp
 pub struct StoredVmStatus {
     /// Name of the libvirt domain, if it differs from the VM's name.
     pub domain_name: Option<Name>,
+    /// The machine version and CPU with which the VM starts. Set at its first placement.
+    pub pin: Option<PlatformPin>,
+    /// The pin with which the guest was started, if `pin` has changed since. Valid only while the VM
+    /// needs a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub booted_pin: Option<Box<PlatformPin>>,
     /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an
     /// existing libvirt domain.
     pub boot: Option<ImageBoot>,
@@ -111,9 +117,15 @@ pub struct StoredVmStatus {
     pub seen: Option<VmReport>,
     /// Version of the VM's desired state (`revision`) in which its virtual hardware last changed.
     pub hardware_revision: Generation,
+    /// The `revision` whose hardware the guest had when it migrated to its current host.
+    pub arrival_revision: Generation,
     /// The VM's previous memory size, which stays reserved on the host after a reduction until the
     /// guest releases the memory. Zero if no reduction is pending.
     pub held_memory: ByteCount,
+    /// Whether the VM's UEFI variable store was created with Secure Boot keys. `None` until the VM
+    /// has used UEFI.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_secure_boot_keys: Option<bool>,
     /// Number of migrations started, including aborted ones.
     pub attempts: u32,
     /// The migration in progress, until its cleanup ends.
@@ -135,6 +147,8 @@ impl Default for StoredVmStatus {
     fn default() -> Self {
         Self {
             domain_name: None,
+            pin: None,
+            booted_pin: None,
             boot: None,
             media: Vec::new(),
             entry_bytes: ByteCount::ZERO,
@@ -148,7 +162,9 @@ impl Default for StoredVmStatus {
             lease_generation: Generation(0),
             seen: None,
             hardware_revision: Generation(0),
+            arrival_revision: Generation(0),
             held_memory: ByteCount::ZERO,
+            has_secure_boot_keys: None,
             attempts: 0,
             migration: None,
             origin: DiskOrigin::Image,
@@ -265,12 +281,22 @@ impl Vm {
 
     /// Whether the running guest's hardware differs from the spec.
     pub fn needs_restart(&self) -> bool {
-        let is_up = |seen: &&VmReport| matches!(seen.state, VmState::Running | VmState::Paused);
-        self.status
-            .seen
-            .as_ref()
-            .filter(is_up)
-            .is_some_and(|seen| seen.defined < self.status.hardware_revision)
+        let is_up = |seen: &VmReport| matches!(seen.state, VmState::Running | VmState::Paused);
+        self.status.seen.as_ref().is_some_and(is_up)
+            && self.defined_revision() < self.status.hardware_revision
+    }
+
+    /// Returns the spec revision that the VM's libvirt domain uses. An agent reports 0 for a domain
+    /// that migrated to its host and has not been redefined.
+    pub(crate) fn defined_revision(&self) -> Generation {
+        let reported = self.status.seen.as_ref().map(|seen| seen.defined);
+        reported.filter(|it| *it != Generation(0)).unwrap_or(self.status.arrival_revision)
+    }
+
+    /// The machine version and CPU of the running guest, or of the next start if there is none.
+    pub(crate) fn running_pin(&self) -> Option<&PlatformPin> {
+        let booted = self.status.booted_pin.as_deref().filter(|_| self.needs_restart());
+        booted.or(self.status.pin.as_ref())
     }
 
     /// Whether a reduction of the VM's memory size has taken effect. Returns true if the libvirt
@@ -283,7 +309,7 @@ impl Vm {
         let stays_off = is_off
             && self.status.target != TargetState::Running
             && seen.revision >= self.status.hardware_revision;
-        stays_off || seen.defined >= self.status.hardware_revision
+        stays_off || self.defined_revision() >= self.status.hardware_revision
     }
 
     /// The hypervisor's reason why a change could not be applied live. Empty if unknown.
@@ -408,6 +434,7 @@ impl Vm {
             stop_mode: self.status.stop_mode,
             restarts: self.status.restarts,
             spec: self.spec.clone(),
+            pin: self.status.pin.clone(),
             boot: self.status.boot.clone(),
             media: self.status.media.clone(),
             migration_role: MigrationRole::Resident,

@@ -1,4 +1,4 @@
-//! Tests of cloud-init checks, forced stops and guest access through the API.
+//! Tests of cloud-init and firmware checks, forced stops and guest access through the API.
 
 use novacron_controlplane_core::command::HostCommand;
 use novacron_protocol::vm::{ObservedVm, VmState};
@@ -80,6 +80,25 @@ fn clone_never_inherits_a_static_address_or_mac_match() {
 }
 
 #[test]
+fn secure_boot_is_enabled_only_if_the_first_uefi_start_enrolled_keys() {
+    for (has_keys, status) in [(true, 202), (false, 422)] {
+        let (member, host, vm) = running();
+        for (firmware, secure_boot, status) in [
+            ("uefi", has_keys, 202),
+            ("uefi", false, 202),
+            ("bios", false, 202),
+            ("uefi", true, status),
+        ] {
+            let mut spec = member.get("/vms/web").json["spec"].clone();
+            spec["firmware"] = json!(firmware);
+            spec["secure_boot"] = json!(secure_boot);
+            member.call("PUT", "/vms/web/spec", Some(spec)).expect(status);
+            member.run_vm(vm, host, VmState::Running);
+        }
+    }
+}
+
+#[test]
 fn forced_stop_is_named_in_the_operation_and_its_event() {
     let (member, host, vm) = running();
     let stop = member.post("/vms/web/stop", json!({})).expect(202);
@@ -111,4 +130,20 @@ fn guest_access_is_audited_and_a_retry_runs_no_program() {
     let state = member.state();
     let actions = state.events().iter().filter_map(|it| it.message.split_once("request to "));
     assert_eq!(actions.map(|it| it.1).collect::<Vec<_>>(), ["run echo", "read /etc/motd"]);
+}
+
+#[test]
+fn export_needs_an_operator_and_each_attempt_is_audited() {
+    let (member, ..) = running();
+    let viewer = member.user("vera", "viewer");
+    member.request("POST", "/vms/web/export").bearer(&viewer).send(None).expect(403);
+    member.request("POST", "/vms/web/export?only=seed.iso").send(None).expect(422);
+    for _ in 0..2 {
+        member.request("POST", "/vms/web/export").header("idempotency-key", "one").send(None);
+    }
+    let state = member.state();
+    assert_eq!(
+        state.events().iter().filter(|it| it.message.contains("export its disks")).count(),
+        2
+    );
 }

@@ -111,6 +111,9 @@ impl Transaction<'_> {
             vm.status.origin = DiskOrigin::Image;
             self.release_leftovers(id);
         }
+        if vm.status.origin == DiskOrigin::Image {
+            vm.status.has_secure_boot_keys = None;
+        }
         let target = match vm.status.origin {
             DiskOrigin::Replica => TargetState::Stopped,
             _ => TargetState::Absent,

@@ -102,13 +102,13 @@ impl Transaction<'_> {
             }
             let is_copied =
                 |vm: &&Vm| vm.spec.replicate.is_some() && vm.status.host != Some(host_id);
-            let disk = vm.filter(is_copied).map(|vm| vm.usage().disk);
+            let disk = vm.filter(is_copied).map(Vm::disk_usage);
             let Some((disk, address)) = disk.zip(address) else {
                 // The backup does not explain this replica, and the VM's host may never return.
                 self.retain_replica(host_id, *id);
                 continue;
             };
-            let replica = Replica { host: host_id, address, at: None, disk };
+            let replica = Replica::new(host_id, address, disk);
             self.change_replicas(*id, |replicas| replicas.resync(replica));
             if self.vm(*id).is_some_and(|vm| vm.status.host.is_none()) {
                 // The VM has no host, so this disk replica may be the only copy of its data.
@@ -235,6 +235,7 @@ impl Transaction<'_> {
         let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
         vm.status = StoredVmStatus {
             domain_name: held.domain_name.clone(),
+            pin: held.pin.clone(),
             boot: held.boot.clone(),
             media: held.media.clone(),
             target: held.target,
@@ -252,9 +253,11 @@ impl Transaction<'_> {
         };
         if let Some(old) = &before {
             (vm.meta.created_at, vm.meta.owner) = (old.meta.created_at, old.meta.owner.clone());
+            vm.status.has_secure_boot_keys = old.status.has_secure_boot_keys;
             vm.status.replicas = old.status.replicas.clone();
             if old.status.host == Some(host_id) {
                 vm.status.hardware_revision = old.status.hardware_revision;
+                vm.status.arrival_revision = old.status.arrival_revision;
                 vm.status.held_memory = old.status.held_memory;
             }
         }

@@ -3,7 +3,7 @@
 //! The new VM is created on the same host as the original, because the disks are copied locally. If
 //! cloning fails, the new VM is deleted.
 
-use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{DiskOrigin, TargetState, VmState};
 use novacron_protocol::{LogIndex, VmId};
 
 use super::check_feasible;
@@ -46,6 +46,7 @@ impl Transaction<'_> {
                 (!config.is_empty()).then(|| config.clone());
         }
         let mut vm = self.new_vm(&like_source, boot_media)?;
+        vm.status.has_secure_boot_keys = source.status.has_secure_boot_keys;
         vm.status.origin = DiskOrigin::Vm(source.meta.id);
         if let Err(mut rejection) =
             check_feasible(host, &scheduler::reasons_against(self, &vm, host))
@@ -96,7 +97,7 @@ impl Transaction<'_> {
         };
         let Some(vm) = self.vm(id).filter(is_open) else { return };
         if state == VmState::Failed && vm.source().is_some() {
-            self.retarget(id, TargetState::Absent, StopMode::Force);
+            self.abandon_clone(id);
         } else if vm.status.target.is_met_by(state) {
             let was_replica = vm.status.origin == DiskOrigin::Replica;
             self.update_vm(id, |status| status.origin = DiskOrigin::Image);

@@ -59,6 +59,9 @@ impl Transaction<'_> {
         let has_released_disks = vm.is_updating_live()
             && report.actions >= vm.status.actions
             && report.action_failure.is_empty();
+        let runs_secure_boot = report.state == VmState::Running
+            && report.defined >= vm.status.hardware_revision
+            && vm.spec.platform().secure_boot;
         let differs = |seen: &VmReport| seen.state != report.state || seen.reason != report.reason;
         if vm.status.seen.as_ref().is_none_or(differs) {
             let mut message = format!("{vm} is {}", report.state);
@@ -69,6 +72,9 @@ impl Transaction<'_> {
         }
         let seen = VmReport::new(report, self.clock);
         self.update_vm(report.id, |status| {
+            if runs_secure_boot {
+                status.has_secure_boot_keys = Some(true);
+            }
             status.seen = Some(seen);
             status.detached.retain(|(_, at)| !has_released_disks && report.defined < *at);
         });

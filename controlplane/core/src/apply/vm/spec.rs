@@ -94,7 +94,6 @@ impl Transaction<'_> {
             return Err(Rejection::invalid("image", message.to_owned()));
         }
         let spec = &normalize(spec, Some(&vm.spec), boot.as_ref())?;
-        check_secure_boot(&vm.spec, spec)?;
         self.check_volumes(id, spec, &vm.spec.disks, vm.status.host)?;
         self.check_mac_addresses(id, spec, &vm.spec.networks)?;
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
@@ -105,9 +104,11 @@ impl Transaction<'_> {
         (changed.status.boot, changed.status.media) = (boot, media);
         changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
+        changed.status.has_secure_boot_keys = check_secure_boot(vm, spec)?;
         changed.status.action = self.live_update(vm, spec, effect);
         changed.status.actions += u32::from(changed.status.action.is_some());
         check_no_data_loss(vm, &changed)?;
+        self.pin_for_edit(vm, &mut changed)?;
         let before = vm.usage();
         let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
         if let Some(host) = self.host_of(vm) {
@@ -211,16 +212,21 @@ impl Transaction<'_> {
     }
 }
 
-/// Rejects enabling Secure Boot on a UEFI VM. Keys are enrolled only when the variable store is
-/// created, and without them the firmware would silently boot unsigned code.
-fn check_secure_boot(before: &VmSpec, after: &VmSpec) -> Result<(), Rejection> {
-    let (before, after) = (before.platform(), after.platform());
-    if before.uefi && !before.secure_boot && after.secure_boot {
-        let message = "cannot enable Secure Boot on an existing UEFI VM: its firmware may have no \
-                       keys; set secure_boot to false or create a new VM";
+/// Rejects enabling Secure Boot if the VM's UEFI variable store may lack the keys, because the
+/// firmware would then boot unsigned code. Returns the VM's new `has_secure_boot_keys`.
+fn check_secure_boot(vm: &Vm, spec: &VmSpec) -> Result<Option<bool>, Rejection> {
+    let before = vm.spec.platform();
+    // The host may have created the store without having reported the start.
+    let assumed = (before.uefi && !before.secure_boot).then_some(false);
+    let has_keys = vm.status.has_secure_boot_keys.or(assumed);
+    if has_keys == Some(false) && !before.secure_boot && spec.platform().secure_boot {
+        let message = format!(
+            "cannot enable Secure Boot on {vm}: its UEFI variables were created without keys; \
+             set secure_boot to false or create a new VM"
+        );
         return Err(Rejection::invalid("secure_boot", message));
     }
-    Ok(())
+    Ok(has_keys)
 }
 
 /// Names of the `disks` that are not in `others`.
