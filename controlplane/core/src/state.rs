@@ -4,6 +4,7 @@
 
 mod idempotency;
 pub mod selection;
+mod site;
 pub mod snapshot;
 
 use std::collections::BTreeMap;
@@ -438,7 +439,7 @@ impl State {
     /// decisions take the replica into account. Call this only on a scratch copy of the cluster
     /// state.
     pub(crate) fn assume_replica(&mut self, vm: &Vm, host_id: HostId) {
-        let usage = ResourceUsage { disk: vm.usage().disk, ..ResourceUsage::default() };
+        let usage = vm.disk_usage();
         let before = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();
         self.release(host_id, &before);
         self.reserve(host_id, &usage);

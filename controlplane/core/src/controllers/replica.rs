@@ -84,7 +84,7 @@ impl ReplicaPlacer {
             self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
         let address = host.address();
         let has_moved = address.is_some_and(|address| address != replica.address);
-        is_off || is_late || has_moved || replica.disk < vm.usage().disk
+        is_off || is_late || has_moved || !replica.has_room_for(vm)
     }
 }
 

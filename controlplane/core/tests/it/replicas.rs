@@ -405,3 +405,25 @@ fn replica_is_retained_if_its_host_fails_before_promoting_it() {
     assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
     assert_eq!(left.spec.errors(), [], "a host must be able to report it after a restore");
 }
+
+#[test]
+fn replica_reserves_space_in_its_pool_as_the_disk_grows() {
+    let (mut lab, mut fleet) = lab(2);
+    lab.offer_pools(1, &[("fast", 100, 1)]);
+    lab.offer_pools(2, &[("fast", 100, 1)]);
+    let pool = fixture::name("fast");
+    let reserved =
+        |lab: &Fixture| lab.state.host(host(2)).unwrap().status.allocated.pools.get(&pool).copied();
+    for (step, size) in [(1_u64, ByteCount::gib(40)), (2, ByteCount::gib(90))] {
+        let mut spec = spec(EVERY);
+        let disk = DataDisk::new(fixture::name("logs"), size);
+        spec.disks.push(DataDisk { pool: Some(pool.clone()), ..disk });
+        lab.edit(1, spec, 900 + u128::from(step)).unwrap();
+        lab.report(1, VmState::Running, "").unwrap();
+        settle(&mut lab, &mut fleet, at(2 * step));
+        assert_eq!(reserved(&lab), Some(size));
+    }
+    let plain = VmSpec { ha: HaPolicy::Recreate, replicate: None, ..db(&lab.state).spec.clone() };
+    lab.edit(1, plain, 903).unwrap();
+    assert_eq!(reserved(&lab), None);
+}

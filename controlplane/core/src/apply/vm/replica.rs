@@ -32,10 +32,8 @@ impl Transaction<'_> {
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
         let message = format!("replica of {vm} placed on {host}");
-        let disk = vm.usage().disk;
-        self.change_replicas(id, |replicas| {
-            replicas.direct_to(Replica { host: host_id, address, at: None, disk });
-        });
+        let replica = Replica::new(host_id, address, vm.disk_usage());
+        self.change_replicas(id, |replicas| replicas.direct_to(replica));
         if is_new {
             self.emit(EventKind::VmReplicaPlaced, ResourceId::Vm(id), message);
         }
@@ -97,7 +95,7 @@ impl Transaction<'_> {
         if after != before {
             self.update_vm(id, |status| status.replicas = after.clone());
         }
-        let place = |it: &Replica| (it.host, it.address, it.disk);
+        let place = |it: &Replica| (it.host, it.address, it.usage());
         if before.iter().map(place).eq(after.iter().map(place)) {
             // The disk replicas still have the same hosts, addresses and sizes. Reserved disk space
             // and the hosts' desired states therefore need no update.

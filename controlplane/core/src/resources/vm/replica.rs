@@ -7,11 +7,12 @@
 //!
 //! If a VM has a complete replica, it can fail over only to the host that stores that replica.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicaStatus, ReplicationSide};
-use novacron_protocol::{ByteCount, HostId, Timestamp};
+use novacron_protocol::{ByteCount, HostId, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::Vm;
@@ -36,8 +37,10 @@ pub struct Replica {
     /// The replica holds the VM's disk contents as of this time. `None` until the initial sync
     /// completes.
     pub at: Option<Timestamp>,
-    /// Disk space reserved for the replica.
+    /// Disk space reserved for the replica outside of named storage pools.
     pub disk: ByteCount,
+    /// Disk space reserved for the replica by storage pool.
+    pub pools: BTreeMap<Name, ByteCount>,
 }
 
 /// Number of bytes that one disk replica's entry occupies in the message that tells a host which
@@ -114,9 +117,20 @@ impl ReplicaSet {
 }
 
 impl Replica {
+    /// Creates a replica that is not synced yet and reserves the disk space in `usage`.
+    pub(crate) fn new(host: HostId, address: SocketAddr, usage: ResourceUsage) -> Self {
+        Self { host, address, at: None, disk: usage.disk, pools: usage.pools }
+    }
+
+    /// Whether the reserved space still suffices for the disks of `vm`.
+    pub(crate) fn has_room_for(&self, vm: &Vm) -> bool {
+        vm.disk_usage().minus(&self.usage()) == ResourceUsage::default()
+    }
+
     pub(crate) fn usage(&self) -> ResourceUsage {
         ResourceUsage {
             disk: self.disk,
+            pools: self.pools.clone(),
             desired_set_bytes: DESIRED_ENTRY_BYTES,
             ..ResourceUsage::default()
         }
