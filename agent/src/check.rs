@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use novacron_protocol::VmId;
+use novacron_protocol::host::{HostPlatform, SecureBootKeys};
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -55,7 +56,8 @@ pub fn run(config: &Config) -> Vec<HostFinding> {
     }
     let libvirt = Libvirt::new(&config.hypervisor, config.acceleration, Arc::new(|_| {}))
         .with_default_bridge(config.bridge.clone());
-    let version = libvirt.host_info().map(|info| info.description);
+    let info = libvirt.host_info();
+    let version = info.as_ref().map(|info| &info.description);
     let is_reachable = version.is_ok();
     let hint = "install libvirt-daemon-system and QEMU, start libvirtd and run this check as root";
     findings.push(HostFinding::require("libvirt", version, hint));
@@ -70,10 +72,22 @@ pub fn run(config: &Config) -> Vec<HostFinding> {
     dirs.extend(config.pools.values().cloned());
     findings.extend(dirs.iter().map(|dir| storage(&libvirt, config, dir)));
     findings.extend([uefi(&libvirt, config), tpm()]);
+    findings.extend(info.ok().and_then(|info| info.platform).as_deref().map(secure_boot));
     findings.extend(apparmor());
     dirs.extend([config.data_dir.clone(), config.images_dir()]);
     findings.extend(sandbox(&dirs));
     findings
+}
+
+fn secure_boot(platform: &HostPlatform) -> HostFinding {
+    let (result, hint) = match platform.secure_boot {
+        None => (Err("no firmware has Secure Boot keys".to_owned()), "install ovmf"),
+        Some(keys @ SecureBootKeys::Microsoft2011) => {
+            (Err(format!("Secure Boot has only {keys}")), SecureBootKeys::OUTDATED_HINT)
+        }
+        Some(keys) => (Ok(format!("Secure Boot has {keys}")), ""),
+    };
+    HostFinding::recommend("firmware", result, hint)
 }
 
 fn port(config: &Config) -> HostFinding {

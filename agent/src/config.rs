@@ -286,6 +286,7 @@ mod tests {
             disk: Some(ByteCount(4096)),
             pools: [("fast".parse().unwrap(), fast)].into(),
             networks: None,
+            platform: None,
         };
         let capacity = config.capacity(&host_info);
         let expected =

@@ -13,7 +13,7 @@ use crate::storage::layout::VmFiles;
 
 /// Opens VM storage in `dir`, without pools.
 pub(crate) fn vm_files(dir: &Path) -> VmFiles {
-    VmFiles::open(dir, dir.join("vms"), BTreeMap::new()).unwrap()
+    VmFiles::open(dir, dir.join("vms"), BTreeMap::new()).unwrap().with_swtpm_dir(&dir.join("swtpm"))
 }
 
 pub(crate) fn desired_vm(id: u64) -> DesiredVm {
@@ -28,6 +28,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
         domain_name: None,
+        pin: None,
         revision: Generation(1),
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,

@@ -188,6 +188,7 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         pools: Default::default(),
         networks: None,
         cpu: Default::default(),
+        platform: None,
     };
     apply(client, Command::Host(HostCommand::SetInventory { host, inventory })).await?;
     let hosts = vec![(host, Connectivity::Connected)];

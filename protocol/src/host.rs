@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
 use crate::storage::volume::Volume;
-use crate::vm::LocalName;
+use crate::vm::{CpuFeatures, LocalName};
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
 
 /// The resources that a host offers to VMs. The agent reports them on connect and on every change.
@@ -21,6 +21,8 @@ pub struct HostInventory {
     pub hypervisor: String,
     pub capacity: HostCapacity,
     pub cpu: HostCpu,
+    /// `None` for a test hypervisor, which runs no guests and accepts any VM.
+    pub platform: Option<Box<HostPlatform>>,
     /// The named storage pools that are currently usable.
     pub pools: BTreeMap<Name, PoolCapacity>,
     /// The host's bridges and libvirt networks; `None` if the agent cannot list them all, as with
@@ -47,6 +49,7 @@ impl HostInventory {
             hypervisor: String::new(),
             capacity,
             cpu: HostCpu::default(),
+            platform: None,
             pools: BTreeMap::new(),
             networks: None,
             labels: Labels::default(),
@@ -76,6 +79,54 @@ pub struct HostCpu {
     pub architecture: String,
     /// Number of hardware threads, before overcommit.
     pub threads: u32,
+}
+
+/// The virtual CPUs, machine types and firmware that a host can give to guests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostPlatform {
+    /// Whether guests run with KVM instead of software emulation.
+    pub kvm: bool,
+    /// CPU vendor, such as `Intel` or `AMD`.
+    pub cpu_vendor: Option<LocalName>,
+    /// Usable values of `cpu_model`, best first.
+    pub cpu_models: Vec<LocalName>,
+    /// The host's CPU features that a baseline can contain.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub cpu_features: CpuFeatures,
+    /// Machine types, newest first.
+    pub machines: Vec<LocalName>,
+    /// The versioned machine type that each alias, such as `q35`, stands for.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub machine_aliases: BTreeMap<LocalName, LocalName>,
+    /// Whether UEFI firmware is installed.
+    pub uefi: bool,
+    /// The certificates that a new Secure Boot VM trusts; `null` if Secure Boot is unavailable.
+    pub secure_boot: Option<SecureBootKeys>,
+    /// Whether the host can emulate a TPM.
+    pub tpm: bool,
+}
+
+/// The newest Microsoft certificates that are enrolled in a host's UEFI variable template.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum SecureBootKeys {
+    #[serde(rename = "microsoft-2011")]
+    #[strum(serialize = "Microsoft's 2011 certificates")]
+    Microsoft2011,
+    #[serde(rename = "microsoft-2023")]
+    #[strum(serialize = "Microsoft's 2023 certificates")]
+    Microsoft2023,
+    /// The template has other certificates, or cannot be read.
+    #[serde(rename = "unknown")]
+    #[strum(serialize = "unknown certificates")]
+    Unknown,
+}
+
+impl SecureBootKeys {
+    /// Tells users the consequence of [`Self::Microsoft2011`] and its remedy.
+    pub const OUTDATED_HINT: &str = "boot loaders signed only with the 2023 certificates will not \
+        start; install an ovmf package that has them before you create Secure Boot VMs";
 }
 
 /// Disk space that VMs may use in a storage pool. The space is counted per file system.

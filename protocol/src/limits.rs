@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 592;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 784;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
 /// Maximum frame size before a peer is authenticated.
@@ -75,6 +75,10 @@ pub const POOLS_PER_HOST_MAX: usize = 256;
 /// host's inventory small enough for one Raft entry. If a host has more, its agent logs a warning
 /// and reports the networks as unknown.
 pub const NETWORKS_PER_HOST_MAX: usize = 2_048;
+/// Maximum number of CPU models, and of machine types, that a host reports. The oldest are omitted.
+pub const PLATFORM_NAMES_MAX: usize = 192;
+/// Maximum number of machine type aliases that a host reports. Further aliases are omitted.
+pub const MACHINE_ALIASES_MAX: usize = 16;
 /// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
 /// Maximum number of NICs of a VM.
@@ -118,9 +122,9 @@ pub const REPLICATE_MAX: Millis = Millis(7 * 86_400_000);
 pub const REPLICAS_PER_HOST_MAX: usize = 1_000;
 /// Replication errors are truncated to this many bytes, so that a host's report fits in a frame.
 pub const REPLICA_ERROR_LEN_MAX: usize = 512;
-/// Maximum number of files in a VM's disk replica: the root disk, the data disks and the UEFI
-/// NVRAM.
-pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 2;
+/// Maximum number of files in a VM's disk replica: the root disk, the data disks, the UEFI NVRAM
+/// and the TPM state.
+pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 3;
 
 /// Size in bytes of the chunks that image files are split into; a file's last chunk may be shorter.
 /// Small enough that resending an interrupted chunk takes under 10 s at 1 Mbit/s, and large enough
@@ -146,6 +150,10 @@ pub const CONSOLE_TAIL_BYTES_MAX: usize = 256 << 10;
 pub const NVRAM_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of concurrent serial and VNC sessions on a host.
 pub const CONSOLES_PER_HOST_MAX: usize = 64;
+/// Maximum concurrent VM exports per host. Each needs space for a copy of the VM's disks.
+pub const EXPORTS_PER_HOST_MAX: usize = 2;
+/// Maximum number of hosts in its site that a host asks for an image.
+pub const SITE_PEERS_MAX: usize = 16;
 /// Maximum number of concurrent serial and VNC sessions that one control-plane member proxies.
 pub const CONSOLES_PER_MEMBER_MAX: usize = 256;
 /// Maximum size of a screenshot, raw or as PNG. Fits 3840 x 2160 pixels of 3 bytes.

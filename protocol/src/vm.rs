@@ -19,6 +19,7 @@ mod device;
 mod guest;
 pub mod guest_access;
 pub mod lease;
+mod pin;
 mod platform;
 mod policy;
 mod signed;
@@ -32,6 +33,7 @@ pub use device::{
     LocalNameError, MacAddress, MacAddressError, Nic, NicModel, serial_of,
 };
 pub use guest::GuestIdentity;
+pub use pin::{CPU_MODES, CpuFeatures, PlatformPin};
 pub use platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
@@ -173,6 +175,9 @@ pub struct DesiredVm {
     #[serde(default, skip_serializing_if = "is_default")]
     pub restarts: u32,
     pub spec: VmSpec,
+    /// Overrides the spec's `machine` and `cpu_model`. `None` if the host reports no platform.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<PlatformPin>,
     /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
     /// NovaCron took over.
     pub boot: Option<ImageBoot>,

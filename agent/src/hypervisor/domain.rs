@@ -4,10 +4,12 @@
 use std::path::PathBuf;
 
 use novacron_protocol::vm::{
-    BootDevice, Chipset, DiskBus, DiskCache, IoLimits, LocalName, MacAddress, NicModel, Platform,
-    VmSpec,
+    BootDevice, Chipset, CpuFeatures, DiskBus, DiskCache, IoLimits, LocalName, MacAddress,
+    NicModel, Platform, VmSpec,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
+
+use crate::disk::link::DiskFormat;
 
 /// Input for rendering a domain's XML.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub struct DomainSpec {
     /// Maximum memory that the balloon can give the running guest.
     pub memory_max: ByteCount,
     pub cpu_model: Option<LocalName>,
+    /// CPU features to enable on top of a named `cpu_model`.
+    pub cpu_features: CpuFeatures,
     pub machine: Option<LocalName>,
     pub platform: Platform,
     pub boot_order: Vec<BootDevice>,
@@ -51,6 +55,9 @@ pub struct KernelBoot {
 pub struct DomainDisk {
     pub kind: DiskKind,
     pub path: PathBuf,
+    pub format: DiskFormat,
+    /// Whether the file belonged to an adopted domain. It may then have any backing chain.
+    pub is_linked: bool,
     pub bus: DiskBus,
     pub cache: DiskCache,
     /// Name exposed to the guest as the disk's serial number.
@@ -75,7 +82,7 @@ pub struct DomainCd {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskKind {
-    /// A writable qcow2 disk owned by the VM.
+    /// A writable disk owned by the VM.
     Writable,
     /// The cloud-init seed image. Raw and read-only.
     Seed,
@@ -119,6 +126,7 @@ impl DomainSpec {
             memory,
             memory_max: memory,
             cpu_model: None,
+            cpu_features: CpuFeatures::default(),
             machine: None,
             platform: defaults.platform(),
             boot_order: defaults.boot_order,
@@ -152,7 +160,12 @@ impl DomainSpec {
 impl DomainDisk {
     /// Creates the cloud-init seed disk. Its target is `vdz`, which no other disk can have.
     pub fn seed(path: PathBuf) -> Self {
-        Self { kind: DiskKind::Seed, slot: b'z' - b'a', ..Self::writable(path) }
+        Self {
+            kind: DiskKind::Seed,
+            format: DiskFormat::Raw,
+            slot: b'z' - b'a',
+            ..Self::writable(path)
+        }
     }
 
     /// Creates a writable disk at `path` with the default bus and cache mode.
@@ -160,6 +173,8 @@ impl DomainDisk {
         Self {
             kind: DiskKind::Writable,
             path,
+            format: DiskFormat::Qcow2,
+            is_linked: false,
             bus: DiskBus::default(),
             cache: DiskCache::default(),
             name: None,

@@ -5,8 +5,8 @@ mod pci;
 use novacron_protocol::Name;
 use novacron_protocol::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use novacron_protocol::vm::{
-    BootDevice, Chipset, DiskBus, DiskCache, DisplayKind, IoLimits, ScsiController, VideoModel,
-    serial_of,
+    BootDevice, CPU_MODES, Chipset, DiskBus, DiskCache, DisplayKind, IoLimits, ScsiController,
+    VideoModel, serial_of,
 };
 
 use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, NicLink};
@@ -171,8 +171,12 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
             xml.open("cpu", &[("mode", mode.as_str())]);
         }
         Some(model) => {
+            // The scheduler has checked the model against the domain capabilities of this host.
             xml.open("cpu", &[("mode", "custom"), ("match", "exact"), ("check", "none")]);
             xml.leaf("model", &[("fallback", "forbid")], model.as_str());
+            for name in spec.cpu_features.names() {
+                xml.empty("feature", &[("policy", "require"), ("name", name)]);
+            }
         }
         None if domain_type == DomainType::Kvm => xml.open("cpu", &[("mode", "host-model")]),
         None if spec.platform.topology.is_some() => xml.open("cpu", &[]),
@@ -220,7 +224,9 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     if spec.platform.tpm {
         let model = if spec.chipset() == Chipset::Virt { "tpm-tis" } else { "tpm-crb" };
         xml.open("tpm", &[("model", model)]);
-        xml.empty("backend", &[("type", "emulator"), ("version", "2.0")]);
+        // Without this attribute, libvirt 9.0 deletes the TPM state when the domain is undefined.
+        let keep_state = ("persistent_state", "yes");
+        xml.empty("backend", &[("type", "emulator"), ("version", "2.0"), keep_state]);
         xml.close("tpm");
     }
     if needs_iommu(spec) {
@@ -345,7 +351,8 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
     let pci_slot = match disk.kind {
         DiskKind::Writable => {
             let cache = ("cache", cache_name(disk.cache));
-            let kind = [("name", "qemu"), ("type", "qcow2"), cache, ("discard", "unmap")];
+            let kind =
+                [("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
             xml.empty("driver", &kind);
             disk.pci_slot
         }
@@ -360,7 +367,11 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
     if let Some(slot) = pci_slot {
         PciAddress::of_slot(spec.chipset(), slot).render(xml);
     }
-    if let Some(name) = &disk.name {
+    // An adopted disk without a serial number is named after its target. On buses other than
+    // virtio, the guest knows such a disk by an id that QEMU generates.
+    if let Some(name) = &disk.name
+        && (disk.bus == DiskBus::Virtio || name.as_str() != disk.bus.target(disk.slot))
+    {
         xml.leaf("serial", &[], serial_of(name));
     }
     if disk.limits != IoLimits::default() {
@@ -465,16 +476,14 @@ const fn cache_name(cache: DiskCache) -> &'static str {
 }
 
 #[cfg(target_arch = "aarch64")]
-const MACHINE: &str = "virt";
+pub(super) const MACHINE: &str = "virt";
 #[cfg(not(target_arch = "aarch64"))]
-const MACHINE: &str = "q35";
+pub(super) const MACHINE: &str = "q35";
 #[cfg(target_arch = "aarch64")]
 const VIDEO: &str = "virtio";
 #[cfg(not(target_arch = "aarch64"))]
 const VIDEO: &str = "vga";
-const ARCH: &str = std::env::consts::ARCH;
-/// Values of `cpu_model` that name a libvirt CPU mode instead of a model.
-const CPU_MODES: [&str; 3] = ["host-model", "host-passthrough", "maximum"];
+pub(super) const ARCH: &str = std::env::consts::ARCH;
 /// Number of drives per AHCI controller.
 const SATA_PORTS: u8 = 6;
 /// Enlightenments that need no particular CPU and permit live migration; see QEMU's "Hyper-V

@@ -12,9 +12,10 @@ pub mod libvirt;
 pub mod migrations;
 pub(crate) mod nic_mapping;
 pub(crate) mod path_map;
+mod platform;
 pub mod simulated;
 pub mod workers;
-mod xml;
+pub(crate) mod xml;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
-use novacron_protocol::host::{HostNetworks, PoolCapacity};
+use novacron_protocol::host::{HostNetworks, HostPlatform, PoolCapacity};
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
@@ -103,7 +104,7 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Takes a snapshot of a domain's disks, and of its memory if it is active.
+    /// Takes a snapshot of a domain's disks, and of its memory if it is active and has no UEFI.
     fn take_snapshot(&self, _vm: VmId, _name: &Name) -> HypervisorResult<()> {
         Err(unsupported("snapshots"))
     }
@@ -211,6 +212,8 @@ pub struct HostInfo {
     pub pools: BTreeMap<Name, PoolCapacity>,
     /// The result of [`Hypervisor::networks`].
     pub networks: Option<HostNetworks>,
+    /// `None` for a test hypervisor, which runs no guests.
+    pub platform: Option<Box<HostPlatform>>,
 }
 
 /// Failure of a hypervisor call.

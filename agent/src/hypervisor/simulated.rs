@@ -118,6 +118,7 @@ impl Hypervisor for Simulated {
             disk: Some(self.options.disk),
             pools: BTreeMap::new(),
             networks: None,
+            platform: None,
         })
     }
 

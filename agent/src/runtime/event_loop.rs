@@ -472,6 +472,7 @@ impl Agent {
             cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },
             pools,
             networks: host_info.networks,
+            platform: host_info.platform,
             labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),

@@ -135,7 +135,7 @@ impl ReportedState {
     fn send_inventory(&mut self, session: &Session, inventory: Option<&HostInventory>) {
         if let Some(inventory) =
             inventory.filter(|inventory| self.inventory.as_ref() != Some(inventory))
-            && sent(session, TrafficClass::Command, &FromAgent::Inventory(inventory.clone()))
+            && sent(session, TrafficClass::Command, &FromAgent::Inventory(inventory.clone().into()))
         {
             self.inventory = Some(inventory.clone());
         }

@@ -6,16 +6,18 @@
 //! NovaCron can adopt (take over) an existing libvirt domain. That domain's disks are not moved;
 //! the VM's directory holds symlinks to them. Its original XML is saved in `<vms_dir>/adopted/`.
 
+mod adopted;
+mod firmware;
 mod metadata;
 mod replicas;
 mod retained;
+mod saved_snapshots;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::iter;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,7 +29,7 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{Name, VmId};
 
-use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img};
+use crate::disk::{DiskCopy, StorageError, StorageResult, link, qemu_img};
 use crate::files::make_dir;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::storage::cloud_init;
@@ -43,6 +45,7 @@ pub(crate) use replicas::file_name;
 pub struct VmFiles {
     dirs: Arc<StoragePools>,
     volumes: VolumeStore,
+    swtpm_dir: Arc<Path>,
 }
 
 /// Size above which a VM's console log is rotated before the VM starts. Only hosts without virtlogd
@@ -55,11 +58,12 @@ const ROOT: &str = "root";
 const SEED: &str = "seed.iso";
 /// File name of the UEFI variable store.
 const NVRAM: &str = "nvram.fd";
+/// File name of a copy of the TPM state.
+const TPM: &str = "tpm.state";
 const CONSOLE: &str = "console.log";
 /// Name of the file that holds a migrated VM's console output from its previous host.
 const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
-const ADOPTED: &str = "adopted";
 
 impl VmFiles {
     /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. The list of previously used
@@ -71,7 +75,7 @@ impl VmFiles {
         make_dir(&dir)?;
         let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
-        Ok(Self { dirs, volumes })
+        Ok(Self { dirs, volumes, swtpm_dir: Path::new(firmware::SWTPM_DIR).into() })
     }
 
     /// Returns the storage directories.
@@ -111,13 +115,15 @@ impl VmFiles {
             initrd: path(FileRole::Initrd),
             cmdline: vm.boot.as_ref().map(|boot| boot.cmdline.clone()).unwrap_or_default(),
         });
+        let pin = vm.pin.as_ref();
         Ok(DomainSpec {
             name: vm.domain_name().clone(),
             revision: vm.revision,
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),
-            cpu_model: spec.cpu_model.clone(),
-            machine: spec.machine.clone(),
+            cpu_model: pin.map(|pin| &pin.cpu_model).or(spec.cpu_model.as_ref()).cloned(),
+            cpu_features: pin.map(|pin| pin.cpu_features).unwrap_or_default(),
+            machine: pin.map(|pin| &pin.machine).or(spec.machine.as_ref()).cloned(),
             platform: spec.platform(),
             boot_order: spec.boot_order.clone(),
             nvram: spec.platform().uefi.then(|| self.of(vm.id).join(NVRAM)),
@@ -127,7 +133,7 @@ impl VmFiles {
             detaching: self
                 .detached(vm)?
                 .into_iter()
-                .map(|(.., path)| resolve_symlink(path))
+                .map(|(.., path)| link::resolve(&path).0)
                 .collect(),
             nics: nics(vm),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
@@ -151,7 +157,9 @@ impl VmFiles {
             });
         }
         for disk in &vm.spec.disks {
-            let own = DomainDisk::writable(resolve_symlink(self.data_disk(vm.id, disk)?));
+            let path = self.data_disk(vm.id, disk)?;
+            let (file, format) = link::resolve(&path);
+            let own = DomainDisk { format, is_linked: file != path, ..DomainDisk::writable(file) };
             let (name, size) = (Some(disk.name.clone()), Some(disk.size));
             disks.push(DomainDisk {
                 bus: disk.bus.unwrap_or(default_bus),
@@ -268,7 +276,7 @@ impl VmFiles {
         }
         for disk in &vm.spec.disks {
             let (from, to) = (self.data_disk(source, disk)?, self.data_disk(vm.id, disk)?);
-            copies.push(DiskCopy { from: resolve_symlink(from), to, base: None });
+            copies.push(DiskCopy { from, to, base: None });
         }
         if copies.iter().any(|copy| copy.to.exists()) {
             return Ok(Vec::new());
@@ -291,7 +299,7 @@ impl VmFiles {
         files::optional(fs::read(self.of(vm).join(NVRAM)))
     }
 
-    /// Writes the initial UEFI variables of a VM that has not run on this host.
+    /// Writes the UEFI variables of a VM that is not running on this host.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -386,7 +394,7 @@ impl VmFiles {
             // The symlink points to a disk outside NovaCron's storage, whose file system may not be
             // mounted yet. Return a retryable error.
             let text =
-                format!("disk {} is missing: {}", data.name, resolve_symlink(path).display());
+                format!("disk {} is missing: {}", data.name, link::resolve(&path).0.display());
             return Err(StorageError::Unavailable(text));
         }
         // The VM's spec may name an existing volume to use as this disk. Ignore that volume if the
@@ -397,84 +405,18 @@ impl VmFiles {
             self.volumes.attach(volume, pool, &path)?;
         }
         let sized = qemu_img::ensure_empty(&path, data.size);
-        match fs::read_link(&path) {
+        match link::resolve(&path) {
             // This disk is a symlink to a file outside NovaCron's storage. The agent may lack
             // permission to resize that file, so the error tells the user how to do it.
-            Ok(file) => sized.map_err(|error| {
-                let (file, size) = (file.display(), data.size.0);
-                let text = format!("{error}; resize it manually: qemu-img resize {file} {size}");
+            (file, format) if file != path => sized.map_err(|error| {
+                let (file, format, size) = (file.display(), format.as_str(), data.size.0);
+                let text = format!(
+                    "{error}; resize it manually: qemu-img resize -f {format} {file} {size}"
+                );
                 StorageError::Refused(text)
             }),
-            Err(_) => sized,
+            _ => sized,
         }
-    }
-
-    /// Saves the original XML of a libvirt domain that NovaCron takes over, so that the takeover
-    /// can be undone. The file is kept even after the VM is deleted.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub fn save_definition(&self, vm: VmId, definition: &str) -> io::Result<()> {
-        let dir = self.dirs.default_dir().join(ADOPTED);
-        make_dir(&dir)?;
-        files::replace(&dir.join(format!("{vm}.xml")), definition.as_bytes(), files::Fsync::Yes)
-    }
-
-    /// Creates a symlink in the directory of `vm` for each `(name, file)` in `disks`. Used when
-    /// NovaCron adopts (takes over) an existing libvirt domain.
-    ///
-    /// # Errors
-    /// If a file is already managed by NovaCron, or the links cannot be created.
-    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> StorageResult<()> {
-        let is_ours = |file: &Path| {
-            let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.default_dir()]);
-            dirs.any(|dir| file.starts_with(dir))
-        };
-        if let Some((_, file)) = disks.iter().find(|(_, file)| is_ours(Path::new(file))) {
-            return Err(StorageError::Refused(format!("{file} is already managed by NovaCron")));
-        }
-        for (_, name, path) in self.data_disks(vm)? {
-            let Ok(file) = fs::read_link(&path) else {
-                let text = format!("a VM with the same id already has a disk {name}");
-                return Err(StorageError::Refused(text));
-            };
-            // Remove only the disk symlinks that do not match `disks`. This call may be a retry of
-            // one that succeeded, so the VM may already be using the matching symlinks.
-            if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
-                fs::remove_file(path).map_err(disk)?;
-            }
-        }
-        let dir = self.of(vm);
-        self.add_pools(vm, &BTreeSet::new()).map_err(disk)?;
-        let link = |(name, file): &(Name, String)| {
-            let path = dir.join(data_disk_file(name));
-            if path.is_symlink() { Ok(()) } else { symlink(file, path) }
-        };
-        let linked = disks.iter().try_for_each(link);
-        linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(disk)
-    }
-
-    /// Determines where a migration must put the disks of `vm` that are outside NovaCron's storage.
-    /// A VM has such disks, as symlinks, if NovaCron took it over from an existing libvirt domain.
-    /// Returns pairs of (path on this host, path on the destination host).
-    ///
-    /// # Errors
-    /// If a storage pool is unavailable.
-    pub fn linked_disk_paths(
-        &self,
-        vm: &DesiredVm,
-        destination_paths: &[(String, String)],
-    ) -> StorageResult<Vec<(String, String)>> {
-        let mut linked_disk_paths = Vec::new();
-        for data in &vm.spec.disks {
-            let Ok(file) = fs::read_link(self.data_disk(vm.id, data)?) else { continue };
-            let place = data.pool.as_ref().map_or("vm".to_owned(), |pool| format!("pool/{pool}"));
-            let there = destination_paths.iter().find(|(name, _)| *name == place);
-            let to = |(_, dir): &(String, String)| format!("{dir}/{}", data_disk_file(&data.name));
-            linked_disk_paths
-                .extend(there.map(|there| (file.to_string_lossy().into_owned(), to(there))));
-        }
-        Ok(linked_disk_paths)
     }
 
     /// Turns data disks that were removed from the VM's spec into standalone volumes.
@@ -553,6 +495,7 @@ impl VmFiles {
         let dirs = self.all_dirs_of(vm)?;
         let mut pools = dirs.iter().filter(|(pool, _)| pool.is_some());
         let removed = pools.try_for_each(|(_, dir)| files::remove_all(dir));
+        let removed = removed.and_then(|()| self.remove_tpm(vm));
         removed.and_then(|()| self.remove_own(vm)).map_err(|error| {
             StorageError::Refused(format!("cannot remove the VM's files: {error}"))
         })
@@ -627,11 +570,6 @@ fn is_deleted_with_vm(vm: &DesiredVm, disk: &DataDisk) -> bool {
 /// Returns the file name of a data disk.
 fn data_disk_file(name: &Name) -> String {
     format!("data-{name}.qcow2")
-}
-
-/// Returns the target of `path` if it is a symlink, else `path`.
-fn resolve_symlink(path: PathBuf) -> PathBuf {
-    fs::read_link(&path).unwrap_or(path)
 }
 
 /// Extracts a data disk's name from its file name.

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use novacron_protocol::api::host::{
     ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, ResourceAmounts,
 };
-use novacron_protocol::host::Connectivity;
+use novacron_protocol::host::{Connectivity, HostPlatform};
 
 use super::metrics;
 use super::resource;
@@ -196,7 +196,8 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
 }
 
 fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
-    let mut table = Table::new(&["NAME", "STATE", ">CPUS", ">MEMORY", "DISKS", "BLOCKERS", "ID"]);
+    let mut table =
+        Table::new(&["NAME", "STATE", ">CPUS", ">MEMORY", "DISKS", "BLOCKERS", "DROPPED", "ID"]);
     for domain in domains {
         let disks: Vec<&str> = domain.disks.iter().map(|disk| disk.file.as_str()).collect();
         table.row(vec![
@@ -209,6 +210,7 @@ fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
                 true => Cell::toned("none", Tone::Good),
                 false => Cell::toned(domain.blockers.join("; "), Tone::Warn),
             },
+            Cell::or_dash(Some(domain.dropped.join("; "))),
             Cell::dim(domain.id),
         ]);
     }
@@ -240,6 +242,9 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     if let Some(cpu) = &host.cpu {
         fields.push("CPU", Cell::new(format!("{}, {} threads", cpu.architecture, cpu.threads)));
     }
+    if let Some(platform) = &host.platform {
+        push_platform(&mut fields, platform);
+    }
     if let Some(all) = &host.networks {
         for (label, names) in [("bridges", &all.bridges), ("networks", &all.networks)] {
             let names = names
@@ -251,6 +256,21 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         }
     }
     invocation.output.fields(&fields)
+}
+
+fn push_platform(fields: &mut Fields, platform: &HostPlatform) {
+    let machines: Vec<_> = platform.machine_aliases.values().map(ToString::to_string).collect();
+    let firmware = [
+        platform.uefi.then(|| "UEFI".to_owned()),
+        platform.secure_boot.map(|keys| format!("Secure Boot with {keys}")),
+        platform.tpm.then(|| "TPM 2.0".to_owned()),
+    ];
+    let firmware: Vec<String> = firmware.into_iter().flatten().collect();
+    fields
+        .push("CPU vendor", Cell::or_dash(platform.cpu_vendor.as_ref()))
+        .push("best CPU model", Cell::or_dash(platform.cpu_models.first()))
+        .push("newest machines", Cell::or_dash(Some(machines.join(", "))))
+        .push("firmware", Cell::or_dash(Some(firmware.join(", "))));
 }
 
 #[cfg(test)]
@@ -293,16 +313,16 @@ mod tests {
         let domain = |name: &str, blockers: &[&str]| {
             serde_json::from_value(json!({
                 "id": "0192ab00-0000-7000-8000-000000000001", "name": name, "state": "running",
-                "cpus": 2, "memory": 1_u64 << 30, "blockers": blockers,
-                "disks": [{ "device": "vda", "file": "/srv/mail.qcow2" }],
+                "cpus": 2, "memory": 1_u64 << 30, "blockers": blockers, "dropped": ["hostdev"],
+                "disks": [{ "device": "vda", "file": "/srv/mail.qcow2", "format": "qcow2" }],
             }))
             .unwrap()
         };
         let all = [domain("mail", &[]), domain("Old\u{1b}[2J One", &["sound", "tpm"])];
         insta::assert_snapshot!(domains(&invocation(), &all), @r"
-        NAME            STATE    CPUS  MEMORY  DISKS            BLOCKERS    ID
-        mail            running     2   1 GiB  /srv/mail.qcow2  none        0192ab00-0000-7000-8000-000000000001
-        Old\x1b[2J One  running     2   1 GiB  /srv/mail.qcow2  sound; tpm  0192ab00-0000-7000-8000-000000000001
+        NAME            STATE    CPUS  MEMORY  DISKS            BLOCKERS    DROPPED  ID
+        mail            running     2   1 GiB  /srv/mail.qcow2  none        hostdev  0192ab00-0000-7000-8000-000000000001
+        Old\x1b[2J One  running     2   1 GiB  /srv/mail.qcow2  sound; tpm  hostdev  0192ab00-0000-7000-8000-000000000001
         ");
     }
 

@@ -1,9 +1,12 @@
 //! `novacron vm`: manages virtual machines.
 
+mod batch;
 mod cloud_init;
 mod console;
+mod create;
 mod disk;
 mod edit;
+mod export;
 mod guest;
 mod hardware;
 mod import;
@@ -16,21 +19,20 @@ mod view;
 
 use std::path::{Path, PathBuf};
 
+use batch::VmSelector;
 use clap::{Args, Subcommand};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::{AdoptDomain, HostView};
 use novacron_protocol::api::local::LocalRequest;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
+use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::api::vm::{
     CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus,
     VmView,
 };
-use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
-use novacron_protocol::storage::replica::ReplicationInterval;
-use novacron_protocol::vm::{CloudInit, GuestIdentity};
-use novacron_protocol::{ByteCount, Labels, Millis, Name};
-use serde_json::{Value, json};
-use spec_file::SpecFile;
+use novacron_protocol::vm::GuestIdentity;
+use novacron_protocol::{Millis, Name};
+use serde_json::Value;
 pub(super) use spec_file::complete_spec;
 pub(super) use view::change_table;
 
@@ -48,9 +50,11 @@ pub(crate) enum VmCommand {
     #[command(after_help = "Examples:
   novacron vm create web1 --image debian --ssh-key ~/.ssh/id_ed25519.pub
   novacron vm create db1 --image debian --cpus 4 --memory 8GiB --disk 40GiB --host-label disk=nvme
+  novacron vm create web --image debian --count 3 --network bridge:br0 --label tier=web
+  novacron vm create win1 --os windows --iso win11 --cpus 2 --memory 8GiB --disk 80GiB
   novacron vm create web1 --image debian --dry-run
   novacron vm create -f vm.toml          # `novacron vm edit` shows the file format")]
-    Create(Box<CreateVmArgs>),
+    Create(Box<create::CreateVmArgs>),
     /// Edit a VM's spec in a text editor
     ///
     /// A running VM is not restarted. The output lists the changes that take effect at its next
@@ -127,6 +131,9 @@ pub(crate) enum VmCommand {
         /// libvirt domain's name]
         #[arg(long)]
         name: Option<Name>,
+        /// Adopt the domain even if it loses settings or devices at its next start
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         detach: Detach,
     },
@@ -138,6 +145,11 @@ pub(crate) enum VmCommand {
   novacron vm import mail mail.ova --start
   novacron vm import db db/db.vmx --map-network LAN=bridge:br0 --map-network DMZ=bridge:br0:20")]
     Import(import::ImportVmArgs),
+    /// Save a running or stopped VM as an OVA, or one of its disks as qcow2
+    #[command(after_help = "Examples:
+  novacron vm export db1 db1.ova
+  novacron vm export db1 logs.qcow2 --disk logs")]
+    Export(export::ExportArgs),
     /// List VMs
     #[command(after_help = "Examples:
   novacron vm list --state failed
@@ -185,6 +197,11 @@ pub(crate) enum VmCommand {
     Reset(VmActionArgs),
     /// Rename a VM without interrupting it
     Rename(rename::RenameArgs),
+    /// Pin a VM to the machine version and CPU that the hosts share now, from its next start
+    Repin {
+        /// Name or ID of the VM
+        vm: String,
+    },
     /// Manage VM snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -217,8 +234,8 @@ pub(crate) enum VmCommand {
   novacron vm delete web1
   novacron vm delete db1 --keep-disks    # `novacron volume list` shows them")]
     Delete {
-        /// Name or ID of the VM
-        vm: String,
+        #[command(flatten)]
+        vms: VmSelector,
         /// Keep the VM's disks as volumes on its host
         #[arg(long)]
         keep_disks: bool,
@@ -286,66 +303,6 @@ pub(crate) enum VmCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CreateVmArgs {
-    /// Name of the VM: lower-case letters, digits and inner hyphens
-    #[arg(required_unless_present = "file")]
-    name: Option<Name>,
-    /// Boot from this image (name or ID)
-    #[arg(long, value_name = "IMAGE", required_unless_present = "file")]
-    image: Option<String>,
-    /// Choose hardware that suits this guest OS [default: linux]
-    #[arg(long, value_name = "OS", value_parser = ["linux", "windows", "generic"])]
-    os: Option<String>,
-    /// Set the number of virtual CPUs [default: 1]
-    #[arg(long, value_name = "COUNT",
-          value_parser = clap::value_parser!(u32).range(i64::from(VCPUS_MIN)..=i64::from(VCPUS_MAX)))]
-    cpus: Option<u32>,
-    /// Set the memory size, such as 512MiB or 2GiB [default: 512MiB]
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<ByteCount>,
-    /// Reserve memory so that the running VM can grow to this size [default: --memory]
-    #[arg(long, value_name = "SIZE")]
-    memory_max: Option<ByteCount>,
-    /// Set the root disk size, at least that of the image [default: the image's size]
-    #[arg(long, value_name = "SIZE")]
-    disk: Option<ByteCount>,
-    /// Add a label to the VM (repeatable)
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    labels: Vec<String>,
-    /// Place the VM only on a host with this label (repeatable)
-    #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    host_labels: Vec<String>,
-    /// Authorize the SSH public keys in this file (repeatable)
-    #[arg(long = "ssh-key", value_name = "FILE")]
-    ssh_keys: Vec<PathBuf>,
-    /// Pass this file, which may be gzipped, to the guest as user-data
-    #[arg(long, value_name = "FILE")]
-    user_data: Option<PathBuf>,
-    /// Start the VM on another host if its host fails: `restart` (the default) uses the disk replica
-    /// and requires --replicate; `recreate` starts from the image, without the VM's data
-    #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate"])]
-    ha: Option<String>,
-    /// Reject requests to delete the VM until `vm unprotect` is run
-    #[arg(long)]
-    protect: bool,
-    /// Replicate the disks to another host at this interval, such as 15m
-    #[arg(long, value_name = "DURATION")]
-    replicate: Option<ReplicationInterval>,
-    /// Read the spec from a TOML or YAML file; other options override it
-    #[arg(short, long, value_name = "FILE")]
-    file: Option<PathBuf>,
-    /// Create the VM without starting it
-    #[arg(long)]
-    stopped: bool,
-    /// Show where the VM would be placed, without creating it
-    #[arg(long, conflicts_with = "detach")]
-    dry_run: bool,
-    #[command(flatten)]
-    detach: Detach,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct VmFilter {
     /// List only VMs on this host
     #[arg(long, value_name = "HOST")]
@@ -361,8 +318,8 @@ pub(crate) struct VmFilter {
 
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
-    /// Name or ID of the VM
-    vm: String,
+    #[command(flatten)]
+    vms: VmSelector,
     /// Force the VM off immediately
     #[arg(long, conflicts_with = "within")]
     force: bool,
@@ -375,8 +332,8 @@ pub(crate) struct StopArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct VmActionArgs {
-    /// Name or ID of the VM
-    vm: String,
+    #[command(flatten)]
+    vms: VmSelector,
     #[command(flatten)]
     detach: Detach,
 }
@@ -385,14 +342,14 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
     let client = invocation.client()?;
     let action = |args: VmActionArgs, verb: &str| {
         let send = |target: &str| client.post_empty(&format!("{target}/{verb}"));
-        change(invocation, &args.vm, args.detach, send)
+        args.vms.change(invocation, args.detach, send)
     };
     let stop = |args: StopArgs, verb: &str| {
         let send = |target: &str| client.post(&format!("{target}/{verb}"), &args.request());
-        change(invocation, &args.vm, args.detach, send)
+        args.vms.change(invocation, args.detach, send)
     };
     match command {
-        VmCommand::Create(create) => self::create(invocation, *create),
+        VmCommand::Create(args) => create::run(invocation, &args),
         VmCommand::Edit(edit) => edit::edit(invocation, &edit),
         VmCommand::Protect { vm, detach } => edit::protect(invocation, &vm, true, detach),
         VmCommand::Unprotect { vm, detach } => edit::protect(invocation, &vm, false, detach),
@@ -408,10 +365,11 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             let accepted = client.post(&format!("/vms/{}/clone", vm.view.meta.id), &request)?;
             await_operation(invocation, &name, accepted, detach)
         }
-        VmCommand::Adopt { host, domain, name, detach } => {
+        VmCommand::Adopt { host, domain, name, force, detach } => {
             let host = resolve::find::<HostView>(client, &host)?.view.meta.id;
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
-            let accepted: JsonResponse<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
+            let accepted: JsonResponse<VmAccepted> =
+                client.post(&target, &AdoptDomain { name, force })?;
             let name = accepted.view.vm.as_ref().map(|vm| vm.meta.name.clone());
             let name =
                 name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
@@ -420,6 +378,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Import(args) => {
             await_operation(invocation, &args.name, import::import(client, &args)?, args.detach)
         }
+        VmCommand::Export(args) => export::run(invocation, &args),
         VmCommand::List(filter) => resource::list(invocation, &filter.query(), view::list),
         VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(client, &vm)?;
@@ -459,15 +418,16 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Pause(args) => action(args, "pause"),
         VmCommand::Resume(args) => action(args, "resume"),
         VmCommand::Reset(args) => action(args, "reset"),
+        VmCommand::Repin { vm } => hardware::repin(invocation, &vm),
         VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
         VmCommand::Cdrom(command) => hardware::cdrom(invocation, command),
         VmCommand::BootOrder(args) => hardware::boot_order(invocation, &args),
         VmCommand::Disk(command) => disk::run(invocation, command),
-        VmCommand::Delete { vm, keep_disks, detach } => {
+        VmCommand::Delete { vms, keep_disks, detach } => {
             let query = if keep_disks { "?keep_disks=true" } else { "" };
             let change = |target: &str| client.delete(&format!("{target}{query}"))?.json();
-            self::change(invocation, &vm, detach, change)
+            vms.change(invocation, detach, change)
         }
         VmCommand::Explain { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
@@ -490,16 +450,19 @@ impl VmCommand {
     /// Translates the command into local agent requests, or `None` if `--local` does not support
     /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {
-        let stop =
-            |args: &StopArgs| LocalRequest::Stop { vm: args.vm.clone(), how: args.request() };
+        let stop = |args: &StopArgs| {
+            Some(LocalRequest::Stop { vm: args.vms.vm.clone()?, how: args.request() })
+        };
         Some(match self {
             Self::List(filter) if filter.query().is_empty() => vec![LocalRequest::List],
-            Self::Start(args) => vec![LocalRequest::Start { vm: args.vm.clone() }],
-            Self::Stop(args) => vec![stop(args)],
-            Self::Restart(args) => vec![stop(args), LocalRequest::Start { vm: args.vm.clone() }],
-            Self::Pause(args) => vec![LocalRequest::Pause { vm: args.vm.clone() }],
-            Self::Resume(args) => vec![LocalRequest::Resume { vm: args.vm.clone() }],
-            Self::Reset(args) => vec![LocalRequest::Reset { vm: args.vm.clone() }],
+            Self::Start(args) => vec![LocalRequest::Start { vm: args.vms.vm.clone()? }],
+            Self::Stop(args) => vec![stop(args)?],
+            Self::Restart(args) => {
+                vec![stop(args)?, LocalRequest::Start { vm: args.vms.vm.clone()? }]
+            }
+            Self::Pause(args) => vec![LocalRequest::Pause { vm: args.vms.vm.clone()? }],
+            Self::Resume(args) => vec![LocalRequest::Resume { vm: args.vms.vm.clone()? }],
+            Self::Reset(args) => vec![LocalRequest::Reset { vm: args.vms.vm.clone()? }],
             Self::Console(console) => vec![console.local_request()],
             _ => return None,
         })
@@ -520,19 +483,6 @@ impl StopArgs {
         let mode = if self.force { StopChoice::Force } else { StopChoice::Graceful };
         StopVm { mode, within_ms: self.within }
     }
-}
-
-fn create(invocation: &Invocation, create: CreateVmArgs) -> CliResult {
-    let mut file = create.file.as_deref().map_or(Ok(SpecFile::default()), SpecFile::read)?;
-    create.add_to(&mut file)?;
-    let Some(name) = create.name.or(file.name.take()) else {
-        return Err(CliError::new("the VM needs a name")
-            .hint("pass the name as an argument, or set `name` in the file"));
-    };
-    complete_spec(invocation.client()?, &mut file.spec)?;
-    let start = start_choice(create.stopped);
-    let request = json!({ "name": name, "spec": file.spec, "start": start });
-    post(invocation, &name, &request, create.dry_run, create.detach)
 }
 
 /// Sends the request to create a VM and prints the result.
@@ -558,61 +508,6 @@ const fn start_choice(stopped: bool) -> StartChoice {
     if stopped { StartChoice::LeaveStopped } else { StartChoice::Start }
 }
 
-impl CreateVmArgs {
-    /// Overrides fields of `file` with the command-line options.
-    fn add_to(&self, file: &mut SpecFile) -> CliResult {
-        let spec = &mut file.spec;
-        let mut set = |field: &str, value: Option<Value>| {
-            spec.extend(value.map(|value| (field.to_owned(), value)));
-        };
-        set("image", self.image.clone().map(Value::from));
-        set("os", self.os.clone().map(Value::from));
-        set("cpus", self.cpus.map(Value::from));
-        set("memory", self.memory.map(|memory| memory.0.into()));
-        set("memory_max", self.memory_max.map(|memory| memory.0.into()));
-        set("disk", self.disk.map(|disk| disk.0.into()));
-        let pairs = [
-            ("labels", "--label", &self.labels),
-            ("host_labels", "--host-label", &self.host_labels),
-        ];
-        for (field, option, pairs) in pairs {
-            if !pairs.is_empty() {
-                let labels = Labels::from_pairs(pairs.iter().map(String::as_str))
-                    .map_err(|error| CliError::new(format!("{option}: {error}")))?;
-                set(field, Some(json!(labels)));
-            }
-        }
-        let cloud_init = spec.get("cloud_init").cloned().unwrap_or_else(|| json!({}));
-        let Value::Object(mut cloud_init) = cloud_init else {
-            return Err(CliError::new("cloud_init must be a table"));
-        };
-        if !self.ssh_keys.is_empty() {
-            let keys: CliResult<Vec<String>> =
-                self.ssh_keys.iter().map(|path| read_text(path)).collect();
-            let lines = keys?.join("\n");
-            let lines =
-                lines.lines().map(str::trim).filter(|line| !CloudInit::is_key_comment(line));
-            cloud_init.insert("ssh_keys".to_owned(), lines.collect());
-        }
-        if let Some(path) = &self.user_data {
-            cloud_init.insert("user_data".to_owned(), cloud_init::read_user_data(path)?.into());
-        }
-        if let Some(policy) = &self.ha {
-            spec.insert("ha".to_owned(), json!(policy));
-        }
-        if self.protect {
-            spec.insert("delete_protection".to_owned(), true.into());
-        }
-        if let Some(every) = self.replicate {
-            spec.insert("replicate".to_owned(), every.to_string().into());
-        }
-        if !cloud_init.is_empty() {
-            spec.insert("cloud_init".to_owned(), cloud_init.into());
-        }
-        Ok(())
-    }
-}
-
 fn read_text(path: &Path) -> CliResult<String> {
     std::fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))
 }
@@ -636,17 +531,19 @@ fn await_operation(
     accepted: JsonResponse<VmAccepted>,
     detach: Detach,
 ) -> CliResult {
-    let client = invocation.client()?;
     crate::output::warn(&accepted.view.warnings);
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
-    wait::wait_or_detach(invocation, operation, detach, |operation| {
-        let took = invocation.took();
-        match client.get::<VmView>(&format!("/vms/{}", encode(&operation.subject.id))) {
-            Ok(vm) => Ok(format!("{} ({took})\n", view::state_summary(&vm.view))),
-            Err(error) if error.is(ProblemCode::NotFound) => {
-                Ok(format!("{name} is deleted ({took})\n"))
-            }
-            Err(error) => Err(error.into()),
+    wait::wait_or_detach(invocation, operation, detach, |ended| summary(invocation, name, ended))
+}
+
+/// Describes the state of a VM after its `operation` succeeded.
+fn summary(invocation: &Invocation, name: &Name, operation: &OperationView) -> CliResult<String> {
+    let took = invocation.took();
+    match invocation.client()?.get::<VmView>(&format!("/vms/{}", encode(&operation.subject.id))) {
+        Ok(vm) => Ok(format!("{} ({took})\n", view::state_summary(&vm.view))),
+        Err(error) if error.is(ProblemCode::NotFound) => {
+            Ok(format!("{name} is deleted ({took})\n"))
         }
-    })
+        Err(error) => Err(error.into()),
+    }
 }

@@ -158,6 +158,7 @@ impl Transaction<'_> {
             C::Migrate { vm, to, auto_converge, operation, expected } => {
                 self.migrate_vm(*vm, *to, *auto_converge, *operation, *expected)
             }
+            C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),
             C::Place { vm, host } => self.place(*vm, *host),
             C::PlaceReplica { vm, host } => self.place_replica(*vm, *host),

@@ -6,6 +6,7 @@
 
 pub mod drain;
 pub mod failover;
+pub mod platform;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use novacron_protocol::limits::{
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
 
+use self::platform::PlatformMismatch;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::state::State;
@@ -85,6 +87,8 @@ pub enum FilterReason {
     /// The host has reached its limit on the number of disk replicas.
     #[error("it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")]
     ReplicaLimit,
+    #[error(transparent)]
+    Platform(PlatformMismatch),
 }
 
 /// One component of a host's placement score: a rating from 0 to 1000 (`permille`) and its
@@ -165,6 +169,8 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
     };
     reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
+        // A VM that is already on the host may stay, also with a CPU model that is unusable there.
+        FilterReason::Platform(_) => false,
         // A full file system blocks a spec edit only if the edit increases the VM's disk space on
         // that file system.
         FilterReason::Disk { pool, .. } => has_grown(pool),
@@ -188,11 +194,14 @@ pub fn is_possible(state: &State, vm: &Vm) -> bool {
 }
 
 /// Every reason why `vm`, which runs on another host, cannot go to `host` now.
-pub fn reasons_against_move(vm: &Vm, host: &Host) -> Vec<FilterReason> {
+pub fn reasons_against_move(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
     if vm.status.host == Some(host.meta.id) {
         return vec![FilterReason::CurrentHost];
     }
     let mut reasons = common_reasons(vm, host, &host.status.allocated);
+    if !reasons.iter().any(|reason| matches!(reason, FilterReason::Platform(_))) {
+        reasons.extend(platform::migration_mismatch(state, vm, host).map(FilterReason::Platform));
+    }
     if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
         reasons.push(FilterReason::NoAddress);
     }
@@ -201,7 +210,7 @@ pub fn reasons_against_move(vm: &Vm, host: &Host) -> Vec<FilterReason> {
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
-    best(state, vm, |host| reasons_against_move(vm, host))
+    best(state, vm, |host| reasons_against_move(state, vm, host))
 }
 
 /// Returns every reason why `host` cannot store a replica of `vm`. The host must meet the VM's
@@ -230,7 +239,7 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
 }
 
 /// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
-/// VM now.
+/// VM now, then hosts that offer its pinned hardware.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));
@@ -242,7 +251,7 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
         let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
         let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
         let score = score(vm, host, &host.status.allocated, siblings);
-        (could_run, score.permille, Reverse(host.meta.id))
+        (could_run, platform::keeps_pin(vm, host), score.permille, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }
@@ -254,21 +263,22 @@ pub fn why_no_replica(state: &State, vm: &Vm) -> String {
 }
 
 /// Returns the highest-scoring host for `vm` among those for which `reasons` returns no reason to
-/// reject the host.
+/// reject the host. Hosts that offer the VM's pinned hardware come first.
 fn best(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> Option<HostId> {
     let siblings = state.siblings(vm);
     let feasible = state.hosts().filter(|host| reasons(host).is_empty());
     let scored = feasible.map(|host| {
         let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
-        (score(vm, host, &host.status.allocated, siblings).permille, Reverse(host.meta.id))
+        let score = score(vm, host, &host.status.allocated, siblings);
+        (platform::keeps_pin(vm, host), score.permille, Reverse(host.meta.id))
     });
-    scored.max().map(|(_, Reverse(id))| id)
+    scored.max().map(|(.., Reverse(id))| id)
 }
 
 /// Builds a message that explains why `vm` has no migration destination, listing the reasons of up
 /// to five hosts.
 pub fn why_no_destination(state: &State, vm: &Vm) -> String {
-    rejections(state, vm, |host| reasons_against_move(vm, host))
+    rejections(state, vm, |host| reasons_against_move(state, vm, host))
 }
 
 /// Builds a message that explains why `vm` cannot be placed, listing the reasons of up to five
@@ -317,11 +327,12 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     };
     let mut hosts: Vec<_> = state.hosts().map(|host| (host.meta.id, evaluation(host))).collect();
     hosts.sort_by_key(|(id, evaluation)| {
-        let permille = match evaluation {
-            HostEvaluation::Feasible(score) => Some(score.permille),
+        let keeps_pin = state.host(*id).is_some_and(|host| platform::keeps_pin(vm, host));
+        let rank = match evaluation {
+            HostEvaluation::Feasible(score) => Some((keeps_pin, score.permille)),
             HostEvaluation::Infeasible(_) => None,
         };
-        (Reverse(permille), *id)
+        (Reverse(rank), *id)
     });
     PlacementExplanation { placed_on: vm.status.host, hosts }
 }
@@ -370,6 +381,8 @@ fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReaso
     if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&inventory.labels) {
         reasons.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
     }
+    reasons
+        .extend(platform::spec_mismatches(&vm.spec, host).into_iter().map(FilterReason::Platform));
     let nics = vm.spec.networks.iter();
     reasons.extend(nics.filter_map(|nic| missing_for(nic, inventory.networks.as_ref()?)));
     let (capacity, wanted) = (inventory.capacity, vm.usage());

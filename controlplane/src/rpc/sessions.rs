@@ -225,7 +225,7 @@ impl SessionServer {
                     continue;
                 }
                 Ok(FromAgent::Heartbeat(heartbeat)) => AgentMessage::Heartbeat(heartbeat),
-                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory.into()),
+                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory),
                 Ok(FromAgent::Report(report)) => AgentMessage::Report(report),
                 Ok(FromAgent::Replicas(replicas)) => AgentMessage::Replicas(replicas),
                 Err(error) => return violation(session, &error.to_string()),
@@ -315,6 +315,9 @@ impl SessionServer {
                 let state = self.cluster.state();
                 vms.retain(|vm| state.vm(*vm).is_some());
                 CallResponse::ExistingVms(vms)
+            }
+            (CallRequest::SitePeers { image }, Peer::Host(host)) => {
+                CallResponse::SitePeers(self.cluster.state().site_peers(host, image))
             }
             (CallRequest::AutoConvergeAllowed { vm }, Peer::Host(_)) => {
                 CallResponse::AutoConvergeAllowed(self.cluster.state().auto_converges(vm))

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::common::time::UtcTime;
 use crate::api::resource::ResourceMeta;
-use crate::host::{Connectivity, HostCpu, HostNetworks};
+use crate::host::{Connectivity, HostCpu, HostNetworks, HostPlatform};
 use crate::vm::VmState;
 use crate::vm::unmanaged::UnmanagedDisk;
 use crate::{ByteCount, HostId, Name, OperationId, VcpuCount, VmId};
@@ -71,6 +71,8 @@ pub struct DomainView {
     pub disks: Vec<UnmanagedDisk>,
     /// Reasons why the domain cannot be adopted; empty if it can.
     pub blockers: Vec<String>,
+    /// Settings and devices that the VM would lose at its next start. Adoption then needs `force`.
+    pub dropped: Vec<String>,
 }
 
 /// Request body of `POST /hosts/{host}/domains/{domain}/adopt`.
@@ -81,6 +83,9 @@ pub struct AdoptDomain {
     /// Name of the new VM. Defaults to the domain name.
     #[serde(default)]
     pub name: Option<Name>,
+    /// Whether to adopt a domain that would lose settings or devices.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// Amounts of CPU, memory and disk space.
@@ -131,6 +136,9 @@ pub struct HostView {
     pub networks: Option<HostNetworks>,
     /// The host's physical CPUs; `null` until the agent first connects.
     pub cpu: Option<HostCpu>,
+    /// The virtual CPUs, machine types and firmware that the host offers, if it reports them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<HostPlatform>,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

@@ -10,7 +10,7 @@ use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::api::resource::ResourceMeta;
 use crate::limits::STOP_GRACE_MAX;
-use crate::vm::{StopMode, TargetState, VmSpec, VmState};
+use crate::vm::{PlatformPin, StopMode, TargetState, VmSpec, VmState};
 use crate::{Labels, Millis, Name, VmId};
 
 /// Request body of `POST /vms`.
@@ -140,6 +140,9 @@ pub struct VmView {
     pub meta: ResourceMeta<VmId>,
     pub spec: VmSpec,
     pub target: TargetState,
+    /// The machine version and CPU that the VM keeps on every host, once it is placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<PlatformPin>,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     pub observed: ObservedView,

@@ -5,8 +5,9 @@ use bincode::{Decode, Encode};
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, FRAME_BYTES_MAX, NETWORKS_PER_HOST_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
-    REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    CAP_MIN, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, NETWORKS_PER_HOST_MAX, PLATFORM_NAMES_MAX,
+    POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
+    VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
@@ -22,7 +23,7 @@ pub enum FromAgent {
     Heartbeat(Heartbeat),
     /// The host's inventory, sent to each new leader and on every change, in traffic class
     /// `command`.
-    Inventory(HostInventory),
+    Inventory(Box<HostInventory>),
     /// The observed state of the host's VMs, sent to each new leader and on every change, in
     /// traffic class `command`.
     Report(HostReport),
@@ -63,15 +64,7 @@ impl FromAgent {
         let message: Self = codec::decode(bytes, FRAME_BYTES_MAX)?;
         match &message {
             Self::Heartbeat(_) | Self::Telemetry(_) | Self::CompressedTelemetry(_) => {}
-            Self::Inventory(inventory) => {
-                check_text(&inventory.agent_version)?;
-                check_text(&inventory.hypervisor)?;
-                check_text(&inventory.cpu.architecture)?;
-                check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
-                check_count("pools", inventory.pools.len(), POOLS_PER_HOST_MAX)?;
-                let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
-                check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
-            }
+            Self::Inventory(inventory) => check_inventory(inventory)?,
             Self::Report(report) => report.check()?,
             Self::Replicas(replicas) => check_replicas(replicas)?,
             Self::RateMax(rate) => {
@@ -101,6 +94,21 @@ impl HostReport {
             }
         })
     }
+}
+
+/// Checks that an inventory is small enough for a Raft entry.
+pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgentError> {
+    check_text(&inventory.agent_version)?;
+    check_text(&inventory.hypervisor)?;
+    check_text(&inventory.cpu.architecture)?;
+    check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
+    check_count("pools", inventory.pools.len(), POOLS_PER_HOST_MAX)?;
+    let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
+    check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
+    let Some(platform) = &inventory.platform else { return Ok(()) };
+    check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
+    check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;
+    check_count("machine aliases", platform.machine_aliases.len(), MACHINE_ALIASES_MAX)
 }
 
 fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
@@ -166,9 +174,10 @@ pub enum ToAgent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::{HostCapacity, PoolCapacity};
+    use crate::host::{HostCapacity, HostPlatform, PoolCapacity};
     use crate::storage::volume::Volume;
-    use crate::vm::VmState;
+    use crate::vm::{DesiredSet, LocalName, VmState};
+    use crate::wire::call::HostState;
     use crate::{ByteCount, VolumeId};
     use uuid::Uuid;
 
@@ -201,15 +210,23 @@ mod tests {
         let id = VolumeId::from_uuid(Uuid::nil());
         let volume = Volume { id, name: name.clone(), size, pool: Some(name.clone()) };
         let pool = PoolCapacity { file_system: u32::MAX, disk: size };
+        let local = |count| names(count).map(|name| name.parse::<LocalName>().unwrap());
+        let platform = Box::new(HostPlatform {
+            cpu_models: local(PLATFORM_NAMES_MAX).collect(),
+            machines: local(PLATFORM_NAMES_MAX).collect(),
+            machine_aliases: local(MACHINE_ALIASES_MAX).map(|it| (it.clone(), it)).collect(),
+            ..HostPlatform::default()
+        });
         let frame = |volumes, pools, networks| {
             let networks = names(networks).map(|name| name.parse().unwrap()).collect();
             let inventory = HostInventory {
                 volumes: vec![volume.clone(); volumes],
+                platform: Some(platform.clone()),
                 pools: names(pools).map(|name| (name.parse().unwrap(), pool)).collect(),
                 networks: Some(HostNetworks { networks, ..HostNetworks::default() }),
                 ..HostInventory::new(name.clone(), HostCapacity::default())
             };
-            codec::encode(&FromAgent::Inventory(inventory)).unwrap()
+            codec::encode(&FromAgent::Inventory(inventory.into())).unwrap()
         };
         let [volumes, pools, networks] =
             [VOLUMES_PER_HOST_MAX, POOLS_PER_HOST_MAX, NETWORKS_PER_HOST_MAX];
@@ -220,6 +237,20 @@ mod tests {
         assert_eq!(error(frame(volumes + 1, 0, 0)), one_too_many("volumes", volumes + 1));
         assert_eq!(error(frame(0, pools + 1, 0)), one_too_many("pools", pools + 1));
         assert_eq!(error(frame(0, 0, networks + 1)), one_too_many("networks", networks + 1));
+    }
+
+    #[test]
+    fn inventory_limits_also_apply_to_the_state_sent_after_a_restore() {
+        let check = |count| {
+            let machines = vec!["pc".parse().unwrap(); count];
+            let inventory = HostInventory {
+                platform: Some(Box::new(HostPlatform { machines, ..HostPlatform::default() })),
+                ..HostInventory::new("h1".parse().unwrap(), HostCapacity::default())
+            };
+            HostState { inventory, desired: DesiredSet::default(), states: Vec::new() }.check()
+        };
+        assert!(check(PLATFORM_NAMES_MAX).is_ok());
+        assert!(check(PLATFORM_NAMES_MAX + 1).is_err());
     }
 
     #[test]

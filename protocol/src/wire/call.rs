@@ -3,19 +3,25 @@
 //! The caller sends a [`CallRequest`] frame and receives a [`CallResponse`] frame. Where a variant
 //! says that data follows, raw bytes follow the frame until the stream ends.
 
+use std::net::SocketAddr;
+
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::host::HostInventory;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
+use crate::storage::export::ExportFile;
 use crate::storage::replica::ReplicaFile;
 use crate::storage::volume::VolumeRequest;
 use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
 use crate::vm::{ConsoleKind, DesiredSet, GuestIdentity, VmSnapshot, VmState};
+use crate::wire::agent::{FromAgentError, check_inventory};
 use crate::wire::telemetry::HostMetrics;
-use crate::{ByteCount, Digest, HostId, LogIndex, MemberId, Millis, Name, Timestamp, VmId};
+use crate::{
+    ByteCount, Digest, HostId, ImageId, LogIndex, MemberId, Millis, Name, Timestamp, VmId,
+};
 
 /// An RPC request. "Source" and "destination" are the two agents of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -125,6 +131,16 @@ pub enum CallRequest {
     CacheExtension { vm: VmId, attempt: u32 },
     /// Runs a command or accesses a file through a VM's guest agent.
     GuestAccess { vm: VmId, request: GuestRequest },
+    /// Opens a channel that carries a VM's snapshots to the migration destination.
+    SnapshotData { vm: VmId, attempt: u32 },
+    /// Asks a member which other hosts in the caller's site use `image`.
+    SitePeers { image: ImageId },
+    /// Fetches chunk `index` of the image file with digest `file` from another host. The callee
+    /// waits for the chunk if its own download of the file has a lower `ticket`.
+    ImageChunk { file: Digest, index: u32, ticket: u128 },
+    /// Asks an agent for a point-in-time copy of a VM's files, or of `only` one. The response comes
+    /// when the copy is ready, followed by the [archive](crate::storage::export).
+    Export { vm: VmId, only: Option<ExportFile> },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -190,6 +206,8 @@ pub enum CallResponse {
     Replica { age: Option<Millis> },
     /// The result of a command or file access in a guest.
     GuestAccess(GuestResponse),
+    /// Hosts in the caller's site, with the addresses of their agents.
+    SitePeers(Vec<(HostId, SocketAddr)>),
 }
 
 /// Result of a command that was forwarded to the leader.
@@ -215,8 +233,12 @@ pub struct HostState {
 
 /// Error validating a [`HostState`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the host's reported VM list is unsorted, too large, invalid or lacks VM states")]
-pub struct HostStateError;
+pub enum HostStateError {
+    #[error("the host's inventory is too large: {0}")]
+    Inventory(#[from] FromAgentError),
+    #[error("the host's reported VM list is unsorted, too large, invalid or lacks VM states")]
+    Vms,
+}
 
 impl HostState {
     /// Validates the state that an agent reported for its host. Call this before writing the state
@@ -226,6 +248,7 @@ impl HostState {
     /// If a list is unsorted or too long, a VM spec is invalid, or `states` does not have one entry
     /// per VM.
     pub fn check(&self) -> Result<(), HostStateError> {
+        check_inventory(&self.inventory)?;
         let vms = &self.desired.vms;
         let is_bounded = vms.len() <= VMS_PER_HOST_MAX && vms.is_sorted_by(|a, b| a.id < b.id);
         let replicas = self.desired.replicas.len();
@@ -234,7 +257,7 @@ impl HostState {
         if is_bounded && specs_valid && vms.len() == self.states.len() {
             Ok(())
         } else {
-            Err(HostStateError)
+            Err(HostStateError::Vms)
         }
     }
 }

@@ -237,7 +237,7 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
 pub(crate) fn from_agent() -> impl Strategy<Value = FromAgent> {
     prop_oneof![
         heartbeat().prop_map(FromAgent::Heartbeat),
-        inventory().prop_map(FromAgent::Inventory),
+        inventory().prop_map(Box::new).prop_map(FromAgent::Inventory),
         (number(Generation), vec(observed(), 0..5)).prop_map(
             |(generation, vms)| FromAgent::Report(HostReport {
                 generation,
@@ -394,6 +394,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             id,
             name,
             domain_name: None,
+            pin: Some(samples::pin()),
             revision,
             target,
             stop_mode,

@@ -4,11 +4,13 @@
 //! sample. The golden tests therefore cover the encoding of every variant.
 
 use novacron_protocol::host::{
-    HostCapacity, HostCpu, HostInventory, HostNetworks, HostSummary, HypervisorHealth, PoolCapacity,
+    HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, HostSummary,
+    HypervisorHealth, PoolCapacity, SecureBootKeys,
 };
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
+use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{
     FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
@@ -24,8 +26,8 @@ use novacron_protocol::vm::{
     CdDrive, CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache,
     DiskOptions, DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy,
     IoLimits, LocalName, LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift,
-    OneShotAction, OneShotKind, SignedDesiredSet, StopMode, TargetState, VmSnapshot, VmSpec,
-    VmState,
+    OneShotAction, OneShotKind, PlatformPin, SignedDesiredSet, StopMode, TargetState, VmSnapshot,
+    VmSpec, VmState,
 };
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
@@ -175,7 +177,7 @@ samples!(from_agent: FromAgent {
                 vms_running: 4,
             },
         }),
-    "inventory": FromAgent::Inventory(_) => FromAgent::Inventory(inventory()),
+    "inventory": FromAgent::Inventory(_) => FromAgent::Inventory(inventory().into()),
     "report": FromAgent::Report(HostReport {
         generation: _, vms: _, overrides: _
     }) => FromAgent::Report(HostReport {
@@ -348,6 +350,7 @@ samples!(replica_file_role: ReplicaFileRole {
     "root": ReplicaFileRole::Root => ReplicaFileRole::Root,
     "data": ReplicaFileRole::Data(_) => ReplicaFileRole::Data(name("data")),
     "nvram": ReplicaFileRole::Nvram => ReplicaFileRole::Nvram,
+    "tpm": ReplicaFileRole::Tpm => ReplicaFileRole::Tpm,
 });
 
 samples!(vm_spec: VmSpec {
@@ -382,6 +385,8 @@ samples!(request: CallRequest {
         CallRequest::MigrationSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Memory },
     "confirm-migration": CallRequest::ConfirmMigration { vm: _, attempt: _ } =>
         CallRequest::ConfirmMigration { vm: vm(), attempt: 3 },
+    "snapshot-data": CallRequest::SnapshotData { vm: _, attempt: _ } =>
+        CallRequest::SnapshotData { vm: vm(), attempt: 3 },
     "console-history": CallRequest::ConsoleHistory { vm: _, attempt: _ } =>
         CallRequest::ConsoleHistory { vm: vm(), attempt: 3 },
     "migration": CallRequest::Migration { vm: _ } => CallRequest::Migration { vm: vm() },
@@ -399,6 +404,10 @@ samples!(request: CallRequest {
     "domains": CallRequest::Domains { known: _ } => CallRequest::Domains { known: vec![vm()] },
     "adopt": CallRequest::Adopt { vm: _, name: _ } =>
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
+    "site-peers": CallRequest::SitePeers { image: _ } => CallRequest::SitePeers { image: ImageId(Digest([1; 32])) },
+    "image-chunk": CallRequest::ImageChunk { file: _, index: _, ticket: _ } =>
+        CallRequest::ImageChunk { file: Digest([1; 32]), index: 2, ticket: 3 },
+    "export": CallRequest::Export { vm: _, only: _ } => CallRequest::Export { vm: vm(), only: Some(ExportFile::RootDisk) },
     "guest-access": CallRequest::GuestAccess { vm: _, request: _ } =>
         CallRequest::GuestAccess { vm: vm(), request: GuestRequest::Poll { pid: 7 } },
     "guest": CallRequest::Guest { vm: _ } => CallRequest::Guest { vm: vm() },
@@ -504,9 +513,12 @@ samples!(response: CallResponse {
         state: VmState::Running,
         cpus: VcpuCount(2),
         memory: ByteCount::gib(1),
-        disks: vec![UnmanagedDisk { device: "vda".to_owned(), file: "/srv/old.qcow2".to_owned() }],
-        adoption: Err(vec!["a sound card".to_owned()]),
+        disks: vec![UnmanagedDisk { device: "vda".to_owned(), file: "/srv/old.qcow2".to_owned(), format: "qcow2".to_owned() }],
+        nvram: None,
+        dropped: vec!["hostdev".to_owned()],
+        adoption: Err(vec!["no disk to boot from".to_owned()]),
     }]),
+    "site-peers": CallResponse::SitePeers(_) => CallResponse::SitePeers(vec![(host(), address("192.0.2.7:7412"))]),
     "guest-access": CallResponse::GuestAccess(_) => CallResponse::GuestAccess(GuestResponse::Written),
     "guest": CallResponse::Guest(_) => CallResponse::Guest(GuestIdentity {
         hostname: Some("web".to_owned()),
@@ -665,6 +677,17 @@ pub(crate) fn inventory() -> HostInventory {
         address: Some(address("192.0.2.7:7412")),
         volumes: vec![volume()],
         cpu: HostCpu { architecture: "x86_64".to_owned(), threads: 4 },
+        platform: Some(Box::new(HostPlatform {
+            kvm: true,
+            cpu_vendor: Some(local_name("AMD")),
+            cpu_models: vec![pin().cpu_model],
+            cpu_features: pin().cpu_features,
+            machines: vec![pin().machine],
+            machine_aliases: [(local_name("q35"), pin().machine)].into(),
+            uefi: true,
+            secure_boot: Some(SecureBootKeys::Microsoft2023),
+            tpm: true,
+        })),
         pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
@@ -763,6 +786,7 @@ fn desired_set() -> DesiredSet {
         id: vm(),
         name: name("web1"),
         domain_name: None,
+        pin: Some(pin()),
         revision: Generation(5),
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,
@@ -776,6 +800,14 @@ fn desired_set() -> DesiredSet {
         retention: DiskRetention::All,
     };
     DesiredSet { generation: Generation(7), disarmed: false, vms: vec![vm], replicas: Vec::new() }
+}
+
+pub(crate) fn pin() -> PlatformPin {
+    PlatformPin {
+        machine: local_name("pc-q35-7.2"),
+        cpu_model: local_name("EPYC"),
+        cpu_features: ["avx2", "rfds-clear"].into_iter().collect(),
+    }
 }
 
 fn replica_file() -> ReplicaFile {

@@ -83,13 +83,16 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     let create = |flag: &str| {
         in_parallel(cases, |case| {
             let file = lab.dir().join(format!("{}.toml", case.vm));
-            let model = if state == VmStatus::Failed { "cpu_model = 'Abacus'" } else { "" };
+            for host in lab.hosts.iter().filter(|_| state == VmStatus::Failed) {
+                // libvirt defines a domain whose log it cannot open, but does not start it.
+                fs::create_dir_all(host.space.dir().join(format!("log/qemu/{}.log", case.vm)))?;
+            }
             let devices = match case.verb {
                 "edit" => "disks = [{ name = 'old', size = '1MiB' }]",
                 "console" => "display = 'vnc'",
                 _ => "",
             };
-            fs::write(&file, format!("image = '{IMAGE}'\nmemory = '64MiB'\n{model}\n{devices}\n"))?;
+            fs::write(&file, format!("image = '{IMAGE}'\nmemory = '64MiB'\n{devices}\n"))?;
             run(&["vm", "create", &case.vm, "-f", &file.to_string_lossy(), flag])
         })
     };
@@ -106,10 +109,8 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     let is_off = state == VmStatus::Stopped;
     if is_off || matches!(state, VmStatus::Running | VmStatus::Paused) {
         wait_all(fleet, cases, if is_off { state } else { VmStatus::Running })?;
-        // Create a snapshot of each VM, except those that test migration or disk changes, which a
-        // snapshot would block.
-        let kept: Vec<_> =
-            cases.iter().filter(|case| !matches!(case.verb, "migrate" | "edit")).collect();
+        // Create a snapshot of each VM, except those that test disk changes.
+        let kept: Vec<_> = cases.iter().filter(|case| case.verb != "edit").collect();
         in_parallel(&kept, |case| run(&["vm", "snapshot", "create", &case.vm, SNAPSHOT]))?;
     }
     match state {

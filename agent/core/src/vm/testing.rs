@@ -21,6 +21,7 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
         domain_name: None,
+        pin: None,
         revision: Generation(1),
         target: TargetState::Running,
         stop_mode: StopMode::Graceful,

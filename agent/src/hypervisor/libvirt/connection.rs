@@ -8,12 +8,11 @@
 use std::collections::BTreeSet;
 use std::ffi::{c_char, c_int, c_void};
 use std::mem::transmute;
-use std::path::Path;
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
-use std::{fs, io};
 
 use novacron_protocol::VmId;
+use novacron_protocol::host::HostPlatform;
 use uuid::Uuid;
 use virt::connect::Connect;
 use virt::domain::{Domain, DomainState};
@@ -23,9 +22,8 @@ use virt::sys;
 
 use super::stats::{self, StatsRecord};
 use super::{CallError, CallResult};
-use crate::files;
-use crate::hypervisor::xml::escape;
-use crate::hypervisor::{EventSink, HypervisorEvent};
+use crate::hypervisor::domain_xml::{ARCH, DomainType, MACHINE};
+use crate::hypervisor::{EventSink, HypervisorEvent, platform};
 
 /// An open libvirt connection. Dropping it deregisters its callbacks and closes it.
 pub(super) struct Connection {
@@ -91,6 +89,19 @@ impl Connection {
             Ok(_) => Ok(()),
             Err(error) => Err(format!("libvirt does not offer KVM: {}", error.message())),
         }
+    }
+
+    /// Returns the CPUs, machine types and firmware on offer, or `None` for the test driver.
+    pub(super) fn platform(&self, domain_type: DomainType) -> CallResult<Option<HostPlatform>> {
+        if domain_type == DomainType::Test {
+            return Ok(None);
+        }
+        let kind = Some(domain_type.as_str());
+        let domain = self.connect.domain_capabilities(None, Some(ARCH), Some(MACHINE), kind, 0)?;
+        let expand = |cpu: &str| -> CallResult<String> {
+            Ok(self.connect.baseline_cpu(&[cpu], sys::VIR_CONNECT_BASELINE_CPU_EXPAND_FEATURES)?)
+        };
+        platform::read(&self.connect.capabilities()?, &domain, expand).map(Some)
     }
 
     /// Ids and states of all domains.
@@ -186,31 +197,9 @@ impl Connection {
         }
     }
 
-    /// Copies the domain's UEFI variables from libvirt's default location in `dir` to `path`,
-    /// unless `path` exists.
-    pub(super) fn take_nvram(&self, vm: VmId, dir: &Path, path: &Path) -> CallResult<()> {
-        let domain = match self.domain(vm) {
-            _ if path.exists() => return Ok(()),
-            Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
-            domain => domain?,
-        };
-        let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
-        if defined.contains(&escape(&path.to_string_lossy())) {
-            // The domain already stores its UEFI variables at `path`. Do not import them from
-            // libvirt's default directory: a file there would belong to an older domain with the
-            // same name.
-            return Ok(());
-        }
-        let held = dir.join(format!("{}_VARS.fd", domain.name()?));
-        match fs::read(&held).and_then(|nvram| files::replace(path, &nvram, files::Fsync::Yes)) {
-            Ok(()) => files::restrict_access(path),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                let text = format!("cannot import UEFI variables: {error}");
-                return Err(CallError::Refused(text));
-            }
-        }
-        Ok(())
+    /// Returns the domain capabilities XML for a machine type.
+    pub(super) fn machine_capabilities(&self, machine: Option<&str>) -> CallResult<String> {
+        Ok(self.connect.domain_capabilities(None, None, machine, None, 0)?)
     }
 
     pub(super) fn start(&self, vm: VmId) -> CallResult<()> {
@@ -241,7 +230,7 @@ impl Connection {
     }
 
     /// Undefines a domain and removes its managed save, snapshot and checkpoint metadata. The
-    /// NVRAM file stays, so that it can be kept or deleted together with the VM's disks.
+    /// NVRAM and TPM state stay, so that they can be kept or deleted together with the VM's disks.
     pub(super) fn undefine(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         // Undefining a running domain would only make it transient, so it would keep running while
@@ -249,10 +238,14 @@ impl Connection {
         if domain.is_active()? {
             return Err(CallError::Refused("cannot undefine a running domain".to_owned()));
         }
-        let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
+        let mut flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
             | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
             | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
             | sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM;
+        // An adopted domain may lack the `persistent_state` attribute. libvirt 8.9 added this flag.
+        if self.connect.lib_version()? >= 8_009_000 {
+            flags |= sys::VIR_DOMAIN_UNDEFINE_KEEP_TPM;
+        }
         let unsupported = [ErrorNumber::InvalidArg, ErrorNumber::ArgumentUnsupported];
         match domain.undefine_flags(flags) {
             Err(error) if unsupported.iter().any(|number| error.code() == (*number).into()) => {

@@ -1,4 +1,4 @@
-//! `novacron vm cdrom` and `vm boot-order`: change a VM's CD media and boot devices.
+//! `novacron vm cdrom`, `vm boot-order` and `vm repin`: change a VM's virtual hardware.
 
 use clap::{Args, Subcommand};
 use novacron_protocol::ImageId;
@@ -96,6 +96,18 @@ fn set_medium(invocation: &Invocation, args: &DriveArgs, image: Option<ImageId>)
     })?;
     drive.image = image;
     set_field(invocation, &vm, "cdroms", json!(drives), args.detach)
+}
+
+pub(super) fn repin(invocation: &Invocation, vm: &str) -> CliResult {
+    let client = invocation.client()?;
+    let meta = resolve::find::<VmView>(client, vm)?.view.meta;
+    let vm = client.post_empty::<VmView>(&format!("/vms/{}/repin", meta.id))?;
+    let restart = if vm.view.needs_restart { "; it needs a restart" } else { "" };
+    let text = match &vm.view.pin {
+        Some(pin) => format!("{} is pinned to {pin}{restart}\n", meta.name),
+        None => format!("{} is not pinned: its host reports no machine types\n", meta.name),
+    };
+    invocation.output.show(&vm.value, || Ok(text))
 }
 
 pub(super) fn boot_order(invocation: &Invocation, args: &BootOrderArgs) -> CliResult {

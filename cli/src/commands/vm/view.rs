@@ -130,6 +130,9 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.meta.created_at));
+    if let Some(pin) = &vm.pin {
+        fields.push("pinned to", Cell::new(pin));
+    }
     let platform = vm.spec.platform();
     let traits = [
         (vm.spec.os != OsProfile::Linux, vm.spec.os.as_str()),

@@ -4,6 +4,7 @@ mod adopt;
 mod clone;
 mod migration;
 mod network;
+mod pin;
 mod rename;
 mod replica;
 mod report;
@@ -174,9 +175,11 @@ impl Transaction<'_> {
     /// In that case, returns the time of the replica's last sync.
     pub(crate) fn assign_host(&mut self, id: VmId, host_id: HostId) -> Option<String> {
         let copied_at = self.promote_replica(id, host_id);
+        self.pin_for_start(id, host_id);
         self.update_vm(id, |status| {
             status.host = Some(host_id);
             (status.lease_generation, status.hardware_revision) = (Generation(0), Generation(0));
+            status.arrival_revision = Generation(0);
         });
         let usage = self.vm(id)?.usage();
         self.reserve(host_id, &usage);

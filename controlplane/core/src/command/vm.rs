@@ -39,10 +39,12 @@ pub enum VmCommand {
     AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
     /// Records in the audit log that a user opened a VM's console.
     RecordConsole { vm: VmId, port: ConsoleKind },
-    /// Records in the audit log that a user asked to run a program or access a file in a guest.
+    /// Records in the audit log that a user asked to access a guest's programs, files or disks.
     RecordGuestAccess { vm: VmId, action: String },
     /// Renames a VM without affecting its guest.
     Rename { vm: VmId, name: Name, expected: Option<LogIndex> },
+    /// Pins a VM to the machine version and CPU that the cluster's hosts share now.
+    Repin { vm: VmId, expected: Option<LogIndex> },
 }
 
 impl VmCommand {
@@ -64,6 +66,7 @@ impl VmCommand {
             },
             Self::Clone { .. }
             | Self::Rename { .. }
+            | Self::Repin { .. }
             | Self::Migrate { .. }
             | Self::Place { .. }
             | Self::PlaceReplica { .. }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, PoolCapacity};
+use novacron_protocol::host::{
+    Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
+};
 use novacron_protocol::limits::HOSTS_MAX;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
@@ -127,6 +129,11 @@ impl Host {
     /// The address at which other hosts reach this host's agent.
     pub fn address(&self) -> Option<std::net::SocketAddr> {
         self.status.inventory.as_ref()?.address
+    }
+
+    /// The virtual CPUs, machine types and firmware that this host offers, if it reports them.
+    pub fn platform(&self) -> Option<&HostPlatform> {
+        self.status.inventory.as_ref()?.platform.as_deref()
     }
 
     pub fn capacity(&self) -> HostCapacity {

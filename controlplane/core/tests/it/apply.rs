@@ -1,6 +1,8 @@
 //! Scenario tests of the state machine's commands.
 
+mod mixed_hosts;
 mod names;
+mod sites;
 
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{

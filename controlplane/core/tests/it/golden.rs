@@ -188,6 +188,7 @@ samples!(commands: Command {
     "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
     "rename": Command::Vm(VmCommand::Rename { .. }) =>
         Command::Vm(VmCommand::Rename { vm: vm(1), name: name("web-2"), expected: None }),
+    "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
         vm: vm(1),
         action: "request to run id".to_owned(),

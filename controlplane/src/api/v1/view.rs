@@ -43,6 +43,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         meta: meta(&vm.meta),
         spec: vm.spec.clone(),
         target: vm.status.target,
+        pin: vm.status.pin.clone(),
         host: host.map(host_ref),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
@@ -117,6 +118,7 @@ pub(crate) fn host(host: &Host) -> HostView {
         pools: pools(host),
         networks: inventory.and_then(|inventory| inventory.networks.clone()),
         cpu: inventory.map(|inventory| inventory.cpu.clone()),
+        platform: host.platform().cloned(),
         vms: host.status.allocated.vms,
     }
 }

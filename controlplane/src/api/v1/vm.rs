@@ -4,8 +4,10 @@ pub(super) mod action;
 mod cloud_init;
 mod console;
 mod explain;
+mod export;
 mod guest;
 pub(super) mod migration;
+mod platform;
 mod snapshot;
 
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
@@ -36,7 +38,8 @@ use crate::api::{crud, diff, find};
 use action::{accepted, accepted_with};
 
 pub(super) fn group() -> RouteGroup {
-    let changes = routes![update, set_spec, rename, action::delete, clone, migration::start];
+    let changes =
+        routes![update, set_spec, rename, platform::repin, action::delete, clone, migration::start];
     let power = routes![action::start, action::stop, action::restart, action::reset];
     let pauses = routes![action::pause, action::resume];
     let snapshots = routes![snapshot::take, snapshot::revert, snapshot::delete];
@@ -47,6 +50,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::get::<VmSpec>()])
         .with(conditional.map(Route::conditional))
         .with(consoles.map(Route::console))
+        .with(routes![export::export].map(Route::console))
         .with(routes![guest::exec, guest::poll, guest::read, guest::write].map(Route::console))
         .with(routes![explain, migration::show, snapshot::list, console::guest, metrics::of_vm])
 }
@@ -120,11 +124,12 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
     let dry_run = ctx.params.flag("dry_run")?;
     let spec = Box::new(with_labels(request.spec, &request.labels)?);
     check_spec(&spec, "/spec")?;
-    let warnings = cloud_init::warnings(&spec.cloud_init);
+    let mut warnings = cloud_init::warnings(&spec.cloud_init);
     let (id, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let new = NewVm { id, name: request.name, spec, start: start_policy(request.start), operation };
     let change = ctx.submit(VmCommand::Create(new), dry_run).await;
     let change = change.map_err(|error| error.with_spec_at("/spec"))?;
+    warnings.extend(platform::secure_boot_warning(&change.state, id));
     if !dry_run {
         return accepted_with(&change, warnings);
     }

@@ -60,7 +60,7 @@ impl Reporter {
             .last_sent
             .filter(|last_sent| (last_sent.term, last_sent.session) == (term, session));
         if last_sent.is_none() {
-            messages.push((to, FromAgent::Inventory(inventory.clone())));
+            messages.push((to, FromAgent::Inventory(inventory.clone().into())));
         }
         let version = core.report_version();
         let report = core

@@ -97,7 +97,7 @@ impl LeaderTerm {
         let AgentSession { host, session, .. } = from;
         match message {
             FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, session, &beat),
-            FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, inventory),
+            FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, *inventory),
             FromAgent::Report(report) => self.fleet.handle_report(now, host, report),
             // Telemetry and transport messages are not simulated.
             _ => return,

@@ -71,7 +71,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Checks that `vm` is known to be running or stopped and has no other operation in progress.
+    /// Checks that `vm` is known to be running, paused or stopped, with no operation in progress.
     fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_not_migrating(vm)?;
         let name = &vm.meta.name;
@@ -104,7 +104,7 @@ impl Transaction<'_> {
         let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
             let host = self.resources.hosts.require(id)?;
-            let reasons = scheduler::reasons_against_move(vm, host);
+            let reasons = scheduler::reasons_against_move(self, vm, host);
             if reasons.is_empty() {
                 return Ok(id);
             }
@@ -168,19 +168,21 @@ impl Transaction<'_> {
         vm.status.host = Some(migration.peer);
         // Disks that were detached from the VM do not migrate with it, so stop tracking them.
         vm.status.detached.clear();
+        // The guest and its snapshots record spec revisions, which come from the source host's
+        // counter. Advance the destination's counter, so that later revisions compare as newer.
+        let newest = vm.status.revision;
+        self.update_host(migration.peer, |host| host.generation = host.generation.max(newest));
+        vm.status.arrival_revision = vm.defined_revision();
         std::mem::swap(&mut vm.status.revision, &mut migration.revision);
         // The destination host has not reported the VM's power state yet, so assume one. A stopped
         // VM is migrated as a paused libvirt domain, which the destination then powers off. Its
         // assumed state is therefore `Stopping`.
         let state = match vm.status.target {
             TargetState::Stopped => VmState::Stopping,
+            TargetState::Paused => VmState::Paused,
             _ => VmState::Running,
         };
         let none = Generation(0);
-        // A VM needs a restart if `hardware_revision` exceeds the spec revision that its guest
-        // runs. Revisions are counted per host, so the guest starts at 0 on the destination. Use 1
-        // to carry a pending restart across the migration.
-        vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
         let (restarts, actions) = (vm.status.restarts, vm.status.actions);
         let assumed = ObservedVm { restarts, actions, ..ObservedVm::new(id, none, state) };
         vm.status.seen = Some(VmReport::new(&assumed, self.clock));

@@ -1,0 +1,89 @@
+//! Sets and changes the machine version and CPU that a VM keeps on every host.
+
+use novacron_protocol::vm::PlatformPin;
+use novacron_protocol::{HostId, LogIndex, VmId};
+
+use super::check_feasible;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::vm::{Vm, action};
+use crate::scheduler::{FilterReason, platform};
+
+impl Transaction<'_> {
+    /// Pins a VM that is about to start on `host`. After a failover, the VM keeps its pin unless the
+    /// host cannot provide it: other virtual hardware is better than staying down.
+    pub(super) fn pin_for_start(&mut self, id: VmId, host: HostId) {
+        let Some((vm, host)) = self.vm(id).zip(self.host(host)) else { return };
+        if vm.status.pin.is_some() && platform::keeps_pin(vm, host) {
+            return;
+        }
+        let Some(pin) = platform::baseline(self, &vm.spec, host) else { return };
+        if let Some(old) = &vm.status.pin {
+            let message = format!("{vm} pinned to {pin}, because {host} cannot provide {old}");
+            self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
+        }
+        self.update_vm(id, |status| status.pin = Some(pin));
+    }
+
+    /// Pins a VM to the current baseline of the cluster, from its next start.
+    pub(crate) fn repin_vm(&mut self, id: VmId, expected: Option<LogIndex>) -> ApplyResult {
+        let vm = self.resources.vms.require_unchanged(id, expected)?;
+        if let Some(reason) = action::edit_rejection(vm.status.target) {
+            return Err(conflict!("{vm} {reason}"));
+        }
+        self.check_not_migrating(vm)?;
+        let host =
+            self.host_of(vm).ok_or_else(|| conflict!("cannot repin {vm}: it has no host"))?;
+        let pin = platform::baseline(self, &vm.spec, host);
+        if let Some(pin) = pin.filter(|pin| vm.status.pin.as_ref() != Some(pin)) {
+            // A live update in progress would report that the guest has the new hardware.
+            if let Some(open) = self.open_operation_of(id).filter(|_| vm.is_updating_live()) {
+                return Err(conflict!("cannot repin {vm}: {} is in progress", open.spec.kind));
+            }
+            let (message, mut changed) = (format!("{vm} pinned to {pin}"), vm.clone());
+            set_pin(&mut changed, Some(pin));
+            self.put(changed);
+            self.touch(id);
+            self.update_vm(id, |status| status.hardware_revision = status.revision);
+            self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
+        }
+        Ok(Outcome::Stored(ResourceId::Vm(id)))
+    }
+
+    /// Updates the parts of a VM's pin whose spec fields were edited. Rejects an edit that asks for
+    /// hardware that the VM's host lacks.
+    pub(super) fn pin_for_edit(&self, before: &Vm, edited: &mut Vm) -> Result<(), Rejection> {
+        let host = self.host_of(before);
+        if let Some(host) = host {
+            let known = platform::spec_mismatches(&before.spec, host);
+            let all = platform::spec_mismatches(&edited.spec, host).into_iter();
+            let added = all.filter(|it| !known.contains(it)).map(FilterReason::Platform);
+            check_feasible(host, &added.collect::<Vec<_>>())?;
+        }
+        let same_machine = before.spec.machine == edited.spec.machine;
+        let same_cpu = before.spec.cpu_model == edited.spec.cpu_model;
+        let fresh = || platform::baseline(self, &edited.spec, host?);
+        let pin = match (before.status.pin.clone(), same_machine, same_cpu) {
+            (old, true, true) => old,
+            (Some(old), true, false) => {
+                fresh().map(|it| PlatformPin { machine: old.machine, ..it })
+            }
+            (Some(old), false, true) => {
+                fresh().map(|it| PlatformPin { machine: it.machine, ..old })
+            }
+            _ => fresh(),
+        };
+        set_pin(edited, pin);
+        Ok(())
+    }
+}
+
+/// Replaces the pin of `vm`. Call this before each increase of its `hardware_revision`, which would
+/// otherwise make an outdated `booted_pin` valid again.
+fn set_pin(vm: &mut Vm, pin: Option<PlatformPin>) {
+    let booted = vm.running_pin().filter(|running| Some(*running) != pin.as_ref());
+    vm.status.booted_pin = booted.cloned().map(Box::new);
+    vm.status.pin = pin;
+}
