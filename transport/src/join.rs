@@ -68,7 +68,7 @@ pub(crate) async fn request_admission(
         for addr in addrs {
             match tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, pinned, request)).await {
                 Ok(Ok(response @ JoinResponse::Rejected(JoinRejection::Unavailable(_)))) => {
-                    busy = Some(response)
+                    busy = Some(response);
                 }
                 Ok(Ok(response)) => return Some(Ok(response)),
                 Ok(Err(error)) => fail(error),
