@@ -128,9 +128,7 @@ impl Transaction<'_> {
         let (vm, target, stop_mode) = match (kind, subject, previous_target) {
             (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
                 self.resources.vms.require(vm)?.check_deletable()?;
-                // An unreachable host may have been running the VM without being able to report it.
-                let keeps_disks = !self.is_reachable(vm);
-                self.update_vm(vm, |status| status.keeps_disks = keeps_disks);
+                self.keep_unreported_writes(vm);
                 (vm, TargetState::Absent, StopMode::Force)
             }
             (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
@@ -168,13 +166,29 @@ impl Transaction<'_> {
                     // reachable: an unreachable host may have finished the clone without being able
                     // to report it.
                     (OperationKind::CloneVm, OperationSubject::Vm(vm)) if self.is_reachable(vm) => {
-                        self.retarget(vm, TargetState::Absent, StopMode::Force);
+                        self.abandon_clone(vm);
                     }
                     _ => {}
                 }
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Deletes a clone that failed or timed out.
+    pub(crate) fn abandon_clone(&mut self, id: VmId) {
+        self.keep_unreported_writes(id);
+        self.retarget(id, TargetState::Absent, StopMode::Force);
+    }
+
+    /// Makes the deletion of a new VM keep its disks if its host has been unreachable since the VM
+    /// was created. The guest may have run without the host being able to report it.
+    fn keep_unreported_writes(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let since = self.host_of(vm).map(|host| host.status.connectivity_since);
+        if !self.is_reachable(id) || since > Some(vm.meta.created_at) {
+            self.update_vm(id, |status| status.keeps_disks = true);
+        }
     }
 
     /// Returns false only if the VM is assigned to a host that is not connected to the control

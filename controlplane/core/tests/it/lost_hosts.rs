@@ -174,3 +174,29 @@ fn cancelled_creation_on_an_unreachable_host_keeps_the_disks() {
     lab.apply(OperationCommand::Cancel { operation }).unwrap();
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::All);
 }
+
+#[test]
+fn failed_clone_keeps_its_disks_only_if_it_may_have_run_unobserved() {
+    for (meanwhile, retention) in [
+        (Connectivity::Connected, DiskRetention::Volumes),
+        (Connectivity::Disconnected, DiskRetention::All),
+    ] {
+        let mut lab = Fixture::new();
+        lab.add_host(1, 8, 8);
+        lab.run_vm(1, "web", 1);
+        let new = NewClone {
+            network_config: None,
+            id: vm(2),
+            name: fixture::name("copy"),
+            start: StartPolicy::Start,
+            operation: operation(60),
+        };
+        lab.apply(VmCommand::Clone { source: vm(1), new, expected: None }).unwrap();
+        set(&mut lab, host(1), meanwhile);
+        lab.now += 600;
+        set(&mut lab, host(1), Connectivity::Connected);
+        lab.report(2, VmState::Failed, "the guest crashed").unwrap();
+        let clone = lab.state.desired_set(host(1)).unwrap().vms.remove(1);
+        assert_eq!((clone.target, clone.retention), (TargetState::Absent, retention));
+    }
+}
