@@ -1,5 +1,6 @@
 //! Images, volumes and disk replicas.
 
+pub mod export;
 pub mod image;
 pub mod replica;
 pub mod volume;
