@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use novacron_hde::delta::{self, BaseSignature, Chunking};
 use novacron_protocol::encoding::codec;
-use novacron_protocol::limits::FRAME_BYTES_MAX;
+use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::{DialAddress, Digest, HostId, MemberId, VmId};
+use novacron_protocol::{DialAddress, Digest, HostId, ImageId, MemberId, VmId};
 use novacron_transport::dns::wildcard_for;
 use novacron_transport::renew::{self, RenewError};
 use novacron_transport::{
@@ -25,6 +25,7 @@ use novacron_transport::{
     Session, SessionError, TcpListen,
 };
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
@@ -34,7 +35,7 @@ use crate::control::rpc::RpcHandler;
 use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::ReplicaStore;
-use crate::storage::images::{BlobSource, FetchedChunk, stored_max};
+use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
 
 /// The agent's network endpoint and its sessions to all members.
 #[derive(Debug)]
@@ -126,15 +127,26 @@ impl Uplink {
         tokio::spawn(serve_member(session, self.rpc_handler.clone(), outbound));
     }
 
-    /// Accepts migration and replication sessions from other agents until the endpoint closes.
-    pub(crate) fn receive(&self, inbound: MigrationDestination, replica_store: ReplicaStore) {
+    /// Accepts sessions from other agents until the endpoint closes.
+    pub(crate) fn receive(
+        &self,
+        inbound: MigrationDestination,
+        replica_store: ReplicaStore,
+        images: Arc<ImageStore>,
+    ) {
         let endpoint = self.endpoint.clone();
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
                 if let IncomingPeer::Session(session) = incoming
                     && let Peer::Host(host) = session.peer()
                 {
-                    tokio::spawn(serve_host(host, session, inbound.clone(), replica_store.clone()));
+                    tokio::spawn(serve_host(
+                        host,
+                        session,
+                        inbound.clone(),
+                        replica_store.clone(),
+                        Arc::clone(&images),
+                    ));
                 }
             }
         });
@@ -157,7 +169,11 @@ impl Uplink {
 
     /// Returns a client that downloads VM image data from the connected control-plane members.
     pub fn blobs(&self) -> MemberBlobs {
-        MemberBlobs { links: Arc::clone(&self.links), next_member: AtomicUsize::new(0) }
+        MemberBlobs {
+            endpoint: self.endpoint.clone(),
+            links: Arc::clone(&self.links),
+            next_member: AtomicUsize::new(0),
+        }
     }
 
     /// Requests a new certificate from any connected member, or re-enrols if the current one has
@@ -199,6 +215,7 @@ impl Uplink {
 /// Fetches image blobs from the connected members.
 #[derive(Debug)]
 pub struct MemberBlobs {
+    endpoint: Endpoint,
     links: Arc<Links>,
     /// Round-robin counter that selects the first member to ask for a blob. Rotating spreads the
     /// load and lets a retry avoid a member whose copy is corrupt.
@@ -238,6 +255,28 @@ impl BlobSource for MemberBlobs {
 
     async fn fetch_delta(&self, chunk: ImageChunk, base: Bytes) -> StorageResult<FetchedChunk> {
         self.try_members(|session| fetch_delta(session, chunk, base.clone())).await
+    }
+
+    async fn site_peers(&self, image: ImageId) -> JoinSet<Option<Session>> {
+        let list = |session: Session| async move {
+            match session.call(TrafficClass::Command, &CallRequest::SitePeers { image }).await {
+                Ok((CallResponse::SitePeers(peers), _)) => Ok(peers),
+                _ => Err("no list of site peers".to_owned()),
+            }
+        };
+        let peers = self.try_members(list).await.unwrap_or_default();
+        let mut sessions = JoinSet::new();
+        for (host, address) in peers.into_iter().take(SITE_PEERS_MAX) {
+            let endpoint = self.endpoint.clone();
+            sessions.spawn(async move {
+                let connected =
+                    Box::pin(endpoint.connect_for_bulk(address, Some(Peer::Host(host)))).await;
+                connected
+                    .inspect_err(|error| tracing::warn!(%host, %error, "cannot reach site peer"))
+                    .ok()
+            });
+        }
+        sessions
     }
 }
 
@@ -323,7 +362,7 @@ async fn receive_messages(
     }
 }
 
-/// Serves migration and disk replication RPCs from the agent of another host.
+/// Serves migration, image and disk replication RPCs from the agent of another host.
 ///
 /// This function does not limit concurrent RPCs; only the transport does. Migration RPCs stay open
 /// for a long time, so they would use up a lower limit and block other RPCs.
@@ -332,12 +371,17 @@ async fn serve_host(
     session: Session,
     inbound: MigrationDestination,
     replica_store: ReplicaStore,
+    images: Arc<ImageStore>,
 ) {
     let (id, calls) = (session.stable_id(), TaskTracker::new());
     while let Ok(call) = session.accept_call().await {
         let (inbound, replica_store) = (inbound.clone(), replica_store.clone());
+        let images = Arc::clone(&images);
         calls.spawn(async move {
-            let sent = match call.request() {
+            let sent = match *call.request() {
+                CallRequest::ImageChunk { file, index, ticket } => {
+                    images.serve_chunk(call, file, index, ticket).await
+                }
                 CallRequest::Replica { .. }
                 | CallRequest::ReplicaBase { .. }
                 | CallRequest::ReplicaFile { .. }

@@ -5,8 +5,10 @@
 //! download in progress; an interrupted one resumes after its last valid chunk. VMs that need the
 //! same file share one download. If a similar image is cached, only the differences are fetched.
 //! Every received blob is bounded in decompressed size and verified against its digest.
+//! Other hosts in the same site are asked before the control plane.
 
 mod delta_base;
+mod site;
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -22,12 +24,15 @@ use novacron_protocol::storage::image::{
 };
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Digest, ImageId};
+use novacron_transport::Session;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinSet;
 
 use crate::disk::{StorageError, StorageResult};
 use crate::{blocking, files};
 use delta_base::DeltaBase;
+use site::DownloadProgress;
 
 /// A source of image blobs, normally the control-plane members.
 pub trait BlobSource: Send + Sync {
@@ -54,6 +59,12 @@ pub trait BlobSource: Send + Sync {
         drop(base);
         async move { self.fetch(chunk.digest, stored_max(chunk)).await.map(FetchedChunk::Stored) }
     }
+
+    /// Starts connecting to the other hosts in this host's site that use `image`. The task of an
+    /// unreachable host yields `None`.
+    fn site_peers(&self, _image: ImageId) -> impl Future<Output = JoinSet<Option<Session>>> + Send {
+        async { JoinSet::new() }
+    }
 }
 
 /// A fetched image chunk.
@@ -76,6 +87,7 @@ pub struct ImageStore {
     dir: PathBuf,
     /// Per-file locks of the downloads in progress.
     download_lock: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    downloads: site::ActiveDownloads,
 }
 
 /// Number of chunks requested concurrently; enough to saturate 100 MB/s at 40 ms RTT.
@@ -95,7 +107,11 @@ impl ImageStore {
     /// If the directory cannot be created.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(dir.join(PARTIAL))?;
-        Ok(Self { dir, download_lock: Mutex::default() })
+        Ok(Self {
+            dir,
+            download_lock: Mutex::default(),
+            downloads: site::ActiveDownloads::default(),
+        })
     }
 
     /// Returns the cache directory.
@@ -139,7 +155,7 @@ impl ImageStore {
             let wanted = wanted.ok_or_else(|| {
                 StorageError::Refused(format!("image {} has no file {}", boot.image, file.digest))
             })?;
-            self.download(wanted, source, download_guard).await?;
+            Box::pin(self.download(boot.image, wanted, source, download_guard)).await?;
         }
         self.forget_idle();
         Ok(())
@@ -181,18 +197,25 @@ impl ImageStore {
 
     async fn download(
         &self,
+        image: ImageId,
         wanted: &ManifestFile,
         source: &impl BlobSource,
         download_guard: OwnedMutexGuard<()>,
     ) -> StorageResult<()> {
         let partial = self.dir.join(PARTIAL).join(wanted.file.digest.to_string());
         let chunks = wanted.chunks.clone();
-        let mut in_progress =
-            blocking::run(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
+        let progress = self.downloads.register(wanted.file.digest);
+        let mut in_progress = blocking::run(move || {
+            PartialDownload::open(&partial, &chunks, progress, download_guard)
+        })
+        .await?;
+        in_progress =
+            site::copy_from_peers(in_progress, wanted, source.site_peers(image).await).await?;
         let (dir, like) = (self.dir.clone(), wanted.clone());
         let delta_base =
             blocking::run(move || DeltaBase::closest(&dir, &like).map_err(disk)).await?;
-        let rest = wanted.chunks.iter().copied().enumerate().skip(in_progress.chunks_done);
+        let rest =
+            wanted.chunks.iter().copied().enumerate().skip(in_progress.progress.chunks_done());
         let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
             let delta_base = delta_base.clone();
             async move { (chunk, fetch_chunk(index, chunk, delta_base, source).await) }
@@ -211,7 +234,7 @@ impl ImageStore {
 struct PartialDownload {
     path: PathBuf,
     file: File,
-    chunks_done: usize,
+    progress: DownloadProgress,
     hasher: blake3::Hasher,
     /// Lock that keeps a second download from writing to this file. A background write can outlast
     /// a cancelled download, so the lock is stored with the open file.
@@ -223,13 +246,13 @@ impl PartialDownload {
     fn open(
         path: &Path,
         chunks: &[ImageChunk],
+        progress: DownloadProgress,
         download_guard: OwnedMutexGuard<()>,
     ) -> StorageResult<Self> {
         let open = File::options().read(true).write(true).create(true).truncate(false).open(path);
         let mut file = open.map_err(disk)?;
         let mut hasher = blake3::Hasher::new();
         let mut content = Vec::new();
-        let mut chunks_done = 0;
         let mut good_bytes = 0;
         for chunk in chunks {
             content.clear();
@@ -239,18 +262,12 @@ impl PartialDownload {
                 break;
             }
             hasher.update(&content);
-            chunks_done += 1;
+            progress.advance();
             good_bytes += u64::from(chunk.len);
         }
         file.set_len(good_bytes).map_err(disk)?;
         file.seek(SeekFrom::Start(good_bytes)).map_err(disk)?;
-        Ok(Self {
-            path: path.to_owned(),
-            file,
-            chunks_done,
-            hasher,
-            _download_guard: download_guard,
-        })
+        Ok(Self { path: path.to_owned(), file, progress, hasher, _download_guard: download_guard })
     }
 
     fn append(mut self, chunk: ImageChunk, blob: FetchedChunk) -> StorageResult<Self> {
@@ -271,6 +288,9 @@ impl PartialDownload {
             self.file.write_all(&content)
         };
         written.map_err(disk)?;
+        // Extend the file over a final hole, so that other hosts can read the chunk.
+        self.file.stream_position().and_then(|end| self.file.set_len(end)).map_err(disk)?;
+        self.progress.advance();
         Ok(self)
     }
 
@@ -284,7 +304,6 @@ impl PartialDownload {
             let text = format!("the manifest's chunks do not match file digest {}", file.digest);
             return Err(StorageError::Refused(text));
         }
-        self.file.set_len(file.size.0).map_err(disk)?;
         if matches!(file.role, FileRole::Qcow2Disk | FileRole::DataDisk) {
             crate::disk::qemu_img::check_base(&self.path)?;
         }
@@ -340,7 +359,7 @@ fn decompress(digest: Digest, stored: &[u8], max: usize) -> StorageResult<Vec<u8
 /// Builds the error for a corrupt blob. The error is retryable, because another control-plane
 /// member may have an intact copy.
 fn damaged(digest: Digest) -> StorageError {
-    StorageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
+    StorageError::Unavailable(format!("received a damaged blob for {digest}"))
 }
 
 fn disk(error: io::Error) -> StorageError {

@@ -176,6 +176,10 @@ async fn serve_blobs(
 ) {
     while let Ok(call) = session.accept_call().await {
         let (digest, signature) = match call.request() {
+            CallRequest::SitePeers { .. } => {
+                let _ = call.respond(&CallResponse::SitePeers(Vec::new())).await;
+                continue;
+            }
             CallRequest::Blob { digest } => (digest, None),
             CallRequest::DeltaBlob { digest, signature } => {
                 (digest, Some(BaseSignature::decode(signature).unwrap()))

@@ -227,7 +227,7 @@ fn two_fetches_of_a_file_never_write_to_it_at_once() {
         let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
         let busy = blocking::run(move || release_rx.recv());
         let making = store.download_lock(file.digest).lock_owned().await;
-        let mut made = Box::pin(store.download(&wanted, &members, making));
+        let mut made = Box::pin(store.download(boot.image, &wanted, &members, making));
         assert!((&mut made).now_or_never().is_none(), "the only thread is busy");
         drop(made);
         assert!(
@@ -239,4 +239,15 @@ fn two_fetches_of_a_file_never_write_to_it_at_once() {
         store.ensure(&boot, &members).await.unwrap();
         assert_eq!(fs::read(store.path(file.digest)).unwrap(), b"kernel");
     });
+}
+
+#[tokio::test]
+async fn partial_download_that_ends_in_a_hole_is_served_to_peers() {
+    let (_dir, store) = store();
+    let members = FakeMembers { cut_after: Some(3), ..FakeMembers::default() };
+    let boot = members.import(&[(FileRole::RawDisk, &disk_content())]);
+    store.ensure(&boot, &members).await.unwrap_err();
+    let zeros = store.compressed_chunk(boot.files[0].digest, 1, 0).await.unwrap();
+    assert!(zstd::decode_all(&zeros[..]).unwrap() == vec![0; CHUNK_BYTES as usize]);
+    store.compressed_chunk(boot.files[0].digest, 2, 0).await.unwrap_err();
 }

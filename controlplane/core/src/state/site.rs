@@ -1,0 +1,37 @@
+//! Sites: groups of hosts that share a fast network and copy images from each other.
+
+use std::net::SocketAddr;
+
+use novacron_protocol::limits::SITE_PEERS_MAX;
+use novacron_protocol::{HostId, ImageId};
+
+use super::State;
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+
+impl State {
+    /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts with
+    /// older VMs come first, because they are the most likely to have the whole image.
+    pub fn site_peers(&self, host: HostId, image: ImageId) -> Vec<(HostId, SocketAddr)> {
+        let Some(site) = self.host(host).and_then(site_of) else { return Vec::new() };
+        let uses_image = |vm: &&Vm| {
+            vm.spec.image == Some(image) || vm.spec.cdroms.iter().any(|it| it.image == Some(image))
+        };
+        let mut peers: Vec<_> = self
+            .hosts()
+            .filter(|peer| {
+                peer.meta.id != host && peer.is_connected() && site_of(peer) == Some(site)
+            })
+            .filter_map(|peer| {
+                let vms = self.vms_on(peer.meta.id).filter(uses_image);
+                Some((vms.map(|vm| vm.meta.created_at).min()?, peer.meta.id, peer.address()?))
+            })
+            .collect();
+        peers.sort_unstable();
+        peers.into_iter().take(SITE_PEERS_MAX).map(|(_, id, address)| (id, address)).collect()
+    }
+}
+
+fn site_of(host: &Host) -> Option<&str> {
+    host.meta.labels.value("site")
+}
