@@ -1,10 +1,12 @@
 //! Handlers for RPCs from control-plane members.
 
+mod export;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::limits::CONSOLES_PER_HOST_MAX;
+use novacron_protocol::limits::{CONSOLES_PER_HOST_MAX, EXPORTS_PER_HOST_MAX};
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
 use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::vm::ConsoleKind;
@@ -22,6 +24,7 @@ use crate::disk::StorageError;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::workers::{CALL_TIMEOUT, DriverCall, HypervisorWorkers};
 use crate::migration::{MigrationSource, tunnel};
+use crate::storage::copy::DiskCopier;
 use crate::storage::layout::VmFiles;
 
 /// Handles control-plane RPCs by using this host's VM files, its hypervisor and the agent's event
@@ -29,11 +32,13 @@ use crate::storage::layout::VmFiles;
 #[derive(Debug, Clone)]
 pub struct RpcHandler {
     vms: VmFiles,
+    copier: DiskCopier,
     workers: HypervisorWorkers,
     queries_tx: mpsc::Sender<LoopQuery>,
     /// Limits the number of open consoles.
     consoles: Arc<Semaphore>,
     slow_calls: Arc<Semaphore>,
+    exports: Arc<Semaphore>,
 }
 
 /// A query to the event loop. The response is `None` until the agent has listed the host's domains.
@@ -56,18 +61,23 @@ const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 
 impl RpcHandler {
     pub fn new(
-        vms: VmFiles,
+        copier: DiskCopier,
         workers: HypervisorWorkers,
         queries_tx: mpsc::Sender<LoopQuery>,
     ) -> Self {
         let consoles = Arc::new(Semaphore::new(CONSOLES_PER_HOST_MAX));
         let slow_calls = Arc::new(Semaphore::new(SLOW_CALLS_MAX));
-        Self { vms, workers, queries_tx, consoles, slow_calls }
+        let exports = Arc::new(Semaphore::new(EXPORTS_PER_HOST_MAX));
+        Self { vms: copier.vms.clone(), copier, workers, queries_tx, consoles, slow_calls, exports }
     }
 
     pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
         let sent = match *call.request() {
             CallRequest::Console { vm, port } => self.connect(call, vm, port).await,
+            CallRequest::Export { vm, ref only } => {
+                let only = only.clone();
+                self.export(call, vm, only).await
+            }
             CallRequest::Screenshot { vm } => {
                 match self.call_slow(move |hypervisor| hypervisor.screenshot(vm)).await {
                     Ok(png) => call.respond_with_bytes(&CallResponse::Screenshot, png.into()).await,
@@ -94,7 +104,8 @@ impl RpcHandler {
             }
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {
-                let result = self.call(move |hypervisor| hypervisor.snapshots(vm)).await;
+                let vms = self.vms.clone();
+                let result = self.call(move |hypervisor| vms.list_snapshots(vm, hypervisor)).await;
                 result.map_or_else(CallResponse::Rejected, CallResponse::Snapshots)
             }
             CallRequest::Volume(ref order) => self.apply_request(order.clone()).await,
@@ -215,8 +226,8 @@ impl RpcHandler {
             disk.volume = Some(VolumeId::from_uuid(Uuid::now_v7()));
         }
         let files = spec.disks.iter().zip(&domain.disks);
-        let files: Vec<_> = files.map(|(disk, at)| (disk.name.clone(), at.file.clone())).collect();
-        let vms = self.vms.clone();
+        let files: Vec<_> = files.map(|(disk, at)| (disk.name.clone(), at.clone())).collect();
+        let (vms, nvram) = (self.vms.clone(), domain.nvram.clone());
         let linked = blocking::run(move || {
             let saved = vms.save_definition(vm, &definition);
             saved.map_err(|error| {
@@ -224,7 +235,8 @@ impl RpcHandler {
                     "cannot save the original domain definition: {error}"
                 ))
             })?;
-            vms.link_disks(vm, &files)
+            vms.link_disks(vm, &files)?;
+            vms.link_nvram(vm, nvram.as_deref())
         })
         .await;
         linked.map_err(|error| CallRejection::Rejected(error.to_string()))?;

@@ -16,6 +16,7 @@ mod journal_writer;
 mod lease;
 mod replica_tracker;
 mod reporter;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -116,7 +117,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
     let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
     let workers = HypervisorWorkers::new(&hypervisor);
-    let rpc_handler = RpcHandler::new(files.clone(), workers.clone(), queries_tx);
+    let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
+    let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx);
     let (uplink, links_rx, messages_rx) =
         Uplink::start(Arc::clone(&identity), config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
@@ -134,8 +136,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         migration_cache.clone(),
         migrations_tx,
     );
-    uplink.receive(inbound, replica_store.clone());
-    let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
+    uplink.receive(inbound, replica_store.clone(), Arc::clone(&images));
     let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
     let replication =
         ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());

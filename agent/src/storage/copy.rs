@@ -1,10 +1,11 @@
-//! Point-in-time copies of VM disks, for cloning and replication.
+//! Point-in-time copies of VM disks, for cloning, replication and export.
 //!
 //! A copy has the same backing image as its source. A running guest keeps running, so the copy is
 //! crash-consistent. The disks of a stopped VM are read as files, and the VM is not started until
 //! the copy ends.
 
 mod claims;
+mod export;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,14 +23,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
 use crate::disk::{DiskCopy, StorageError, StorageResult, allocated_bytes, free_in, qemu_img};
+use crate::files::{Fsync, replace};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
 use claims::{DiskClaim, DiskClaims};
 
-/// Copies VM disks within this host, for cloning and replication.
+/// Copies VM disks within this host, for cloning, replication and export.
 #[derive(Debug, Clone)]
-pub(crate) struct DiskCopier {
+pub struct DiskCopier {
     pub(crate) hypervisor: Arc<dyn Hypervisor>,
     pub(crate) vms: VmFiles,
     pub(crate) images: Arc<ImageStore>,
@@ -57,11 +59,7 @@ pub(crate) struct FileStamp {
 const CLONE_IN_PROGRESS: &str = "VM is being cloned and will start when the clone completes";
 
 impl DiskCopier {
-    pub(crate) fn new(
-        hypervisor: &Arc<dyn Hypervisor>,
-        vms: VmFiles,
-        images: Arc<ImageStore>,
-    ) -> Self {
+    pub fn new(hypervisor: &Arc<dyn Hypervisor>, vms: VmFiles, images: Arc<ImageStore>) -> Self {
         Self { hypervisor: Arc::clone(hypervisor), vms, images, claims: DiskClaims::default() }
     }
 
@@ -114,11 +112,14 @@ impl DiskCopier {
             .unzip();
         check_free_space(&copies, free_in)?;
         let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
-        if let Some(nvram) = self.vms.nvram(vm.id).map_err(disk)? {
-            let role = ReplicaFileRole::Nvram;
+        let firmware = self.vms.firmware(vm.id).map_err(disk)?;
+        for (role, content) in
+            [(ReplicaFileRole::Nvram, firmware.nvram), (ReplicaFileRole::Tpm, firmware.tpm)]
+        {
+            let Some(content) = content else { continue };
             let dir = files.first().and_then(|(_, path)| path.parent());
             let path = dir.unwrap_or(Path::new("/")).join(file_name(&role));
-            fs::write(&path, nvram).map_err(disk)?;
+            replace(&path, &content, Fsync::No).map_err(disk)?;
             files.push((ReplicaFile { role, pool: None }, path));
         }
         Ok(PointInTimeCopy { at, files, file_stamps })
@@ -150,13 +151,13 @@ impl DiskCopier {
         }
     }
 
-    /// Aborts the disk copies that a previous agent process started for replication. QEMU may still
-    /// be running their mirror jobs.
+    /// Aborts the disk copies that a previous agent process started for replication or export. QEMU
+    /// may still be running their mirror jobs.
     pub(crate) fn abort_stale_copies(&self) -> HypervisorResult<()> {
         for vm in self.vms.left_outgoing() {
             let _claim = self.hold(vm);
             self.hypervisor.copy_disks(vm, &[], &|| false)?;
-            let removed = self.vms.remove_outgoing(vm);
+            let removed = self.vms.remove_outgoing(vm).and_then(|()| self.vms.remove_export(vm));
             removed.map_err(|error| HypervisorError::Refused(error.to_string()))?;
         }
         Ok(())
@@ -219,7 +220,7 @@ impl DiskCopier {
         self.vms.mark_copying(vm.id, source).map_err(disk)?;
         let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
         let filled =
-            filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_nvram(source, vm.id));
+            filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_firmware(source, vm.id));
         let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(disk));
         if whole.is_err() {
             // The clone probably failed because the disk is full, so delete its partial files.
@@ -265,13 +266,10 @@ impl DiskCopier {
         Ok(at)
     }
 
-    /// Copies the UEFI variables, which hold the boot entries.
-    fn copy_nvram(&self, source: VmId, vm: VmId) -> StorageResult<()> {
-        match self.vms.nvram(source) {
-            Ok(Some(nvram)) => self.vms.save_nvram(vm, &nvram),
-            other => other.map(drop),
-        }
-        .map_err(disk)
+    /// Copies the UEFI variables and TPM state, which hold the boot entries and the keys of encrypted
+    /// disks.
+    fn copy_firmware(&self, source: VmId, vm: VmId) -> StorageResult<()> {
+        self.vms.firmware(source).and_then(|state| self.vms.set_firmware(vm, &state)).map_err(disk)
     }
 }
 

@@ -2,7 +2,7 @@
 
 pub mod capacity;
 pub mod cloud_init;
-pub(crate) mod copy;
+pub mod copy;
 pub mod images;
 pub mod layout;
 pub mod pools;

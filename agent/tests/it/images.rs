@@ -8,6 +8,7 @@ use novacron_agent::control::uplink::Uplink;
 use novacron_agent::disk::StorageError;
 use novacron_agent::hypervisor::workers::HypervisorWorkers;
 use novacron_agent::hypervisor::{Hypervisor, Simulated};
+use novacron_agent::storage::copy::DiskCopier;
 use novacron_agent::storage::images::ImageStore;
 use novacron_agent::storage::layout::VmFiles;
 use novacron_protocol::storage::image::{
@@ -34,10 +35,11 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let (queries_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
     let hypervisor: Arc<dyn Hypervisor> =
         Arc::new(Simulated::open("sim://", dir.path(), Arc::new(|_| {})).unwrap());
-    let rpc_handler = RpcHandler::new(vms, HypervisorWorkers::new(&hypervisor), queries_tx);
+    let images = Arc::new(ImageStore::open(config.images_dir()).unwrap());
+    let copier = DiskCopier::new(&hypervisor, vms, Arc::clone(&images));
+    let rpc_handler = RpcHandler::new(copier, HypervisorWorkers::new(&hypervisor), queries_tx);
     let (uplink, mut links_rx, _messages_rx) =
         Uplink::start(identity, 0, members.list(), rpc_handler).unwrap();
-    let images = ImageStore::open(config.images_dir()).unwrap();
     let waiting = images.ensure(&boot, &uplink.blobs()).await;
     assert!(matches!(waiting, Err(StorageError::Unavailable(_))), "{waiting:?}");
 

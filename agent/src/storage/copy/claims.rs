@@ -2,7 +2,7 @@
 //!
 //! Both disk replication and cloning copy a VM's disks. Another operation, such as starting the VM,
 //! can conflict with the copying. Replication is then cancelled. Cloning is not cancelled, so the
-//! other operation must wait.
+//! other operation must wait. An export takes the same claim as replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

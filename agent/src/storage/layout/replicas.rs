@@ -3,6 +3,7 @@
 //! In each storage directory, `outgoing/<vm>/` holds disk copies being sent to another host.
 //! `replicas/<vm>/` holds the replica of another host's VM. Both are on the same file system as VM
 //! disks, so failover can turn a replica into the VM's disks by renaming its files.
+//! `exports/<vm>/` holds disk copies that are being made for an export.
 
 use std::fs;
 use std::io;
@@ -12,13 +13,14 @@ use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, NVRAM, VmFiles, data_disk_file, disk, resolve_symlink};
+use super::{DISK, NVRAM, TPM, VmFiles, data_disk_file, disk};
 use crate::disk::{DiskCopy, StorageError, StorageResult};
 use crate::files;
 use crate::files::make_dir;
 use crate::storage::images::ImageStore;
 
 const OUTGOING: &str = "outgoing";
+const EXPORTS: &str = "exports";
 const REPLICAS: &str = "replicas";
 
 impl VmFiles {
@@ -35,13 +37,17 @@ impl VmFiles {
             files.push((ReplicaFile { role: ReplicaFileRole::Root, pool }, path));
         }
         for data in &vm.spec.disks {
-            let path = resolve_symlink(self.data_disk(vm.id, data)?);
+            let path = self.data_disk(vm.id, data)?;
             let role = ReplicaFileRole::Data(data.name.clone());
             files.push((ReplicaFile { role, pool: data.pool.clone() }, path));
         }
         if vm.spec.platform().uefi {
             let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
             files.push((file, self.of(vm.id).join(NVRAM)));
+        }
+        if vm.spec.platform().tpm {
+            let file = ReplicaFile { role: ReplicaFileRole::Tpm, pool: None };
+            files.push((file, self.tpm_file(vm.id)));
         }
         Ok(files)
     }
@@ -52,10 +58,28 @@ impl VmFiles {
         vm: &DesiredVm,
         images: &ImageStore,
     ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
-        // Always create `outgoing/<vm>` in the default storage directory, even if all disks are in
+        self.copies_in(OUTGOING, vm, images)
+    }
+
+    /// Lists the disk copies needed to export `vm`, and creates their directories.
+    pub(crate) fn export_copies(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
+        self.copies_in(EXPORTS, vm, images)
+    }
+
+    fn copies_in(
+        &self,
+        subdir: &str,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
+        // Always create `<subdir>/<vm>` in the default storage directory, even if all disks are in
         // storage pools. A restarted agent looks for this directory to find VMs whose disk mirror
         // jobs it must abort. It would miss a directory in a pool that is not mounted yet.
-        let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
+        let own = self.subdir(subdir, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();
         for (file, from) in self.copied_files(vm)? {
@@ -64,13 +88,13 @@ impl VmFiles {
                     vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)))
                 }
                 ReplicaFileRole::Data(_) => None,
-                ReplicaFileRole::Nvram => continue,
+                ReplicaFileRole::Nvram | ReplicaFileRole::Tpm => continue,
             };
             if !from.exists() {
                 let text = format!("the VM has no disk {} yet", from.display());
                 return Err(StorageError::Unavailable(text));
             }
-            let dir = self.subdir(OUTGOING, file.pool.as_ref())?.join(vm.id.to_string());
+            let dir = self.subdir(subdir, file.pool.as_ref())?.join(vm.id.to_string());
             make_dir(&dir).map_err(disk)?;
             let to = dir.join(file_name(&file.role));
             copies.push((file, DiskCopy { from, to, base }));
@@ -85,9 +109,17 @@ impl VmFiles {
             .try_for_each(|(_, dir)| files::remove_all(&dir.join(OUTGOING).join(vm.to_string())))
     }
 
-    /// Lists the VMs that have a directory for disk copies to be replicated to another host.
+    /// Removes the local disk copies made to export the VM.
+    pub(crate) fn remove_export(&self, vm: VmId) -> io::Result<()> {
+        self.dirs
+            .mounted()
+            .try_for_each(|(_, dir)| files::remove_all(&dir.join(EXPORTS).join(vm.to_string())))
+    }
+
+    /// Lists the VMs that have a directory for disk copies to be replicated or exported.
     pub(crate) fn left_outgoing(&self) -> Vec<VmId> {
-        self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(OUTGOING))).collect()
+        let dirs = self.dirs.mounted().flat_map(|(_, dir)| [dir.join(OUTGOING), dir.join(EXPORTS)]);
+        dirs.flat_map(|dir| vms_in(&dir)).collect()
     }
 
     /// Returns the directory of the VM's replica files in `pool`.
@@ -114,12 +146,13 @@ impl VmFiles {
     }
 }
 
-/// Returns the file name of a replicated root disk, data disk or UEFI variable store.
+/// Returns the name of a replicated file.
 pub(crate) fn file_name(role: &ReplicaFileRole) -> String {
     match role {
         ReplicaFileRole::Root => DISK.to_owned(),
         ReplicaFileRole::Data(name) => data_disk_file(name),
         ReplicaFileRole::Nvram => NVRAM.to_owned(),
+        ReplicaFileRole::Tpm => TPM.to_owned(),
     }
 }
 

@@ -152,7 +152,7 @@ pub enum EventKind {
     /// A user opened a VM's serial console or display.
     #[strum(to_string = "vm.console-opened")]
     VmConsoleOpened,
-    /// A user asked to run a program or access a file in a guest.
+    /// A user asked to run a program or access a file in a guest, or to export its disks.
     #[strum(to_string = "vm.guest-accessed")]
     VmGuestAccessed,
     /// A migration started.
