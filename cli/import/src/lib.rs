@@ -2,7 +2,7 @@
 //!
 //! Create a [`Workspace`], [`fetch`] the source, and pass the file to [`disk::load`] or
 //! [`appliance::Appliance::load`]. All input is untrusted and is never modified. Intermediate files
-//! live until the workspace is dropped.
+//! live until the workspace is dropped. [`export`] packs disks for other hypervisors.
 
 pub mod appliance;
 mod archive;
@@ -11,10 +11,14 @@ mod checksum;
 pub mod disk;
 mod download;
 mod error;
+pub mod export;
 mod format;
+mod growing;
 mod qemu_img;
+pub mod vmdk;
 mod workspace;
 
 pub use download::fetch;
 pub use error::{ImportError, ImportResult};
+pub use growing::GrowingFile;
 pub use workspace::Workspace;

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::thread;
 
 use landlock::{
@@ -13,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::error::{ImportError, ImportResult, invalid, writing};
+use crate::growing::GrowingFile;
 
 /// Programs, libraries and devices that `qemu-img` needs to start.
 const SYSTEM_PATHS: [&str; 7] =
@@ -41,12 +43,29 @@ impl ConfinedDisk<'_> {
             .map_err(|error| invalid(self.path, format!("cannot be inspected: {error}")))
     }
 
-    /// Writes the disk's content to the new qcow2 file `target`.
-    pub(crate) fn convert(&self, target: &Path) -> ImportResult {
+    /// Writes the disk's content to the new qcow2 file `target`, and meanwhile runs `follow`.
+    pub(crate) fn convert(&self, target: &Path, follow: impl FnOnce(&GrowingFile)) -> ImportResult {
         // Landlock grants access to existing files only.
+        let file = File::create_new(target).map_err(writing(target))?;
+        let absolute = target.canonicalize().map_err(writing(target))?;
+        let growing = GrowingFile { file, succeeded: OnceLock::new() };
+        thread::scope(|scope| {
+            let conversion = scope.spawn(|| {
+                let result = self.run(&["convert", "-O", "qcow2"], Some(&absolute));
+                let _ = growing.succeeded.set(result.is_ok());
+                result.map(drop)
+            });
+            follow(&growing);
+            conversion.join().expect("the thread does not panic")
+        })
+    }
+
+    /// Writes the disk's content to `target`, a new VMDK file of the compressed kind that OVAs use.
+    pub(crate) fn convert_to_vmdk(&self, target: &Path) -> ImportResult {
         File::create_new(target).map_err(writing(target))?;
         let absolute = target.canonicalize().map_err(writing(target))?;
-        self.run(&["convert", "-O", "qcow2"], Some(&absolute)).map(drop)
+        let options = "subformat=streamOptimized,adapter_type=lsilogic";
+        self.run(&["convert", "-O", "vmdk", "-o", options], Some(&absolute)).map(drop)
     }
 
     fn run(&self, arguments: &[&str], target: Option<&Path>) -> ImportResult<Vec<u8>> {
@@ -116,9 +135,9 @@ mod tests {
             Command::new("qemu-img").args(create).arg(&path).arg("1M").status().unwrap().success()
         );
         let mut disk = ConfinedDisk { path: &path, driver: "vmdk", extents: Vec::new() };
-        let error = disk.convert(&dir.path().join("denied")).unwrap_err().to_string();
+        let error = disk.convert(&dir.path().join("denied"), |_| {}).unwrap_err().to_string();
         assert!(error.contains("Permission denied"), "{error}");
         disk.extents.push(dir.path().join("a-flat.vmdk"));
-        disk.convert(&dir.path().join("allowed")).unwrap();
+        disk.convert(&dir.path().join("allowed"), |_| {}).unwrap();
     }
 }

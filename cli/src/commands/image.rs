@@ -1,7 +1,9 @@
 //! `novacron image`: imports and manages VM boot images.
 
 mod import;
+mod publish;
 mod source;
+mod vm_files;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,6 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use novacron_import::GrowingFile;
 use novacron_import::catalogue::{self, CatalogueEntry};
 use novacron_import::disk::{self, TargetFormat};
 use novacron_protocol::api::ProblemCode;
@@ -20,6 +23,7 @@ use novacron_protocol::{ByteCount, Name};
 use self::import::{PreparedImage, UploadError};
 pub(super) use self::import::{SourceFile, SourceRole};
 pub(super) use self::source::WorkDir;
+pub(super) use self::vm_files::ExportSource;
 use super::resource;
 use crate::client::{ApiRequest, Client, ClientError, JsonResponse};
 use crate::error::{CliError, CliResult};
@@ -48,6 +52,13 @@ pub(crate) enum ImageCommand {
     Pull(PullArgs),
     /// List the cloud images that `image pull` knows
     Catalogue(CatalogueArgs),
+    /// Make an image from a VM's disks, as a template for new VMs
+    ///
+    /// Prints a spec file with the VM's hardware and data disks.
+    #[command(after_help = "Examples:
+  novacron image publish web1 --name web-v1 > web.toml
+  novacron vm create web2 -f web.toml")]
+    Publish(publish::PublishArgs),
     /// List images
     List,
     /// Show one image and its files
@@ -134,6 +145,7 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
                 .output
                 .print(&serde_json::json!(entries), table.render(invocation.output.colour))
         }
+        ImageCommand::Publish(args) => publish::run(invocation, &args),
         ImageCommand::List => resource::list(invocation, "", list),
         ImageCommand::Show { image } => resource::show(invocation, &image, show),
         ImageCommand::Delete { image } => resource::delete::<ImageView>(invocation, &image),
@@ -174,11 +186,17 @@ fn import(invocation: &Invocation, args: ImportArgs) -> CliResult {
     let (stored, size) = args.work_dir.run(|workspace, progress| {
         let mut sources = Vec::new();
         if let Some(source) = &args.disk {
+            if source.contains("://") {
+                // Report an unreachable cluster or an invalid token before a long download.
+                find(client, &args.name)?;
+            }
             let path = novacron_import::fetch(workspace, source, args.checksum.as_deref())?;
             sources.push(if args.raw {
                 SourceFile { path, role: SourceRole::RawDisk }
             } else {
-                let path = disk::load(workspace, &path, TargetFormat::RawOrQcow2)?;
+                let path = disk::load(workspace, &path, TargetFormat::RawOrQcow2, |disk| {
+                    upload_ahead(client, &args.name, disk, progress);
+                })?;
                 SourceFile { path, role: SourceRole::Disk }
             });
         }
@@ -194,6 +212,17 @@ fn import(invocation: &Invocation, args: ImportArgs) -> CliResult {
                 Ok(format!("imported image {}, {size} ({})\n", args.name, invocation.took()))
             })
         }
+    }
+}
+
+/// Starts to upload a disk of the image `name` during its conversion, unless the name is taken.
+pub(super) fn upload_ahead(client: &Client, name: &Name, disk: &GrowingFile, progress: &Progress) {
+    if let Ok(None) = find(client, name) {
+        let member = client.only(&client.endpoints()[0]).with_retry_timeout(MEMBER_RETRY_TIMEOUT);
+        import::upload_ahead(&member, disk, |position| {
+            let step = if disk.is_complete() { "uploading" } else { "converting and uploading" };
+            progress.set(step, position.to_string());
+        });
     }
 }
 
@@ -263,10 +292,18 @@ fn existing(
     prepared: &PreparedImage,
     name: &Name,
 ) -> CliResult<Option<JsonResponse<ImageView>>> {
-    match client.get::<ImageView>(&format!("/images/{name}")) {
-        Ok(image) if image.view.meta.id == prepared.id => Ok(Some(image)),
-        Ok(_) => Err(CliError::new(format!("image {name} already exists with different content"))
-            .hint("choose another name, or delete that image first")),
+    match find(client, name)? {
+        Some(image) if image.view.meta.id != prepared.id => {
+            Err(CliError::new(format!("image {name} already exists with different content"))
+                .hint("choose another name, or delete that image first"))
+        }
+        image => Ok(image),
+    }
+}
+
+fn find(client: &Client, name: &Name) -> CliResult<Option<JsonResponse<ImageView>>> {
+    match client.get(&format!("/images/{name}")) {
+        Ok(image) => Ok(Some(image)),
         Err(error) if error.is(ProblemCode::NotFound) => Ok(None),
         Err(error) => Err(error.into()),
     }

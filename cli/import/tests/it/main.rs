@@ -5,4 +5,5 @@
 mod appliance;
 mod disk;
 mod download;
+mod export;
 mod fixture;

@@ -11,14 +11,14 @@ use novacron_tests::wait;
 use tempfile::TempDir;
 
 /// Creates a folder with the bootable `disk.raw` and a `./novacron` for the fleet.
-fn folder(lab: &Lab) -> Result<TempDir> {
+pub(super) fn folder(lab: &Lab) -> Result<TempDir> {
     let dir = tempfile::tempdir_in(lab.dir())?;
     fs::copy(&lab.guest.disk, dir.path().join("disk.raw"))?;
     lab.fleet().cli.write_wrapper(&dir.path().join("novacron"))?;
     Ok(dir)
 }
 
-fn sh(dir: &TempDir, script: &str) -> Result<String> {
+pub(super) fn sh(dir: &TempDir, script: &str) -> Result<String> {
     process::output(
         Command::new("sh")
             .args(["-ec", script])
@@ -27,7 +27,7 @@ fn sh(dir: &TempDir, script: &str) -> Result<String> {
     )
 }
 
-fn wait_booted(lab: &Lab, vm: &str) -> Result<()> {
+pub(super) fn wait_booted(lab: &Lab, vm: &str) -> Result<()> {
     wait::for_true("the boot marker", Duration::from_secs(120), || {
         Ok(lab.fleet().console(vm)?.contains(guest::DISK_READY))
     })
@@ -91,6 +91,19 @@ fn pull_imports_the_disk_inside_a_catalogue_entry() -> Result<()> {
         sh(&folder(lab)?, script)?;
         let expected = novacron_protocol::Digest::of(&fs::read(&lab.guest.disk)?);
         assert_eq!(lab.fleet().images()?[0].files[0].digest, expected);
+        Ok(())
+    })
+}
+
+#[test]
+fn disk_is_uploaded_during_its_conversion() -> Result<()> {
+    TWO_HOSTS.run(|lab| {
+        let dir = folder(lab)?;
+        let script = "head -c 8M /dev/urandom >a.raw; qemu-img convert -O vmdk a.raw a.vmdk
+            ./novacron image import early --disk $PWD/a.vmdk 2>&1";
+        let progress = sh(&dir, script)?;
+        // Only the first chunk, the partial last chunk and the manifest are left.
+        assert!(progress.contains("7 of 10 already there"), "{progress}");
         Ok(())
     })
 }
