@@ -1,6 +1,8 @@
 //! Disk file primitives shared by the hypervisor drivers and storage.
 
+pub mod link;
 pub mod qemu_img;
+pub(crate) mod snapshot_image;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -28,6 +30,7 @@ pub type StorageResult<T> = Result<T, StorageError>;
 /// Source and destination of one disk copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCopy {
+    /// The source disk, which may be a [link] to the disk of an adopted domain.
     pub from: PathBuf,
     pub to: PathBuf,
     /// The backing image that the source disk and its copy share, and the image's path.

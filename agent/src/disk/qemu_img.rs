@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 
+use crate::disk::link::{self, DiskFormat};
 use crate::disk::{StorageError, StorageResult};
 use crate::files;
 
@@ -52,7 +53,8 @@ pub fn copy(
     should_abort: &dyn Fn() -> bool,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
-    command.args(["convert", "-q", "-f", "qcow2", "-O", "qcow2"]);
+    let (from, format) = link::resolve(from);
+    command.args(["convert", "-q", "-f", format.as_str(), "-O", "qcow2"]);
     if let Some((image, base)) = base {
         command.args(["-F", format_of(image), "-B"]).arg(base);
     }
@@ -63,10 +65,23 @@ pub fn copy(
 
 /// Whether a guest has the disk at `path` open. An unreadable disk is assumed to be open.
 pub fn is_open(path: &Path) -> bool {
-    // `qemu-img info` fails on a disk that QEMU has locked for writing.
-    let result = run(Command::new("qemu-img").arg("info").arg(path), &default_deadline());
+    let (file, format) = link::resolve(path);
+    if format == DiskFormat::Raw {
+        return files::optional(has_lock(&file)).map_or(true, Option::unwrap_or_default);
+    }
+    // `qemu-img info` fails on a qcow2 disk that QEMU has locked for writing.
+    let result = run(Command::new("qemu-img").arg("info").arg(file), &default_deadline());
     let indicates_open = |text: &str| text.contains("lock") || text.contains("Permission denied");
     matches!(result, Err(StorageError::Refused(text)) if indicates_open(&text))
+}
+
+/// Whether a process holds a lock on `path`; see `proc_locks(5)`. QEMU locks raw disks too, but
+/// `qemu-img` reads them regardless.
+fn has_lock(path: &Path) -> io::Result<bool> {
+    let file = rustix::fs::stat(path)?;
+    let (major, minor) = (rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev));
+    let id = format!(" {major:02x}:{minor:02x}:{} ", file.st_ino);
+    Ok(std::fs::read_to_string("/proc/locks")?.contains(&id))
 }
 
 /// Returns whether the disk contains the snapshot `name`, or `None` if the disk is unreadable. A
@@ -81,6 +96,34 @@ pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
         Ok(()) => Some(true),
         Err(error) => error.to_string().contains("Failed to load snapshot").then_some(false),
     }
+}
+
+/// Creates the internal snapshot `name` in an inactive disk.
+pub(crate) fn add_snapshot(path: &Path, name: &str) -> StorageResult<()> {
+    run(Command::new("qemu-img").args(["snapshot", "-c", name]).arg(path), &|| false)
+}
+
+/// Deletes the internal snapshot `name` from an inactive disk.
+pub(crate) fn remove_snapshot(path: &Path, name: &str) -> StorageResult<()> {
+    run(Command::new("qemu-img").args(["snapshot", "-d", name]).arg(path), &|| false)
+}
+
+/// Removes all dirty bitmaps from an inactive disk.
+pub(crate) fn remove_bitmaps(path: &Path) -> StorageResult<()> {
+    let mut command = Command::new("qemu-img");
+    command.args(["info", "-f", "qcow2", "--output", "json"]).arg(path);
+    let output = command.output().map_err(disk)?;
+    let Ok(info) = serde_json::from_slice::<serde_json::Value>(&output.stdout) else {
+        let text = String::from_utf8_lossy(&output.stderr);
+        return Err(StorageError::Refused(text.trim().to_owned()));
+    };
+    let bitmaps = info["format-specific"]["data"]["bitmaps"].as_array().into_iter().flatten();
+    for name in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
+        let mut command = Command::new("qemu-img");
+        command.args(["bitmap", "--remove", "-f", "qcow2", "--"]).arg(path).arg(name);
+        run(&mut command, &default_deadline())?;
+    }
+    Ok(())
 }
 
 /// Removes the disk's dependency on its backing image by copying the image's data into it.
@@ -101,6 +144,17 @@ pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> StorageR
     let mut command = Command::new("qemu-img");
     command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image), "-b"]);
     run(command.arg(base).arg(path), &default_deadline())
+}
+
+/// Computes the reference counts of a qcow2 disk that has none, and verifies its tables.
+pub(crate) fn rebuild_refcounts(path: &Path) -> io::Result<()> {
+    let mut command = Command::new("qemu-img");
+    command.args(["check", "-q", "-f", "qcow2", "-r", "all"]).arg(path);
+    // Discard stderr, where `qemu-img` prints a line for every cluster.
+    match command.stdin(Stdio::null()).stderr(Stdio::null()).status()? {
+        status if status.success() => Ok(()),
+        status => Err(io::Error::other(format!("qemu-img check failed with {status}"))),
+    }
 }
 
 fn format_of(image: &ImageFile) -> &'static str {
@@ -140,15 +194,19 @@ pub fn grow(path: &Path, size: ByteCount) -> StorageResult<()> {
         return Ok(());
     }
     let mut command = Command::new("qemu-img");
-    command.args(["resize", "-q", "-f", "qcow2"]).arg(path).arg(size.0.to_string());
+    let (file, format) = link::resolve(path);
+    command.args(["resize", "-q", "-f", format.as_str()]).arg(file).arg(size.0.to_string());
     run(&mut command, &default_deadline())
 }
 
-/// Returns the virtual size of the qcow2 disk at `path`.
+/// Returns the virtual size of the disk at `path`.
 ///
 /// # Errors
 /// If the header cannot be read.
 pub fn size_of(path: &Path) -> StorageResult<ByteCount> {
+    if link::resolve(path).1 == DiskFormat::Raw {
+        return measure(path, DiskFormat::Raw).map_err(StorageError::Refused);
+    }
     let mut header = [0; HEADER_BYTES as usize];
     File::open(path).and_then(|mut file| file.read_exact(&mut header)).map_err(disk)?;
     Ok(ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default()))
@@ -167,9 +225,19 @@ pub fn check_base(path: &Path) -> StorageResult<()> {
 /// Returns the virtual size of a disk that is to be adopted.
 ///
 /// # Errors
-/// The reason why the disk cannot be adopted; see [`check_base`].
-pub fn measure(path: &Path) -> Result<ByteCount, String> {
-    let header = header_of(path).map_err(|error| error.to_string())?;
+/// If the file is unreadable, has another format or has an external data file.
+pub fn measure(path: &Path, format: DiskFormat) -> Result<ByteCount, String> {
+    let unreadable = |error| format!("cannot read {}: {error}", path.display());
+    let metadata = path.metadata().map_err(unreadable)?;
+    if !metadata.is_file() {
+        return Err(format!("{} is not a regular file", path.display()));
+    }
+    if format == DiskFormat::Raw {
+        return Ok(ByteCount(metadata.len()).round_up(ByteCount::SECTOR));
+    }
+    let mut header = header_of(path).map_err(unreadable)?;
+    // A backing file is allowed, because the host's administrator already gave it to this guest.
+    header.iter_mut().skip(BACKING_FILE_OFFSET).take(8).for_each(|byte| *byte = 0);
     let size = ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default());
     rejection_of(&header).map_or(Ok(size), |text| Err(format!("the file {text}")))
 }
@@ -281,6 +349,22 @@ mod tests {
         for cut in 0..80 {
             assert!(rejection_of(&header(3, 0, 0)[..cut]).is_some(), "{cut}");
         }
+    }
+
+    #[test]
+    fn linked_raw_disk_is_measured_grown_and_seen_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, disk) = (dir.path().join("theirs"), dir.path().join("data.qcow2"));
+        fs::write(&file, [7; 1000]).unwrap();
+        let marker = link::mark_raw(dir.path(), file.to_str().unwrap()).unwrap();
+        std::os::unix::fs::symlink(marker, &disk).unwrap();
+        assert_eq!(size_of(&disk), Ok(ByteCount(1024)));
+        grow(&disk, ByteCount::mib(1)).unwrap();
+        assert_eq!(fs::metadata(&file).unwrap().len(), 1 << 20);
+        assert!(!is_open(&disk));
+        let held = File::open(&file).unwrap();
+        rustix::fs::flock(&held, rustix::fs::FlockOperation::LockShared).unwrap();
+        assert!(is_open(&disk));
     }
 
     #[test]

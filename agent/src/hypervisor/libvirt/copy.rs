@@ -24,7 +24,7 @@ use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, guest_agent};
-use crate::disk::DiskCopy;
+use crate::disk::{DiskCopy, link};
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::{XmlWriter, escape};
 
@@ -96,8 +96,11 @@ impl Connection {
             guest_agent::thaw_if_connected(&domain);
             return Ok(Vec::new());
         }
-        let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from).is_some();
-        let (open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
+        let is_open = |copy: &DiskCopy| disk_at(&xml, &link::resolve(&copy.from).0).is_some();
+        let (mut open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
+        for copy in &mut open {
+            copy.from = link::resolve(&copy.from).0;
+        }
         let finish = || {
             // Freezing the guest's file systems flushed more data to disk. Mirror that data before
             // pausing the guest, to keep the pause short.
@@ -250,7 +253,8 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
     xml.empty("source", &[("file", &copy.to.to_string_lossy())]);
     xml.close("disk");
     let (disk, xml) = (text(&copy.from)?, CString::new(xml.into_text()).map_err(Error::from)?);
-    let flags = sys::VIR_DOMAIN_BLOCK_COPY_SHALLOW
+    // A copy without a base must also get the data in the source's backing files.
+    let flags = copy.base.as_ref().map_or(0, |_| sys::VIR_DOMAIN_BLOCK_COPY_SHALLOW)
         | sys::VIR_DOMAIN_BLOCK_COPY_REUSE_EXT
         | sys::VIR_DOMAIN_BLOCK_COPY_TRANSIENT_JOB;
     // SAFETY: the domain and both strings outlive the call, and the parameter list is empty.

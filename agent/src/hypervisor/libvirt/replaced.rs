@@ -83,12 +83,12 @@ impl<'a> AttachedDisk<'a> {
     /// Returns whether this disk from the domain XML corresponds to `disk` from the VM's spec.
     ///
     /// A data disk is matched by serial number. In a domain that was created outside NovaCron, a
-    /// data disk may have no serial number. It is then matched by target name, such as `vdb`.
+    /// data disk may have no usable serial number. It is then matched by target name, such as `vdb`.
     ///
     /// The root disk has no serial number, so it matches any disk in the XML that has none.
     fn matches(&self, disk: &DomainDisk) -> bool {
         match (&disk.name, self.serial) {
-            (Some(name), Some(serial)) => serial_of(name) == serial,
+            (Some(name), Some(serial)) => serial_of(name) == serial || name.as_str() == self.device,
             (Some(name), None) => name.as_str() == self.device,
             (None, serial) => serial.is_none(),
         }
@@ -122,6 +122,7 @@ mod tests {
         let moved = check(&domain(&disk(&newer, "")), &adopted).unwrap_err();
         assert!(moved.contains("mail.snapshot in place of"), "{moved}");
         assert!(check(&domain(&disk(&newer, "<serial>vda</serial>")), &adopted).is_err());
+        assert!(check(&domain(&disk(&newer, "<serial>WD_1</serial>")), &adopted).is_err());
         assert!(check(&domain(&disk(&newer, "")), &root).is_err());
 
         let unmoved = disk(&file("mail"), "") + &disk(&newer, "<serial>more</serial>");

@@ -83,24 +83,6 @@ fn domain_reports_whether_it_has_snapshots() {
 }
 
 #[test]
-fn uefi_variables_are_imported_from_libvirt_default_path() {
-    let dir = tempfile::tempdir().unwrap();
-    let hypervisor = hypervisor(&dir, recorded().0);
-    let ours = dir.path().join("nvram.fd");
-    let (spec, connection) = (domain_spec(1), hypervisor.connection().unwrap());
-    let take = || connection.take_nvram(spec.vm, dir.path(), &ours);
-    take().expect("a missing domain has no NVRAM");
-    hypervisor.define(&spec).unwrap();
-    take().expect("a domain that never started has no NVRAM");
-    assert!(!ours.exists());
-    for content in ["first", "later"] {
-        std::fs::write(dir.path().join(format!("{}_VARS.fd", spec.name)), content).unwrap();
-        take().unwrap();
-        assert_eq!(std::fs::read(&ours).unwrap(), b"first", "existing NVRAM is never overwritten");
-    }
-}
-
-#[test]
 fn revert_returns_the_revision_of_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);

@@ -13,13 +13,13 @@ use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
 use super::replicas::file_name;
-use super::{DISK, NVRAM, ROOT, VmFiles, is_deleted_with_vm};
+use super::{DISK, NVRAM, ROOT, TPM, VmFiles, is_deleted_with_vm};
 use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::files;
 
 const RETAINED: &str = "retained";
 /// Files in a VM's directory that a guest may need in order to boot from its disks.
-const FIRMWARE_STATE: &[&str] = &[NVRAM];
+const FIRMWARE_STATE: &[&str] = &[NVRAM, TPM];
 
 impl VmFiles {
     /// Turns the disks that must survive the removal of `vm` into standalone volumes. The VM must
@@ -47,7 +47,10 @@ impl VmFiles {
                 self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
             }
         }
-        if !keeps_all {
+        // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.
+        let keeps_boot_disk = vm.boot.is_none()
+            && vm.spec.disks.first().is_some_and(|disk| !is_deleted_with_vm(vm, disk));
+        if !keeps_all && !keeps_boot_disk {
             return Ok(());
         }
         let pool = vm.spec.root.pool.as_ref();
@@ -56,6 +59,7 @@ impl VmFiles {
             qemu_img::flatten(&root)?;
             self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
         }
+        self.move_tpm_out(vm.id, &self.of(vm.id).join(TPM)).map_err(keep_error)?;
         for file in FIRMWARE_STATE {
             let path = self.of(vm.id).join(file);
             if path.try_exists().map_err(keep_error)? {
@@ -142,6 +146,15 @@ mod tests {
         assert_eq!(kept_after_removal(&vm, &[NVRAM]), (0, vec![]));
         vm.retention = DiskRetention::All;
         assert_eq!(kept_after_removal(&vm, &[NVRAM]), (1, vec![NVRAM.to_owned()]));
+    }
+
+    #[test]
+    fn firmware_state_is_kept_when_an_adopted_vm_is_deleted() {
+        let mut vm = DesiredVm { boot: None, retention: DiskRetention::Volumes, ..desired_vm(1) };
+        let volume = Some(novacron_protocol::VolumeId::from_uuid(Uuid::nil()));
+        let disk = DataDisk::new("vda".parse().unwrap(), ByteCount::mib(1));
+        vm.spec.disks.push(DataDisk { volume, ..disk });
+        assert!(kept_after_removal(&vm, &[NVRAM]).1.contains(&NVRAM.to_owned()));
     }
 
     #[test]

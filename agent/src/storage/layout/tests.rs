@@ -105,28 +105,33 @@ fn adopted_disk_is_never_moved_or_deleted() {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let name: Name = "vda".parse().unwrap();
     let mut vm = desired_vm(1);
-    let own = text(&dir.path().join("fast/x/data-a.qcow2"));
+    let qcow2 = |path: &Path| novacron_protocol::vm::unmanaged::UnmanagedDisk {
+        device: name.to_string(),
+        file: text(path),
+        format: "qcow2".to_owned(),
+    };
+    let own = qcow2(&dir.path().join("fast/x/data-a.qcow2"));
     assert!(vms.link_disks(vm.id, &[(name.clone(), own)]).is_err(), "another VM's");
-    let earlier = ("old".parse().unwrap(), "/nowhere".to_owned());
+    let earlier = ("old".parse().unwrap(), qcow2(Path::new("/nowhere")));
     vms.link_disks(vm.id, &[earlier]).unwrap();
-    vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
+    vms.link_disks(vm.id, &[(name.clone(), qcow2(&file))]).unwrap();
     let link = vms.of(vm.id).join("data-vda.qcow2");
     let made = || fs::symlink_metadata(&link).unwrap().ino();
     let first = made();
     // The test detects a recreated symlink by its inode number. Add a hard link so that the old
     // number cannot be reused.
     fs::hard_link(&link, dir.path().join("first")).unwrap();
-    vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
+    vms.link_disks(vm.id, &[(name.clone(), qcow2(&file))]).unwrap();
     assert_eq!(made(), first, "a correct link must not be recreated");
     vms.save_definition(vm.id, "<domain/>").unwrap();
     vm.spec.disks = vec![DataDisk {
         volume: Some(novacron_protocol::VolumeId::from_uuid(vm.id.as_uuid())),
         ..DataDisk::new(name, novacron_protocol::ByteCount::mib(1))
     }];
-    assert_eq!(vms.domain_disks(&vm, &images).unwrap(), {
+    assert_eq!(vms.domain_disks(&vm).unwrap(), {
         let disk = &vm.spec.disks[0];
         let (name, size) = (Some(disk.name.clone()), Some(disk.size));
-        [DomainDisk { name, size, ..DomainDisk::writable(file.clone()) }]
+        [DomainDisk { name, size, is_linked: true, ..DomainDisk::writable(file.clone()) }]
     });
     let other = DesiredVm { spec: desired_vm(1).spec, ..vm.clone() };
     assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, std::slice::from_ref(&file));
@@ -146,7 +151,7 @@ fn adopted_disk_is_never_moved_or_deleted() {
     header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     fs::write(&file, &header).unwrap();
     let small = vms.make_data_disk(&vm, &vm.spec.disks[0]).unwrap_err().to_string();
-    assert!(small.contains("resize it manually: qemu-img resize /"), "{small}");
+    assert!(small.contains("resize it manually: qemu-img resize -f qcow2 /"), "{small}");
     fs::write(&file, "guest data").unwrap();
 
     vm.retention = DiskRetention::Volumes;
