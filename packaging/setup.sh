@@ -14,7 +14,7 @@ set -eu
 
 BUILD="gcc libc6-dev make libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
-     qemu-system-x86 qemu-utils ovmf swtpm-tools dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
+     qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
 TEST="bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
 CHECK="systemd"
 PACKAGE="dpkg-dev"

@@ -17,8 +17,12 @@ pub struct UnmanagedDomain {
     pub cpus: VcpuCount,
     pub memory: ByteCount,
     pub disks: Vec<UnmanagedDisk>,
+    /// Path of the UEFI variable store, if the VM would keep it. The file may not exist yet.
+    pub nvram: Option<String>,
+    /// Settings and devices that the VM would lose at its next start.
+    pub dropped: Vec<String>,
     /// Whether NovaCron can take over this domain. `Ok` holds the equivalent VM spec, with its
-    /// disks in the order of `disks`. `Err` lists the domain's unsupported features.
+    /// disks in the order of `disks`. `Err` lists what prevents the adoption.
     pub adoption: Result<Box<VmSpec>, Vec<String>>,
 }
 
@@ -30,4 +34,6 @@ pub struct UnmanagedDisk {
     pub device: String,
     /// Path on the host; empty if the disk is not backed by a file.
     pub file: String,
+    /// Image format in libvirt's notation, such as `qcow2`.
+    pub format: String,
 }

@@ -336,7 +336,7 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
             disk.display()
         )
     };
-    for (name, more) in [("Old One", ""), ("odd", "<sound model='ich6'/>")] {
+    for (name, more) in [("Old One", ""), ("odd", "<sound model='ac97'/>")] {
         fs::write(&xml, domain(name, more))?;
         virsh(space, &["define", &xml.to_string_lossy()])?;
     }
@@ -356,7 +356,7 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let (id, before) = (virsh(space, &["domuuid", "Old One"])?, run()?);
     let listed = fleet.cli.run(&["host", "domains", &name])?;
     ensure!(listed.contains(id.trim()) && listed.contains("sound"), "{listed}");
-    assert_rejected(fleet, &["vm", "adopt", &name, "odd"], "unsupported features: sound")?;
+    assert_rejected(fleet, &["vm", "adopt", &name, "odd"], "would drop: sound")?;
     assert_rejected(fleet, &["vm", "adopt", &name, "Old One"], "a name may contain")?;
     virsh(space, &["autostart", "Old One"])?;
     let adopt = ["vm", "adopt", &name, "Old One", "--name", "adopted"];

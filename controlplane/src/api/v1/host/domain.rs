@@ -15,7 +15,10 @@ use crate::api::find;
 use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::{AppliedChange, RequestContext};
-use crate::api::v1::vm::action::accepted;
+use crate::api::v1::vm::action::{accepted, accepted_with};
+
+const DISPLAY_REPLACED: &str = "from its next start, the VM's display is available only through \
+    `novacron vm vnc`, without SPICE features such as USB redirection";
 
 /// List the libvirt domains on a host that this cluster does not manage.
 #[utoipa::path(get, path = "/api/v1/hosts/{host}/domains", operation_id = "domains",
@@ -32,7 +35,7 @@ pub(crate) async fn list(mut ctx: RequestContext) -> ApiResult {
 /// Adopt an unmanaged domain as a VM, without modifying its disks.
 ///
 /// A running guest keeps running with its current definition until its next start. A domain with
-/// unsupported features is rejected, and the error lists them.
+/// blockers is rejected. So is one that would lose settings or devices, unless `force` is set.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/domains/{domain}/adopt",
     operation_id = "adopt",
     params(("domain" = String, Path, description = "UUID or name")),
@@ -57,12 +60,13 @@ pub(crate) async fn adopt(
         let detail = format!("another domain on that host is called {name}");
         return Err(ApiError::new(ProblemCode::NameTaken, detail).hint("choose another name"));
     }
-    let operation = ctx.new_operation();
+    let (operation, force) = (ctx.new_operation(), request.force);
     let command = |domain: UnmanagedDomain| {
-        let spec = domain.adoption.map_err(|blockers| {
-            let blockers = blockers.join("; ");
-            cannot_adopt(&domain.name, &format!("unsupported features: {blockers}"))
-        })?;
+        let spec = domain.adoption.map_err(|all| cannot_adopt(&domain.name, &all.join("; ")))?;
+        if !force && !domain.dropped.is_empty() {
+            let reason = format!("its next start would drop: {}", domain.dropped.join("; "));
+            return Err(cannot_adopt(&domain.name, &reason).hint("use `--force` to accept this"));
+        }
         let start = match domain.state {
             VmState::Running => StartPolicy::Start,
             _ => StartPolicy::LeaveStopped,
@@ -80,7 +84,10 @@ pub(crate) async fn adopt(
         }
         other => return Err(unexpected_response(&other)),
     };
-    accepted(&ctx.change(command(domain)?).await?)
+    let dropped = domain.dropped.iter().map(|it| format!("dropped at the next start: {it}"));
+    let has_display = domain.adoption.as_ref().is_ok_and(|spec| spec.display.is_some());
+    let warnings = dropped.chain(has_display.then(|| DISPLAY_REPLACED.to_owned())).collect();
+    accepted_with(&ctx.change(command(domain)?).await?, warnings)
 }
 
 fn name_for(domain: &UnmanagedDomain, wanted: Option<Name>) -> Result<Name, ApiError> {
@@ -107,8 +114,18 @@ async fn unmanaged_domains(
 }
 
 fn view(state: &State, domain: UnmanagedDomain) -> DomainView {
-    let UnmanagedDomain { id, name, state: domain_state, cpus, memory, disks, adoption } = domain;
+    let UnmanagedDomain {
+        id,
+        name,
+        state: domain_state,
+        cpus,
+        memory,
+        disks,
+        dropped,
+        adoption,
+        ..
+    } = domain;
     let mut blockers = adoption.err().unwrap_or_default();
     blockers.extend(state.vm(id).map(|vm| format!("VM {} has the same id", vm.meta.name)));
-    DomainView { id, name, state: domain_state, cpus, memory, disks, blockers }
+    DomainView { id, name, state: domain_state, cpus, memory, disks, blockers, dropped }
 }

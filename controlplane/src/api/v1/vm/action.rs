@@ -25,7 +25,7 @@ pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
 }
 
 /// Like [`accepted`], with warnings about the request.
-pub(super) fn accepted_with(change: &AppliedChange, warnings: Vec<String>) -> ApiResult {
+pub(crate) fn accepted_with(change: &AppliedChange, warnings: Vec<String>) -> ApiResult {
     let Outcome::Vm { vm, operation } = change.outcome else {
         return Err(unexpected_outcome(&change.outcome));
     };
