@@ -30,6 +30,25 @@ struct BlockJob {
     ready: bool,
 }
 
+/// The top block node of a drive, from `query-block`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct BlockNode {
+    node_name: String,
+    drv: String,
+    ro: bool,
+    image: Value,
+    #[serde(default)]
+    dirty_bitmaps: Vec<DirtyBitmap>,
+}
+
+#[derive(Debug, Deserialize)]
+struct DirtyBitmap {
+    /// `None` for the private bitmap of a block job.
+    name: Option<String>,
+    busy: bool,
+}
+
 impl QemuMonitor<'_> {
     pub(super) fn version(&self) -> CallResult<QemuVersion> {
         #[derive(Deserialize)]
@@ -37,6 +56,14 @@ impl QemuMonitor<'_> {
             qemu: QemuVersion,
         }
         self.execute("query-version", &json!({})).map(|all: Versions| all.qemu)
+    }
+
+    /// Whether the guest may have inactive disks that this QEMU cannot migrate. A guest that
+    /// arrived paused activates its read-only disks only when it runs, and QEMU before 10.0
+    /// requires active disks on a migration source.
+    pub(super) fn must_run_before_migration(&self) -> CallResult<bool> {
+        Ok(self.version()?.major < 10
+            && self.execute::<Value>("query-migrate", &json!({}))?["status"] == "completed")
     }
 
     /// Counts the mirror jobs that have finished their initial disk scan, which QEMU shows by
@@ -71,11 +98,56 @@ impl QemuMonitor<'_> {
     /// Deletes an internal snapshot from all disks. The caller must delete libvirt's metadata for
     /// it.
     pub(super) fn delete_snapshot(&self, name: &str) -> CallResult<()> {
-        let line = json!({ "command-line": format!("delvm {name}") });
-        match self.execute::<String>("human-monitor-command", &line)?.trim() {
-            "" => Ok(()),
-            message => Err(CallError::Refused(message.to_owned())),
+        for node in self.qcow2_disks()? {
+            let mut snapshots = node.image["snapshots"].as_array().into_iter().flatten();
+            if snapshots.any(|snapshot| snapshot["name"] == name) {
+                let arguments = json!({ "device": node.node_name, "name": name });
+                self.execute::<Value>("blockdev-snapshot-delete-internal-sync", &arguments)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Atomically takes an internal snapshot of the domain's `count` writable disks.
+    pub(super) fn snapshot_disks(&self, name: &str, count: usize) -> CallResult<()> {
+        let action = |node: BlockNode| {
+            let data = json!({ "device": node.node_name, "name": name });
+            json!({ "type": "blockdev-snapshot-internal-sync", "data": data })
+        };
+        let actions: Vec<Value> = self.qcow2_disks()?.into_iter().map(action).collect();
+        if actions.len() < count {
+            let why = "a disk is being copied or does not support live snapshots";
+            return Err(CallError::Refused(why.to_owned()));
+        }
+        self.execute::<Value>("transaction", &json!({ "actions": actions })).map(drop)
+    }
+
+    /// Removes the dirty bitmaps of all disks, or none if one is in use. The caller must delete
+    /// libvirt's checkpoints.
+    pub(super) fn remove_bitmaps(&self) -> CallResult<()> {
+        let mut actions = Vec::new();
+        for node in self.qcow2_disks()? {
+            for DirtyBitmap { name, busy } in &node.dirty_bitmaps {
+                if *busy || name.is_none() {
+                    let why = "a backup or copy of the VM's disks is in progress";
+                    return Err(CallError::Refused(why.to_owned()));
+                }
+                let data = json!({ "node": node.node_name, "name": name });
+                actions.push(json!({ "type": "block-dirty-bitmap-remove", "data": data }));
+            }
+        }
+        self.execute::<Value>("transaction", &json!({ "actions": actions })).map(drop)
+    }
+
+    /// Lists the writable qcow2 disks.
+    fn qcow2_disks(&self) -> CallResult<Vec<BlockNode>> {
+        #[derive(Deserialize)]
+        struct Drive {
+            inserted: Option<BlockNode>,
+        }
+        let drives: Vec<Drive> = self.execute("query-block", &json!({}))?;
+        let nodes = drives.into_iter().filter_map(|drive| drive.inserted);
+        Ok(nodes.filter(|node| node.drv == "qcow2" && !node.ro).collect())
     }
 
     fn mirrors(&self) -> CallResult<impl Iterator<Item = BlockJob>> {

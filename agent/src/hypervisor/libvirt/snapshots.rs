@@ -1,6 +1,9 @@
 //! Snapshots of a domain, kept inside its qcow2 disks.
 
-use std::path::Path;
+mod bitmaps;
+mod disk_only;
+
+use std::path::{Path, PathBuf};
 
 use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::{Generation, Timestamp, VmId};
@@ -17,6 +20,7 @@ use super::{CallError, CallResult};
 use crate::disk::free_in;
 use crate::disk::qemu_img::has_snapshot;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
+use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
 
 /// A file system with less free space than this counts as full.
@@ -24,21 +28,44 @@ const FULL_BYTES: u64 = 1 << 20;
 /// Text that identifies a hot-plugged vCPU in domain XML. Reverting to a snapshot with such a vCPU
 /// crashes QEMU, because libvirt loads the saved state before it adds the vCPU.
 const PLUGGED_CPU: &str = "enabled='yes' hotpluggable='yes'";
+/// Text that identifies UEFI firmware in a live domain's XML.
+const PFLASH: &str = "type='pflash'";
 
 impl Connection {
     pub(super) fn snapshots(&self, vm: VmId) -> CallResult<Vec<VmSnapshot>> {
         let mut snapshots = Vec::new();
         for snapshot in self.domain(vm)?.list_all_snapshots(0)? {
-            let xml = snapshot.xml_desc(0)?;
-            let taken_at_s: u64 = leaf(&xml, "creationTime").parse().unwrap_or_default();
-            snapshots.push(VmSnapshot {
-                name: snapshot.name()?,
-                taken_at: Timestamp(taken_at_s.saturating_mul(1000)),
-                state: leaf(&xml, "state").to_owned(),
-            });
+            snapshots.push(summary(snapshot.name()?, &snapshot.xml_desc(0)?));
         }
         snapshots.sort_by_key(|snapshot| snapshot.taken_at);
         Ok(snapshots)
+    }
+
+    pub(super) fn export_snapshots(&self, vm: VmId) -> CallResult<Vec<SnapshotMetadata>> {
+        let all = self.domain(vm)?.list_all_snapshots(sys::VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)?;
+        let export = |snapshot: DomainSnapshot| -> CallResult<SnapshotMetadata> {
+            let xml = snapshot.xml_desc(sys::VIR_DOMAIN_SNAPSHOT_XML_SECURE)?;
+            let is_current = snapshot.is_current(0)?;
+            Ok(SnapshotMetadata { summary: summary(snapshot.name()?, &xml), xml, is_current })
+        };
+        all.into_iter().map(export).collect()
+    }
+
+    pub(super) fn undefine_snapshots(&self, vm: VmId) -> CallResult<()> {
+        let all = self.domain(vm)?.list_all_snapshots(sys::VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)?;
+        for snapshot in all.iter().rev() {
+            snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn redefine_snapshots(&self, vm: VmId, all: &[SnapshotMetadata]) -> CallResult<()> {
+        let domain = self.domain(vm)?;
+        for SnapshotMetadata { xml, is_current, .. } in all {
+            let current = if *is_current { sys::VIR_DOMAIN_SNAPSHOT_CREATE_CURRENT } else { 0 };
+            domain.create_snapshot_xml(xml, sys::VIR_DOMAIN_SNAPSHOT_CREATE_REDEFINE | current)?;
+        }
+        Ok(())
     }
 
     pub(super) fn take_snapshot(&self, vm: VmId, xml: &str) -> CallResult<()> {
@@ -47,13 +74,19 @@ impl Connection {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
         }
         let now = domain.xml_desc(0)?;
-        if domain.is_active()? && now.contains(PLUGGED_CPU) {
+        if domain.is_active()? && now.contains(PLUGGED_CPU) && !now.contains(PFLASH) {
             let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; \
                        restart or stop the VM first";
             return Err(CallError::Refused(why.to_owned()));
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
+        // Check this before any file is opened as qcow2, because the guest controls a raw file.
+        if let Some(raw) = own().find(|disk| attribute(disk, "driver", "type") == Some("raw")) {
+            let disk = attribute(raw, "target", "dev").unwrap_or_default();
+            let why = format!("disk {disk} is raw; migrate or clone the VM to convert it to qcow2");
+            return Err(CallError::Refused(why));
+        }
         // A disk file can still contain a deleted snapshot, if the disk was detached at the time of
         // the deletion. Do not let a new snapshot reuse that name, because a later revert would
         // restore the old snapshot instead.
@@ -61,7 +94,21 @@ impl Connection {
             let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
         }
-        let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
+        let create = || domain.create_snapshot_xml(xml, 0).map(drop);
+        let mut created = create();
+        // libvirt 9.0 refuses to snapshot a shut-off domain that has checkpoints.
+        if created.as_ref().is_err_and(|error| error.message().contains("checkpoint"))
+            && bitmaps::has_checkpoints(&domain)
+        {
+            bitmaps::remove_all(&domain, &qcow2_files(&now)?)?;
+            created = create();
+        }
+        let Err(error) = created else { return Ok(()) };
+        if error.code() == ErrorNumber::OperationUnsupported.into()
+            && error.message().contains("pflash")
+        {
+            return disk_only::take(&domain, name, &qcow2_files(&now)?);
+        }
         // QEMU reports a full disk only as a generic I/O error.
         match files().find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
             Some(file) => Err(CallError::Refused(format!(
@@ -76,7 +123,7 @@ impl Connection {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         let xml = snapshot.xml_desc(0)?;
-        if xml.contains(PLUGGED_CPU) {
+        if xml.contains(PLUGGED_CPU) && leaf(&xml, "state") != "shutoff" {
             let why = "QEMU cannot revert to a snapshot taken with hot-plugged CPUs";
             return Err(CallError::Refused(why.to_owned()));
         }
@@ -86,6 +133,12 @@ impl Connection {
         if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
             let why = format!("part of the snapshot is in a disk that was detached since: {file}");
             return Err(CallError::Refused(why));
+        }
+        // If a disk has a dirty bitmap, libvirt 9.0 and 11.3 stop the guest, revert some of the
+        // disks and then fail.
+        let files: Vec<PathBuf> = files_of(&xml).into_iter().map(PathBuf::from).collect();
+        if !files.is_empty() {
+            bitmaps::remove_all(&domain, &files)?;
         }
         snapshot.revert(0)?;
         if domain.is_active()? {
@@ -117,21 +170,32 @@ impl Connection {
     pub(super) fn delete_snapshot(&self, vm: VmId, name: &str) -> CallResult<()> {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
-        match snapshot.delete(0) {
-            // libvirt can fail to delete a snapshot after disks were attached or detached, because
-            // it looks disks up by their old target names. Delete the snapshot through QEMU
-            // instead.
-            Err(error)
-                if error.code() == ErrorNumber::OperationUnsupported.into()
-                    && domain.is_active()?
-                    && !files_of(&snapshot.xml_desc(0)?).is_empty() =>
-            {
-                QemuMonitor(&domain).delete_snapshot(name)?;
-                Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
-            }
-            deleted => Ok(deleted?),
+        if !domain.is_active()? || files_of(&snapshot.xml_desc(0)?).is_empty() {
+            return Ok(snapshot.delete(0)?);
         }
+        // Delete a running domain's snapshot through QEMU. libvirt 9.0 fails after disks were
+        // attached or detached. With UEFI, it reports success but leaves the data in the disks.
+        QemuMonitor(&domain).delete_snapshot(name)?;
+        Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
     }
+}
+
+/// Returns the writable disks in a domain's `xml`. Fails unless all of them are qcow2 files.
+fn qcow2_files(xml: &str) -> CallResult<Vec<PathBuf>> {
+    let file = |disk: &str| {
+        let document = Document::parse(disk).ok()?;
+        let path = element(document.root_element(), "source")?.attribute("file")?;
+        (attribute(disk, "driver", "type") == Some("qcow2")).then(|| PathBuf::from(path))
+    };
+    let files: Option<_> =
+        disks(xml).filter(|disk| !disk.contains("<readonly/>")).map(file).collect();
+    files.ok_or_else(|| CallError::Refused("snapshots need qcow2 disk files".to_owned()))
+}
+
+fn summary(name: String, xml: &str) -> VmSnapshot {
+    let taken_at_s: u64 = leaf(xml, "creationTime").parse().unwrap_or_default();
+    let taken_at = Timestamp(taken_at_s.saturating_mul(1000));
+    VmSnapshot { name, taken_at, state: leaf(xml, "state").to_owned() }
 }
 
 /// Returns the disk files that contain the internal snapshot described by `xml`.

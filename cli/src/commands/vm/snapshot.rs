@@ -15,7 +15,7 @@ use crate::wait::Detach;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Snapshot a VM's disks, and its memory if it is running
+    /// Snapshot a VM's disks and firmware state, and the memory of a running BIOS VM
     #[command(after_help = "Examples:
   novacron vm snapshot create web1 before-upgrade
   novacron vm snapshot revert web1 before-upgrade")]
