@@ -527,8 +527,7 @@ impl ReplicaStore {
         let busy = || StorageError::Unavailable("the VM's replica is in use".to_owned());
         let lock = self.try_lock(vm.id, |_| true).ok_or_else(busy)?;
         let Some(manifest) = self.manifest(vm.id)? else {
-            let is_disk = |file: &ReplicaFile| file.role != ReplicaFileRole::Nvram;
-            if targets.iter().any(|(file, path)| is_disk(file) && path.exists()) {
+            if targets.iter().any(|(file, path)| file.role.is_disk() && path.exists()) {
                 return Ok(());
             }
             let text = "the VM's replica is no longer on this host";
@@ -538,6 +537,10 @@ impl ReplicaStore {
             // Disks that were removed from the VM's spec become volumes below.
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
+            if file.role == ReplicaFileRole::Tpm {
+                self.files.move_tpm_in(vm.id, &dir.join(numbered(*number, file))).map_err(disk)?;
+                continue;
+            }
             let base = vm.boot_disk().filter(|_| file.role == ReplicaFileRole::Root);
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;

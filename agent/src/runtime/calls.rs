@@ -4,9 +4,11 @@
 //! timeout. A timeout of a host-wide call, such as listing domains, marks the hypervisor as
 //! unreachable. A timeout of a call for one VM affects only that VM.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::TaskOutcome;
+use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -150,10 +152,11 @@ impl HypervisorCalls {
         });
     }
 
-    pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: DiskCopier) {
+    pub(super) fn revert(&self, desired: Arc<DesiredVm>, snapshot: Name, copier: DiskCopier) {
+        let vm = desired.id;
         self.submit(&self.slow, vm, move |hypervisor| {
             let _hold = copier.hold(vm);
-            let revision = hypervisor.revert(vm, &snapshot)?;
+            let revision = super::snapshots::revert(&copier, hypervisor, &desired, &snapshot)?;
             drift_check::record(&copier.vms, hypervisor, vm, LiveState::Settled);
             Ok(TaskOutcome::Reverted(revision))
         });
@@ -237,8 +240,8 @@ fn outcome(done: HypervisorResult<()>) -> TaskOutcome {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Mutex;
     use std::sync::mpsc::{Receiver, Sender, channel};
-    use std::sync::{Arc, Mutex};
 
     use novacron_agent_core::DomainInfo;
     use novacron_agent_core::telemetry::VmCounters;

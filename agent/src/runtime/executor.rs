@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
 use super::journal_writer::JournalWriter;
+use super::snapshots;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
 use crate::disk::StorageResult;
@@ -206,16 +207,17 @@ impl Executor {
                 });
             }
             OneShotKind::TakeSnapshot(name) => {
+                let desired = Arc::clone(desired);
                 calls.long_task(vm, move |hypervisor| {
                     let _hold = copier.hold(vm);
-                    hypervisor.take_snapshot(vm, &name)
+                    snapshots::take(&copier, hypervisor, &desired, &name)
                 });
             }
-            OneShotKind::Revert(name) => calls.revert(vm, name, copier),
+            OneShotKind::Revert(name) => calls.revert(Arc::clone(desired), name, copier),
             OneShotKind::DeleteSnapshot(name) => {
                 calls.long_task(vm, move |hypervisor| {
                     let _hold = copier.hold(vm);
-                    hypervisor.delete_snapshot(vm, &name)
+                    snapshots::delete(&copier.vms, hypervisor, vm, &name)
                 });
             }
         }

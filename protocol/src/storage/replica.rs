@@ -53,7 +53,7 @@ pub enum ReplicaStatus {
     Sender(String),
 }
 
-/// One file of a VM's disk replica: a disk or the UEFI NVRAM.
+/// One file of a VM's disk replica: a disk, the UEFI NVRAM or the TPM state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReplicaFile {
     pub role: ReplicaFileRole,
@@ -67,6 +67,14 @@ pub enum ReplicaFileRole {
     Data(Name),
     /// The UEFI variable store.
     Nvram,
+    /// The permanent state of the TPM.
+    Tpm,
+}
+
+impl ReplicaFileRole {
+    pub fn is_disk(&self) -> bool {
+        matches!(self, Self::Root | Self::Data(_))
+    }
 }
 
 impl ReplicationInterval {
