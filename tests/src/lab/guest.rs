@@ -241,9 +241,9 @@ pub fn boot_cd() -> Vec<u8> {
 }
 
 const BLANK_BYTES: u64 = 32 << 20;
-/// Kernel modules in the initrd. The last nine (SCSI, network, watchdog) are loaded only by tests
-/// that need them.
-const MODULES: [&str; 21] = [
+/// Kernel modules in the initrd. The last ten (SCSI, network, watchdog, UEFI) are loaded only by
+/// tests that need them.
+const MODULES: [&str; 22] = [
     "button",
     "evdev",
     "virtio_ring",
@@ -265,6 +265,7 @@ const MODULES: [&str; 21] = [
     "virtio_net",
     "watchdog",
     "softdog",
+    "efivarfs",
 ];
 const WORK: &str = include_str!("../../guest/work");
 const AGENT: &str = include_str!("../../guest/agent");

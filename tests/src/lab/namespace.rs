@@ -3,6 +3,7 @@
 //! To remove a network namespace, this module asks the kernel for the processes in it and kills
 //! them. PID files are not used, because a stale PID could belong to an unrelated process.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -136,6 +137,8 @@ impl HostNamespace {
             fs::create_dir_all(dir.join(private))?;
             fs::create_dir_all(public).with_context(|| format!("make {public}"))?;
         }
+        // swtpm creates its CA as an unprivileged user, whose name differs between distributions.
+        fs::set_permissions(dir.join("swtpm-ca"), fs::Permissions::from_mode(0o1777))?;
         // libvirt stores console locks in `/var/lock`, which links to `/run/lock`.
         fs::create_dir_all(dir.join("run/lock"))?;
         fs::create_dir_all(cache)?;
@@ -225,11 +228,12 @@ fn quoted(path: &Path) -> Result<String> {
 const NETNS_DIR: &str = "/run/netns";
 const MOUNTED: &str = "mounted";
 /// Directories of which each test host has a private copy, as (subdirectory name, mount point).
-const PRIVATE_DIRS: [(&str, &str); 4] = [
+const PRIVATE_DIRS: [(&str, &str); 5] = [
     ("etc", "/etc/libvirt"),
     ("lib", "/var/lib/libvirt"),
     ("log", "/var/log/libvirt"),
     ("run", "/run"),
+    ("swtpm-ca", "/var/lib/swtpm-localca"),
 ];
 /// Timeout for mounting a test host's private directories. Mounting normally takes milliseconds,
 /// but is much slower on a loaded machine.
