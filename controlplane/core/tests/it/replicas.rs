@@ -400,6 +400,9 @@ fn replica_is_retained_if_its_host_fails_before_promoting_it() {
         lose(&mut lab, host(n), FailoverScope::All);
         settle(&mut lab, &mut fleet, at(1));
     }
+    assert_eq!(db(&lab.state).status.host, Some(host(2)), "the VM waits for its replica's host");
+    lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+    settle(&mut lab, &mut fleet, at(2));
     assert_eq!(parts(&lab, 2), [ReplicationSide::Retain]);
     let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
     assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));

@@ -91,10 +91,6 @@ impl Transaction<'_> {
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let usage = vm.usage();
         let leftover = DesiredVm { retention: leftover_retention(&vm), ..vm.desired() };
-        if vm.status.origin == DiskOrigin::Replica && leftover.retention == DiskRetention::All {
-            // The failed host may not have turned the replica into the VM's disks yet.
-            self.retain_replica(from, id);
-        }
         let action = vm.status.action.take();
         vm.status.host = None;
         vm.status.seen = None;
