@@ -19,10 +19,10 @@ active() { [ "$(systemctl is-active "$1")" = active ] || die "$1 is $(systemctl 
 of() { systemctl show --value -p "$2" "$1"; }
 # Waits until a command succeeds.
 eventually() {
-    local limit=$((SECONDS + $1))
+    local output limit=$((SECONDS + $1))
     shift
-    until "$@" >/dev/null 2>&1; do
-        [ $SECONDS -lt $limit ] || die "timed out: $*"
+    until output=$("$@" 2>&1); do
+        [ $SECONDS -lt $limit ] || die "timed out: $*: $output"
         sleep 0.3
     done
 }
