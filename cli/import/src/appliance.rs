@@ -1,8 +1,8 @@
 //! Reads a VM that another hypervisor describes in an OVF or VMX file.
 
 mod hardware;
-mod ovf;
-mod vmx;
+pub mod ovf;
+pub mod vmx;
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use novacron_protocol::limits::DISKS_MAX;
 use crate::error::{ImportResult, invalid};
 use crate::workspace::{Workspace, has_extension, read_text, resolve_reference};
 use crate::{archive, disk};
-pub use hardware::{SourceDisk, SourceHardware, SourceNic};
+pub use hardware::{DescriptorError, SourceDisk, SourceHardware, SourceNic};
 
 /// The hardware and disk files of a VM.
 #[derive(Debug)]

@@ -37,11 +37,13 @@ pub struct SourceNic {
     pub mac: Option<MacAddress>,
     /// Adapter type in lower case, such as `vmxnet3`.
     pub model: String,
+    /// Whether the link is up when the VM starts.
+    pub connected: bool,
 }
 
 /// Why a descriptor is unusable. Callers prefix the message with the file's name.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DescriptorError {
+pub enum DescriptorError {
     #[error("is not valid XML: {0}")]
     Xml(#[from] roxmltree::Error),
     #[error("describes {0} VMs instead of one")]
@@ -70,5 +72,5 @@ pub(super) fn parse_mac(text: Option<&str>) -> Result<Option<MacAddress>, Descri
 /// Whether a VMware or VirtualBox guest type, such as `windows11-64`, names Windows.
 pub(super) fn is_windows(os_type: &str) -> bool {
     let os_type = os_type.to_ascii_lowercase();
-    os_type.starts_with("win") || os_type.starts_with("longhorn")
+    ["win", "longhorn", "microsoft windows"].iter().any(|name| os_type.starts_with(name))
 }

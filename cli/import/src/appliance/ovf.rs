@@ -1,4 +1,4 @@
-//! Parses OVF 1 and 2 descriptors (DMTF DSP0243) with the extensions of VMware and VirtualBox.
+//! Parses OVF 0.9 to 2 descriptors (DMTF DSP0243) with the extensions of VMware and VirtualBox.
 //!
 //! Namespaces are ignored, because they differ between versions and vendors.
 
@@ -21,7 +21,11 @@ const LOGICAL_DISK: &str = "31";
 /// IDE, SCSI, SATA, USB and graphics controllers, for which a VM gets its own equivalents.
 const CONTROLLERS: [&str; 5] = ["5", "6", "20", "23", "24"];
 
-pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
+/// Parses the text of an OVF descriptor.
+///
+/// # Errors
+/// If it does not describe exactly one VM, or a size, address or disk reference is unusable.
+pub fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
     let document = Document::parse(text)?;
     let root = document.root();
     let systems: Vec<_> = find(root, "VirtualSystem").collect();
@@ -31,6 +35,7 @@ pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
     let value = |tag, name| find(system, tag).find_map(|it| attribute(it, name));
     let firmware = config("firmware").or_else(|| value("Firmware", "type")).unwrap_or_default();
     let os_type = value("OperatingSystemSection", "osType").or_else(|| text_of(system, "OSType"));
+    let os_name = find(system, "OperatingSystemSection").find_map(|it| text_of(it, "Description"));
     let secure_boot =
         config("bootOptions.efiSecureBootEnabled").or_else(|| config("uefi.secureBoot.enabled"));
     let mut hardware = SourceHardware {
@@ -38,16 +43,20 @@ pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
         uefi: firmware.to_ascii_lowercase().starts_with("efi"),
         secure_boot: secure_boot == Some("true"),
         tpm: value("TrustedPlatformModule", "type").is_some_and(|kind| kind != "None"),
-        windows: os_type.is_some_and(is_windows),
+        windows: os_type.or(os_name).is_some_and(is_windows),
         ..SourceHardware::default()
     };
     // VirtualBox keeps MAC addresses in its own section.
     let adapters = find(system, "Adapter").filter(|it| attribute(*it, "enabled") == Some("true"));
     let mut macs = adapters.map(|adapter| attribute(adapter, "MACAddress"));
+    let boot_disk = lookup(system, "BootOrderSection", "type", "disk")
+        .and_then(|it| attribute(it, "instanceId"));
     for item in items(root, system) {
         let field = |name| text_of(item, name);
         let subtype = field("ResourceSubType").unwrap_or_default().to_ascii_lowercase();
         match field("ResourceType").unwrap_or_default() {
+            // A further item for the same resource may set only a reservation or a limit.
+            "" | PROCESSOR | MEMORY if field("VirtualQuantity").is_none() => {}
             PROCESSOR => {
                 hardware.cpus = parse_field("CPU count", field("VirtualQuantity"))?;
                 hardware.cores_per_socket = field("CoresPerSocket").and_then(|it| it.parse().ok());
@@ -58,9 +67,15 @@ pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
             }
             ETHERNET => hardware.nics.push(SourceNic {
                 network: field("Connection").unwrap_or("unnamed").to_owned(),
-                mac: parse_mac(field("Address").or(macs.next().flatten()))?,
+                mac: parse_mac(field("Address").or(field("MACAddress")).or(macs.next().flatten()))?,
                 model: subtype,
+                connected: field("AutomaticAllocation") != Some("false"),
             }),
+            DISK_DRIVE | LOGICAL_DISK
+                if boot_disk.is_some() && field("InstanceID") == boot_disk =>
+            {
+                hardware.disks.insert(0, disk(root, item)?);
+            }
             DISK_DRIVE | LOGICAL_DISK => hardware.disks.push(disk(root, item)?),
             _ if subtype == "vmware.vtpm" => hardware.tpm = true,
             kind if CONTROLLERS.contains(&kind) => {}
@@ -96,15 +111,20 @@ fn disk<'a>(root: Element<'a>, item: Element<'a>) -> Result<SourceDisk, Descript
     let dangling = || DescriptorError::Field("disk reference");
     // The resource is `ovf:/disk/ID` or `ovf:/file/ID`.
     let resource = text_of(item, "HostResource").and_then(|text| text.rsplit_once('/'));
-    let (kind, mut id) = resource.ok_or_else(dangling)?;
+    let Some((kind, mut id)) = resource else {
+        // An item without a resource describes an empty disk by its size.
+        let unit = text_of(item, "AllocationUnits").ok_or_else(dangling)?;
+        let size = size(text_of(item, "VirtualQuantity"), unit).ok_or_else(dangling)?;
+        return Ok(SourceDisk { file: None, size });
+    };
     if kind.ends_with("disk") {
         let disk = lookup(root, "Disk", "diskId", id).ok_or_else(dangling)?;
         if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {
             return Err(DescriptorError::Unsupported("a disk with a parent"));
         }
-        let Some(file) = attribute(disk, "fileRef") else {
+        let Some(file) = attribute(disk, "fileRef").filter(|id| !id.is_empty()) else {
             let unit = attribute(disk, "capacityAllocationUnits").unwrap_or("byte");
-            let size = size(attribute(disk, "capacity"), unit)
+            let size = size(attribute(disk, "capacity").and_then(|it| expand(root, it)), unit)
                 .ok_or(DescriptorError::Field("disk capacity"))?;
             return Ok(SourceDisk { file: None, size });
         };
@@ -119,20 +139,36 @@ fn disk<'a>(root: Element<'a>, item: Element<'a>) -> Result<SourceDisk, Descript
     Ok(SourceDisk { file: Some(name.into_owned()), size: ByteCount::ZERO })
 }
 
+/// Replaces a reference such as `${size}` with the default value of that OVF property.
+fn expand<'a>(root: Element<'a>, text: &'a str) -> Option<&'a str> {
+    match text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+        Some(key) => attribute(lookup(root, "Property", "key", key)?, "value"),
+        None => Some(text),
+    }
+}
+
 /// Converts a quantity in a unit such as `byte * 2^20` (DMTF DSP0004) or `MegaBytes`.
 fn size(quantity: Option<&str>, unit: &str) -> Option<ByteCount> {
     let exponent = match unit.replace(' ', "").to_ascii_lowercase().as_str() {
         "byte" | "bytes" => 0,
-        "kilobytes" | "kb" => 10,
-        "megabytes" | "mb" => 20,
-        "gigabytes" | "gb" => 30,
+        "kilobytes" | "kb" | "byte*1024" => 10,
+        "megabytes" | "mb" | "byte*1024*1024" => 20,
+        "gigabytes" | "gb" | "byte*1024*1024*1024" => 30,
         unit => unit.strip_prefix("byte*2^")?.parse().ok()?,
     };
     2_u64.checked_pow(exponent)?.checked_mul(quantity?.parse().ok()?).map(ByteCount)
 }
 
 fn find<'a>(parent: Element<'a>, tag: &'static str) -> impl Iterator<Item = Element<'a>> {
-    parent.descendants().filter(move |node| node.tag_name().name() == tag)
+    parent.descendants().filter(move |node| kind_of(*node) == Some(tag))
+}
+
+/// Returns an element's name. OVF 0.9 and oVirt write `<Section xsi:type="ovf:NAME_Type">` instead.
+fn kind_of(node: Element<'_>) -> Option<&str> {
+    match node.tag_name().name() {
+        "Section" | "Content" => attribute(node, "type")?.rsplit(':').next()?.strip_suffix("_Type"),
+        name => Some(name),
+    }
 }
 
 fn lookup<'a>(

@@ -13,7 +13,11 @@ use super::hardware::{
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
 const DROPPED_DEVICES: [&str; 4] = ["floppy", "pcipassthru", "parallel", "sound"];
 
-pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
+/// Parses the text of a VMX file.
+///
+/// # Errors
+/// If the file is encrypted, or a size, address or disk file name is unusable.
+pub fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
     let settings: BTreeMap<String, String> = text.lines().filter_map(parse_line).collect();
     let get = |key: &str| settings.get(key).map(String::as_str);
     let is = |key: &str, value: &str| get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
@@ -36,18 +40,23 @@ pub(super) fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
     let boot_disk = get("bios.hddorder").and_then(|order| order.split(',').next());
     devices.sort_by_key(|device| (Some(*device) != boot_disk, bus(device), numbers_in(device)));
     for device in devices {
-        let option = |key: &str| get(&format!("{device}.{key}"));
+        let option = |key: &str| get(&format!("{device}.{key}")).filter(|it| !it.is_empty());
         if device.starts_with("ethernet") {
-            let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"];
+            let network =
+                ["networkname", "dvs.portgroupid", "opaquenetwork.id", "vnet", "connectiontype"];
             let is_static = is(&format!("{device}.addresstype"), "static");
             let generated = option("generatedaddress").filter(|_| !is_static);
             hardware.nics.push(SourceNic {
                 network: network.into_iter().find_map(option).unwrap_or("bridged").to_owned(),
                 mac: parse_mac(generated.or_else(|| option("address")))?,
                 model: option("virtualdev").unwrap_or_default().to_ascii_lowercase(),
+                connected: !is(&format!("{device}.startconnected"), "false"),
             });
         } else if bus(device).is_some() && device.contains(':') {
-            if option("devicetype").is_some_and(|kind| kind.contains("cdrom")) {
+            let kind = option("devicetype").unwrap_or_default().to_ascii_lowercase();
+            if kind.contains("passthru") {
+                hardware.dropped.push(format!("host device {device}"));
+            } else if kind.contains("cdrom") {
                 hardware.dropped.push(format!("CD drive {device}"));
             } else {
                 let file = Some(parse_field("disk file name", option("filename"))?);

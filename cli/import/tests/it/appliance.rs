@@ -8,33 +8,13 @@ use novacron_protocol::ByteCount;
 
 use crate::fixture::Folder;
 
-const VMX: &str = r#"
-memSize = "4096"
-numvcpus = "4"
-firmware = "efi"
-uefi.secureBoot.enabled = "TRUE"
-guestOS = "windows11-64"
-scsi0.present = "TRUE"
-scsi0:10.present = "TRUE"
-scsi0:10.fileName = "data.vmdk"
-scsi0:2.present = "TRUE"
-scsi0:2.fileName = "root.vmdk"
-scsi0:3.present = "FALSE"
-scsi0:3.fileName = "removed.vmdk"
-ide1:0.present = "TRUE"
-ide1:0.deviceType = "cdrom-image"
-ethernet0.present = "TRUE"
-ethernet0.virtualDev = "vmxnet3"
-ethernet0.networkName = "VM|20Network"
-ethernet0.generatedAddress = "00:50:56:01:02:03"
-"#;
 const MANIFEST: &str = "sha256sum --tag a.ovf *.vmdk >a.mf";
 const PACK: &str = "tar cf a.ova a.ovf a.mf *.vmdk";
 
 fn load(script: &str, file: &str) -> ImportResult<SourceHardware> {
     let folder = Folder::new();
     fs::write(folder.path("a.ovf"), include_str!("../sample.ovf")).unwrap();
-    fs::write(folder.path("a.vmx"), VMX).unwrap();
+    fs::write(folder.path("a.vmx"), include_str!("../sample.vmx")).unwrap();
     folder.sh(&format!("touch root.vmdk data.vmdk; {script}"));
     Ok(Appliance::load(&folder.workspace(), &folder.path(file))?.hardware)
 }
@@ -45,7 +25,7 @@ fn assert_devices(hardware: &SourceHardware) {
     let mac = Some("00:50:56:01:02:03".parse().unwrap());
     assert_eq!(
         hardware.nics,
-        [SourceNic { network: "VM Network".into(), mac, model: "vmxnet3".into() }]
+        [SourceNic { network: "VM Network".into(), mac, model: "vmxnet3".into(), connected: true }]
     );
 }
 
@@ -62,12 +42,35 @@ fn ova_yields_the_hardware_of_its_default_configuration() {
 }
 
 #[test]
+fn ovf_dialects_yield_the_same_hardware() {
+    let expected = load("", "a.ovf").unwrap();
+    for edit in [
+        r#"s,<VirtualSystem ,<Content type="ovf:VirtualSystem_Type" ,; s,/VirtualSystem>,/Content>,"#,
+        r#"s,ovf:capacity="8",ovf:fileRef="" &,"#,
+        r#"s,"8","${mib}",; s,<Operating,<Property key="mib" value="8"/>&,"#,
+        "s,<vmw:Config,<Item><r:Limit>9</r:Limit><r:ResourceType>4</r:ResourceType></Item>&,",
+        "s,<r:HostResource>ovf:/disk/d3</r:HostResource>,<r:VirtualQuantity>8</r:VirtualQuantity>\
+         <r:AllocationUnits>byte * 1024 * 1024</r:AllocationUnits>,",
+        r"1s,^,\xef\xbb\xbf,",
+    ] {
+        assert_eq!(load(&format!("sed -i '{edit}' a.ovf"), "a.ovf").expect(edit), expected);
+    }
+}
+
+#[test]
+fn ovf_boot_order_selects_the_root_disk() {
+    let script = r#"sed -i 's,d2</r:HostResource>,&<r:InstanceID>7</r:InstanceID>,
+        s,<Operating,<vmw:BootOrderSection instanceId="7" type="disk"/>&,' a.ovf"#;
+    assert_eq!(load(script, "a.ovf").unwrap().disks[0].file.as_deref(), Some("data.vmdk"));
+}
+
+#[test]
 fn vmx_yields_present_devices_in_numeric_order() {
     let vm = load("", "a.vmx").unwrap();
     assert_devices(&vm);
     assert_eq!((vm.cpus, vm.memory), (4, ByteCount::gib(4)));
     assert!(vm.uefi && vm.windows && vm.secure_boot);
-    assert_eq!(vm.dropped, ["CD drive ide1:0"]);
+    assert_eq!(vm.dropped, ["CD drive ide1:0", "host device scsi0:4"]);
 }
 
 #[test]
