@@ -2,10 +2,11 @@
 
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{BufReader, Read};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use flate2::bufread::GzDecoder;
 use novacron_protocol::ByteCount;
 use tar::EntryType;
 
@@ -30,13 +31,13 @@ pub(crate) fn unpack(workspace: &Workspace<'_>, path: &Path) -> ImportResult<Vec
         let mut to = Extraction { workspace, source, dir: None, files: Vec::new() };
         let input = BufReader::new(open(source)?.0);
         match FileProbe::read(source)?.format() {
-            FileFormat::Gzip => to.stream(flate2::bufread::MultiGzDecoder::new(input))?,
+            FileFormat::Gzip => to.stream(GzipMembers(Some(GzDecoder::new(input))))?,
             FileFormat::Bzip2 => to.stream(bzip2::bufread::MultiBzDecoder::new(input))?,
             FileFormat::Xz => {
-                to.stream(lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB))?
+                to.stream(lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB))?;
             }
             FileFormat::Zstd => {
-                to.stream(zstd::Decoder::with_buffer(input).map_err(damaged(source))?)?
+                to.stream(zstd::Decoder::with_buffer(input).map_err(damaged(source))?)?;
             }
             FileFormat::Tar => to.tar(input)?,
             FileFormat::Zip => to.zip(input)?,
@@ -50,6 +51,24 @@ pub(crate) fn unpack(workspace: &Workspace<'_>, path: &Path) -> ImportResult<Vec
 
 fn damaged<E: Display>(path: &Path) -> impl Fn(E) -> ImportError {
     move |error| invalid(path, format!("cannot be unpacked: {error}"))
+}
+
+/// Decodes all members of a gzip file. Like `gzip`, it ignores other trailing data, such as the
+/// signature that router firmware images end with.
+struct GzipMembers(Option<GzDecoder<BufReader<File>>>);
+
+impl Read for GzipMembers {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(member) = &mut self.0 {
+            let len = member.read(buffer)?;
+            if len > 0 || buffer.is_empty() {
+                return Ok(len);
+            }
+            let has_next = member.get_mut().fill_buf()?.starts_with(b"\x1f");
+            self.0 = self.0.take().filter(|_| has_next).map(|it| GzDecoder::new(it.into_inner()));
+        }
+        Ok(0)
+    }
 }
 
 /// The files extracted so far from `source`.
@@ -74,7 +93,7 @@ impl Extraction<'_> {
             let name = entry.path().map_err(damaged(self.source))?.into_owned();
             match entry.header().entry_type() {
                 EntryType::Regular | EntryType::GNUSparse => {
-                    self.add(&name, Some(entry.size()), entry)?
+                    self.add(&name, Some(entry.size()), entry)?;
                 }
                 EntryType::Directory | EntryType::XGlobalHeader => {}
                 _ => return Err(self.refuse(&name, "is not a regular file")),

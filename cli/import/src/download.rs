@@ -102,6 +102,8 @@ fn download(workspace: &Workspace<'_>, url: &str) -> ImportResult<PathBuf> {
         let _ = fs::remove_file(&partial.validator);
         let _ = fs::remove_file(&partial.path);
     }
+    // Closing the file would keep the lock while a newly forked process shares the descriptor.
+    let _ = partial.file.unlock();
     result.map(|()| target)
 }
 

@@ -90,14 +90,27 @@ impl FileProbe {
     }
 
     /// Returns the length in bytes that a raw disk has according to its ISO 9660 volume descriptor
-    /// (ECMA-119, 8.4.8) or the position of its backup GPT header.
+    /// (ECMA-119, 8.4.8), the position of its backup GPT header or its MBR partitions.
     pub(crate) fn declared_raw_len(&self) -> Option<u64> {
         if self.has(0x8000, b"\x01CD001") {
             let blocks = u32::from_le_bytes(*self.head.get(0x8050..)?.first_chunk()?);
             return Some(u64::from(blocks) * 2048);
         }
-        let last_sector = u64::from_le_bytes(*self.head.get(544..)?.first_chunk()?);
-        self.has(512, b"EFI PART").then(|| last_sector.saturating_add(1).saturating_mul(512))
+        if self.has(512, b"EFI PART") {
+            let last_sector = u64::from_le_bytes(*self.head.get(544..)?.first_chunk()?);
+            return Some(last_sector.saturating_add(1).saturating_mul(512));
+        }
+        // A boot sector without partitions has code or text in place of the entries' status bytes.
+        let entries = self.head.get(446..510)?.chunks(16);
+        if !self.has(510, b"\x55\xaa") || entries.clone().any(|entry| !matches!(entry[0], 0 | 0x80))
+        {
+            return None;
+        }
+        let sectors =
+            |field: &[u8]| field.first_chunk().map_or(0, |it| u64::from(u32::from_le_bytes(*it)));
+        // Type 0 is unused, and the protective entry of a GPT (0xee) may exceed the disk.
+        let partitions = entries.filter(|entry| !matches!(entry[4], 0 | 0xee));
+        partitions.map(|entry| (sectors(&entry[8..]) + sectors(&entry[12..])) * 512).max()
     }
 
     fn has(&self, at: usize, magic: &[u8]) -> bool {

@@ -1,6 +1,6 @@
 //! Temporary files of an import, and bounded access to untrusted files.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::Read as _;
@@ -23,6 +23,8 @@ pub struct Workspace<'a> {
     /// Holds partial downloads, which outlive the import so that another can resume them.
     pub(crate) cache: PathBuf,
     temp_dir: PathBuf,
+    /// Lock on `temp_dir`, which tells other imports that the directory is in use.
+    lock: OnceCell<File>,
     dirs: Cell<u32>,
     on_progress: &'a dyn Fn(String, String),
 }
@@ -32,7 +34,7 @@ impl<'a> Workspace<'a> {
     /// `on_progress` receives the current step and a detail such as a byte count.
     pub fn new(cache: PathBuf, on_progress: &'a dyn Fn(String, String)) -> Self {
         let temp_dir = cache.join(format!("import-{}", Uuid::new_v4()));
-        Self { cache, temp_dir, dirs: Cell::new(0), on_progress }
+        Self { cache, temp_dir, lock: OnceCell::new(), dirs: Cell::new(0), on_progress }
     }
 
     /// Returns the directory to delete if the process exits without running destructors.
@@ -41,10 +43,35 @@ impl<'a> Workspace<'a> {
     }
 
     /// Creates an empty private directory.
-    pub(crate) fn new_dir(&self) -> ImportResult<PathBuf> {
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub fn new_dir(&self) -> ImportResult<PathBuf> {
+        if self.lock.get().is_none() {
+            self.remove_abandoned();
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.temp_dir);
+            let lock = created
+                .and_then(|()| File::open(&self.temp_dir))
+                .map_err(writing(&self.temp_dir))?;
+            // If the file system cannot lock directories, no other import can take the lock either.
+            let _ = self.lock.get_or_init(|| lock).lock();
+        }
         let dir = self.temp_dir.join(self.dirs.replace(self.dirs.get() + 1).to_string());
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(writing(&dir))?;
+        fs::create_dir(&dir).map_err(writing(&dir))?;
         Ok(dir)
+    }
+
+    /// Deletes the temporary directories of imports that were killed.
+    fn remove_abandoned(&self) {
+        for dir in fs::read_dir(&self.cache).into_iter().flatten().flatten().map(|it| it.path()) {
+            // An import locks its directory before it creates the subdirectory `0`.
+            if file_name(&dir).strip_prefix("import-").is_some_and(|id| Uuid::try_parse(id).is_ok())
+                && dir.join("0").exists()
+                && File::open(&dir).is_ok_and(|lock| lock.try_lock().is_ok())
+            {
+                let _ = fs::remove_dir_all(dir);
+            }
+        }
     }
 
     /// Frees the space of an intermediate file early. Ignores files outside the workspace.
@@ -99,7 +126,9 @@ pub(crate) fn is_enclosed(path: &Path) -> bool {
 /// Resolves a file name found in `descriptor`. The file must be within the descriptor's folder,
 /// also after following symlinks.
 pub(crate) fn resolve_reference(descriptor: &Path, name: &str) -> ImportResult<PathBuf> {
-    let outside = || invalid(descriptor, format!("refers to {name}, which is outside its folder"));
+    let advice = "if the file belongs to the VM, copy it into the folder and change the reference";
+    let outside =
+        || invalid(descriptor, format!("refers to {name}, which is outside its folder; {advice}"));
     if !is_enclosed(Path::new(name)) {
         return Err(outside());
     }
