@@ -11,10 +11,10 @@ use crate::archive;
 use crate::checksum::Checksum;
 use crate::error::{ImportError, ImportResult, file_name, invalid};
 use crate::format::{FileFormat, FileProbe};
+use crate::growing::GrowingFile;
 use crate::qemu_img::ConfinedDisk;
+use crate::vmdk::{self, VmdkError};
 use crate::workspace::{Workspace, has_extension, open, read_text, resolve_reference};
-
-const HAS_PARENT: &str = "depends on a parent disk; merge its snapshots or export the VM first";
 
 /// The formats that the caller of [`load`] can use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,18 +25,24 @@ pub enum TargetFormat {
 
 /// Returns a file in the `target` format with the content of the only disk in `path`.
 ///
-/// A qcow2 file is returned as it is, and the caller must validate it.
+/// A qcow2 file is returned as it is, and the caller must validate it. If the disk needs a
+/// conversion, `follow` runs concurrently with it.
 ///
 /// # Errors
 /// If there is not exactly one disk, or it is damaged, too large or depends on another disk.
-pub fn load(workspace: &Workspace<'_>, path: &Path, target: TargetFormat) -> ImportResult<PathBuf> {
+pub fn load(
+    workspace: &Workspace<'_>,
+    path: &Path,
+    target: TargetFormat,
+    follow: impl FnOnce(&GrowingFile),
+) -> ImportResult<PathBuf> {
     let files = archive::unpack(workspace, path)?;
     for manifest in files.iter().filter(|file| has_extension(file, "mf")) {
         verify_manifest(workspace, manifest)?;
     }
     // A disk inside an archive may itself be compressed.
     let files = archive::unpack(workspace, &only_disk(path, files)?)?;
-    convert(workspace, &only_disk(path, files)?, target)
+    convert(workspace, &only_disk(path, files)?, target, follow)
 }
 
 /// Verifies every file that an OVF manifest lists (DMTF DSP0243, section 5.1).
@@ -83,7 +89,12 @@ struct MappedRange {
     offset: Option<u64>,
 }
 
-fn convert(workspace: &Workspace<'_>, path: &Path, target: TargetFormat) -> ImportResult<PathBuf> {
+fn convert(
+    workspace: &Workspace<'_>,
+    path: &Path,
+    target: TargetFormat,
+    follow: impl FnOnce(&GrowingFile),
+) -> ImportResult<PathBuf> {
     let probe = FileProbe::read(path)?;
     let format = probe.format();
     if format == FileFormat::Raw {
@@ -103,7 +114,7 @@ fn convert(workspace: &Workspace<'_>, path: &Path, target: TargetFormat) -> Impo
     let disk = ConfinedDisk { path, driver, extents };
     let info: DiskInfo = disk.inspect("info")?;
     if info.backing_filename.is_some() || probe.is_differencing_vhd() {
-        return Err(invalid(path, HAS_PARENT));
+        return Err(invalid(path, VmdkError::HasParent));
     }
     let size = ByteCount(info.virtual_size);
     if size == ByteCount::ZERO || size > DISK_MAX {
@@ -120,7 +131,7 @@ fn convert(workspace: &Workspace<'_>, path: &Path, target: TargetFormat) -> Impo
         require_len(path, probe.len, ends.max().unwrap_or(0))?;
     }
     let converted = workspace.new_dir()?.join(file_name(path)).with_extension("qcow2");
-    disk.convert(&converted)?;
+    disk.convert(&converted, follow)?;
     workspace.discard(path);
     Ok(converted)
 }
@@ -132,35 +143,17 @@ fn require_len(path: &Path, len: u64, required: u64) -> ImportResult {
     }
 }
 
-/// Validates and returns the data files of a VMDK descriptor. An extent line has the form
-/// `ACCESS SECTORS TYPE "FILE" [OFFSET]` (VMware, "Virtual Disk Format 5.0").
+/// Validates and returns the data files of a VMDK descriptor.
 fn vmdk_extents(descriptor: &Path) -> ImportResult<Vec<PathBuf>> {
     let mut extents = Vec::new();
-    for line in read_text(descriptor)?.lines().map(str::trim) {
-        if line.starts_with("parentFileNameHint") {
-            return Err(invalid(descriptor, HAS_PARENT));
-        }
-        let unsupported = || invalid(descriptor, format!("has an unsupported extent: {line}"));
-        let mut parts = line.split('"');
-        let words: Vec<&str> = parts.next().unwrap_or_default().split_whitespace().collect();
-        let flat_sectors: u64 = match words[..] {
-            ["RW", sectors, "FLAT" | "VMFS"] => sectors.parse().map_err(|_| unsupported())?,
-            ["RW", _, "SPARSE"] => 0,
-            // QEMU skips extents that it does not support, which would shift the data after them.
-            ["RW" | "RDONLY" | "NOACCESS", ..] => return Err(unsupported()),
-            _ => continue,
-        };
-        let path = resolve_reference(descriptor, parts.next().ok_or_else(unsupported)?)?;
+    let text = read_text(descriptor)?;
+    for extent in vmdk::extents(&text).map_err(|error| invalid(descriptor, error))? {
+        let path = resolve_reference(descriptor, extent.file)?;
         // Keeps a descriptor from including unrelated files that share its folder.
         if !has_extension(&path, "vmdk") {
-            return Err(unsupported());
+            return Err(invalid(descriptor, VmdkError::Extent(extent.file.to_owned())));
         }
-        let offset = parts.next().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        require_len(
-            &path,
-            open(&path)?.1,
-            flat_sectors.saturating_add(offset).saturating_mul(512),
-        )?;
+        require_len(&path, open(&path)?.1, extent.len_min)?;
         extents.push(path);
     }
     Ok(extents)

@@ -92,10 +92,12 @@ impl ConfinedDisk<'_> {
         let output = thread::scope(|scope| scope.spawn(confined).join());
         let output = output.expect("the thread does not panic").map_err(ImportError::Sandbox)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let cause = stderr.lines().next().map_or_else(
-            || output.status.to_string(),
-            |line| line.replace(&format!("json:{options}"), &self.path.to_string_lossy()),
-        );
+        // The sandbox also denies the attempt to delete the output after a failure.
+        let cause =
+            stderr.lines().find(|line| !line.contains("Error when deleting file")).map_or_else(
+                || output.status.to_string(),
+                |line| line.replace(&format!("json:{options}"), &self.path.to_string_lossy()),
+            );
         match output.status.code() {
             Some(0) => Ok(output.stdout),
             Some(NOT_FOUND) => Err(ImportError::Sandbox(cause)),

@@ -4,7 +4,7 @@
 //! The second pass reads, verifies, compresses and uploads only those chunks. Repeating an
 //! interrupted import therefore continues where it stopped.
 //!
-//! Only two chunks and the list of digests are held in memory. The list takes 36 MB per TiB of
+//! Only three chunks and the list of digests are held in memory. The list takes 36 MB per TiB of
 //! image data.
 
 mod format;
@@ -21,7 +21,7 @@ use novacron_protocol::storage::image::{
 use novacron_protocol::{ByteCount, Digest, ImageId};
 
 use crate::error::{CliError, CliResult};
-pub(crate) use upload::{UploadError, upload};
+pub(crate) use upload::{UploadError, upload, upload_ahead};
 
 /// A file that becomes part of an image.
 #[derive(Debug, Clone)]

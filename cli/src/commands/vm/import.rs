@@ -53,6 +53,14 @@ struct NetworkMapping {
 
 fn parse_mapping(text: &str) -> Result<NetworkMapping, &'static str> {
     let (source, target) = text.rsplit_once('=').ok_or("expected SOURCE=TARGET")?;
+    Ok(NetworkMapping { source: source.to_owned(), nic: parse_network(target)?.0 })
+}
+
+/// The spec fields that connect a NIC to a network, or `None` for no NIC.
+#[derive(Debug, Clone)]
+pub(super) struct NetworkTarget(pub(super) Option<Value>);
+
+pub(super) fn parse_network(target: &str) -> Result<NetworkTarget, &'static str> {
     let parts: Vec<&str> = target.split(':').collect();
     let nic = match parts[..] {
         ["none"] => None,
@@ -64,7 +72,7 @@ fn parse_mapping(text: &str) -> Result<NetworkMapping, &'static str> {
         }
         _ => return Err("expected bridge:NAME[:VLAN], network:NAME[:VLAN], default or none"),
     };
-    Ok(NetworkMapping { source: source.to_owned(), nic })
+    Ok(NetworkTarget(nic))
 }
 
 /// Uploads the disks as one image and requests the VM. Deletes a new image if the VM is refused.
@@ -88,8 +96,10 @@ pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResp
         let mut sources = Vec::new();
         for file in files.iter().flatten() {
             let role = if sources.is_empty() { SourceRole::Disk } else { SourceRole::DataDisk };
-            sources
-                .push(SourceFile { path: disk::load(workspace, file, TargetFormat::Qcow2)?, role });
+            let path = disk::load(workspace, file, TargetFormat::Qcow2, |disk| {
+                image::upload_ahead(client, &args.name, disk, progress);
+            })?;
+            sources.push(SourceFile { path, role });
         }
         let prepared = image::hash(sources, String::new(), progress)?;
         let spec = args.spec(&hardware, Some(&prepared.manifest.boot(prepared.id)))?;
@@ -162,6 +172,9 @@ impl ImportVmArgs {
         for source in nics {
             let nic = match self.networks.iter().find(|it| it.source == source.network) {
                 Some(mapping) => mapping.nic.clone(),
+                None if !source.connected => {
+                    return Err(refuse(format!("a NIC on {:?} was disconnected", source.network)));
+                }
                 // With several networks, a default would join networks that were separate.
                 None if names.iter().all(|name| *name == source.network) => Some(json!({})),
                 None => return Err(refuse(format!("network {:?} is not mapped", source.network))),
@@ -201,6 +214,7 @@ mod tests {
             network: network.into(),
             mac: None,
             model: "vmxnet3".into(),
+            connected: network != "LAN",
         };
         let hardware = SourceHardware {
             cpus: 4,
@@ -224,6 +238,7 @@ mod tests {
         let error = |mapping| spec(&[mapping]).unwrap_err().to_string();
         assert_eq!(error("LAN=default"), "network \"DMZ\" is not mapped");
         assert_eq!(error("WAN=default"), "the VM has no NIC on network \"WAN\"");
+        assert_eq!(error("DMZ=default"), "a NIC on \"LAN\" was disconnected");
         let nics = json!([{ "bridge": "br0", "vlan": 7, "mac": null, "model": "vmxnet3" }]);
         assert_eq!(spec(&["LAN=none", "DMZ=bridge:br0:7"]).unwrap()["networks"], nics);
     }

@@ -1,27 +1,31 @@
 //! Uploads the chunks and manifest of an already hashed image, skipping those that the member has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 
-use novacron_protocol::Digest;
+use novacron_import::GrowingFile;
 use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
 use novacron_protocol::limits::CHUNK_BYTES;
+use novacron_protocol::{ByteCount, Digest};
 
 use super::{PreparedImage, SourceFile, open};
 use crate::client::{Client, ClientError};
 use crate::error::CliError;
 
 /// Number of image chunks uploaded concurrently, so that compression overlaps with transfer.
-const UPLOADS_MAX: usize = 2;
+const UPLOADS_MAX: usize = 3;
 /// zstd level for chunks. On 300 MB of Debian, levels 1, 3, 6 and 9 compress to 41, 37, 35 and 35 %
 /// at 240, 175, 61 and 38 MB/s per core. Above 3, compression becomes the bottleneck for little
 /// gain.
 const ZSTD_LEVEL: i32 = 3;
+/// zstd level at which one core keeps up with `qemu-img` converting a compressed VMDK.
+const ZSTD_LEVEL_CONVERTING: i32 = 1;
 
 /// Counts of the blobs (chunks and manifest) in an image upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +81,37 @@ pub(crate) fn upload(
     client.put_blob(prepared.id.0, frames)?;
     on_progress(uploaded, blobs);
     Ok(uploaded)
+}
+
+/// Uploads the chunks of a disk during its conversion, so that [`upload`] finds few missing.
+///
+/// Chunks are stored by digest, so one that changes afterwards is never referenced and is
+/// garbage-collected. Errors are left for [`upload`] to report. `on_progress` receives the position.
+pub(crate) fn upload_ahead(
+    client: &Client,
+    disk: &GrowingFile,
+    on_progress: impl Fn(ByteCount) + Sync,
+) {
+    // Chunk 0 holds the qcow2 L1 table, which changes until the end.
+    let next = AtomicU64::new(1);
+    let seen = Mutex::new(BTreeSet::new());
+    let send_next = || {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        let content = disk.chunk(index)?;
+        on_progress(ByteCount(index * CHUNK_BYTES));
+        let digest = Digest::of(&content);
+        let is_new = seen.lock().ok()?.insert(digest);
+        if is_new && !missing_of(client, &[digest]).ok()?.is_empty() {
+            let frames = zstd::bulk::compress(&content, ZSTD_LEVEL_CONVERTING).ok()?;
+            client.put_blob(digest, frames).ok()?;
+        }
+        Some(())
+    };
+    thread::scope(|scope| {
+        for _ in 0..UPLOADS_MAX {
+            scope.spawn(|| while send_next().is_some() {});
+        }
+    });
 }
 
 /// Maps each distinct chunk digest to one file position at which that chunk occurs.
