@@ -1,5 +1,8 @@
 //! Verifies an image's blobs against its manifest, including qcow2 metadata.
 
+use std::sync::mpsc;
+use std::thread;
+
 use novacron_protocol::Digest;
 use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_protocol::storage::image::{FileRole, ImageManifest, ManifestFile};
@@ -7,23 +10,16 @@ use novacron_qcow2 as qcow2;
 
 use super::{BlobDir, BlobError};
 
-/// Verifies all files of an image, reading one chunk at a time.
+/// Number of threads that read and decompress the chunks of a file. Each holds one chunk.
+const READERS: usize = 4;
+
+/// Verifies all files of an image.
 pub(super) fn image(inner: &BlobDir, manifest: &ImageManifest) -> Result<(), BlobError> {
     manifest.files.iter().try_for_each(|file| check_file(inner, file))
 }
 
 fn check_file(inner: &BlobDir, file: &ManifestFile) -> Result<(), BlobError> {
-    let mut hasher = blake3::Hasher::new();
-    for chunk in &file.chunks {
-        let content = inner.content(&chunk.digest)?;
-        if content.len() as u64 != u64::from(chunk.len) {
-            let message =
-                format!("chunk {} has {} bytes, not {}", chunk.digest, content.len(), chunk.len);
-            return Err(BlobError::Invalid(message));
-        }
-        hasher.update(&content);
-    }
-    let found = Digest(*hasher.finalize().as_bytes());
+    let found = file_digest(inner, file)?;
     if found != file.file.digest {
         let message = format!(
             "the {:?} file has the digest {found}, not {}",
@@ -32,6 +28,33 @@ fn check_file(inner: &BlobDir, file: &ManifestFile) -> Result<(), BlobError> {
         return Err(BlobError::Invalid(message));
     }
     check_disk(inner, file)
+}
+
+/// Verifies each chunk of a file, and returns the digest of their concatenation.
+fn file_digest(inner: &BlobDir, file: &ManifestFile) -> Result<Digest, BlobError> {
+    thread::scope(|scope| {
+        let readers: [_; READERS] = std::array::from_fn(|first| {
+            let (sender, contents) = mpsc::sync_channel(0);
+            let mut chunks = file.chunks.iter().skip(first).step_by(READERS);
+            scope.spawn(move || chunks.all(|it| sender.send(inner.content(&it.digest)).is_ok()));
+            contents
+        });
+        let mut hasher = blake3::Hasher::new();
+        for (chunk, reader) in file.chunks.iter().zip(readers.iter().cycle()) {
+            let content = reader.recv().expect("a reader sends each of its chunks")?;
+            if content.len() as u64 != u64::from(chunk.len) {
+                let message = format!(
+                    "chunk {} has {} bytes, not {}",
+                    chunk.digest,
+                    content.len(),
+                    chunk.len
+                );
+                return Err(BlobError::Invalid(message));
+            }
+            hasher.update(&content);
+        }
+        Ok(Digest(*hasher.finalize().as_bytes()))
+    })
 }
 
 /// Checks that a disk image has the virtual size that its manifest declares. The scheduler and the
