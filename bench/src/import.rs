@@ -3,12 +3,12 @@
 //! The import also hashes and uploads the disk, and a member on the same machine stores it.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::{Lab, Plan};
 use serde_json::json;
@@ -29,6 +29,14 @@ pub(crate) struct ImportArguments {
 
 /// Performance target: an import takes at most this many times as long as `qemu-img convert`.
 const RATIO_MAX: f64 = 1.5;
+/// The start of the CLI's progress line for each step, and the step's name in the report.
+const STEPS: [(&str, &str); 5] = [
+    ("converting", "- convert and upload"),
+    ("uploading", "- upload after converting"),
+    ("reading", "- hash"),
+    ("verifying", "- verify on the member"),
+    ("", "- start and finish"),
+];
 
 pub(crate) fn run(arguments: ImportArguments) -> Result<()> {
     let plan =
@@ -54,14 +62,17 @@ pub(crate) fn run(arguments: ImportArguments) -> Result<()> {
 
         let (name, disk) = (subformat.to_lowercase(), vmdk.to_string_lossy());
         let work_dir = format!("--work-dir={}", workspace.dir().display());
-        let started = Instant::now();
-        lab.fleet().cli.run(&["image", "import", &name, "--disk", &disk, &work_dir])?;
-        let import_s = started.elapsed().as_secs_f64();
+        let import = ["image", "import", &name, "--disk", &disk, &work_dir];
+        let steps = time_steps(&mut lab.fleet().cli.command(&import))?;
+        let import_s: f64 = steps.iter().sum();
 
         let case = json!({ "name": subformat, "size_mib": arguments.size_mib });
         report.section("qemu-img", case.clone()).add("duration", convert_s, "s");
         let mut section = report.section("novacron", case);
         section.add("duration", import_s, "s");
+        for ((_, label), seconds) in STEPS.iter().zip(steps) {
+            section.add(label, seconds, "s");
+        }
         section.add_with_goal("duration, of qemu-img's", import_s / convert_s, "x", RATIO_MAX);
     }
     lab.take_down()?;
@@ -71,17 +82,40 @@ pub(crate) fn run(arguments: ImportArguments) -> Result<()> {
     Ok(())
 }
 
-/// Writes random data with four bits per byte: it compresses to half and never deduplicates.
+/// Runs an import and returns the seconds that it spends in each of [`STEPS`].
+fn time_steps(import: &mut Command) -> Result<[f64; STEPS.len()]> {
+    let (mut seconds, mut step, mut since) = ([0.0; STEPS.len()], STEPS.len() - 1, Instant::now());
+    let mut child = import.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    for line in BufReader::new(child.stderr.take().context("no pipe from the CLI")?).lines() {
+        let line = line?;
+        seconds[step] += since.elapsed().as_secs_f64();
+        since = Instant::now();
+        step = STEPS.iter().position(|(start, _)| line.starts_with(start)).unwrap_or(step);
+        progress(&line);
+    }
+    let status = child.wait()?;
+    ensure!(status.success(), "novacron image import failed: {status}");
+    seconds[step] += since.elapsed().as_secs_f64();
+    Ok(seconds)
+}
+
+/// Fills a disk with this machine's `/usr`, which compresses like a guest's system disk. Each
+/// 64 KiB block starts with random bytes, so that nothing is deduplicated.
 fn write_disk(path: &Path, size_mib: u64) -> Result<()> {
+    let mut tar = Command::new("sh");
+    // Repeats the archive until SIGPIPE ends `tar`.
+    tar.args(["-c", "while tar c --ignore-failed-read --sort=name -C /usr .; do :; done"]);
+    let mut tar = tar.stdout(Stdio::piped()).spawn()?;
+    let mut content = tar.stdout.take().context("no pipe from tar")?;
     let (mut random, mut file) = (File::open("/dev/urandom")?, File::create(path)?);
-    let mut block = vec![0_u8; 1 << 20];
-    for _ in 0..size_mib {
-        random.read_exact(&mut block)?;
-        for byte in &mut block {
-            *byte &= 0x0f;
-        }
+    let mut block = vec![0_u8; 64 << 10];
+    for _ in 0..size_mib * 16 {
+        content.read_exact(&mut block)?;
+        random.read_exact(&mut block[..16])?;
         file.write_all(&block)?;
     }
+    drop(content);
+    tar.wait()?;
     Ok(())
 }
 
