@@ -57,6 +57,10 @@ printf '\1\1\1\2\0\4\0\0\7\0\0\4\0\0\0\0\0\0' >corpus/hde/fill
 printf '\0\1\0\5\4\0\0\0\1\0\0\0\0\0\0\0\0\4\0\0\0\0\0\0\0' >corpus/hde/copy
 printf '\3\0\0\0\0' >corpus/hde/samples
 
+mkdir -p corpus/descriptor
+cp ../../cli/import/tests/sample.{ovf,vmx} corpus/descriptor
+printf 'RW 2048 FLAT "a.vmdk" 0\nRW 2048 SPARSE "b.vmdk"\n' >corpus/descriptor/vmdk
+
 # A backup archive with valid tar headers.
 mkdir -p corpus/backup
 (cd "$(mktemp -d)" && printf '{"format":1}' >about.json && : >authority.pem && : >state && : >log &&
