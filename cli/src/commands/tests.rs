@@ -127,7 +127,7 @@ fn invalid_arguments_are_usage_errors() {
         "vm clone web1 ../web2",
         "vm disk attach web1 data",
         "vm disk attach web1 ../data --size 1GiB",
-        "vm disk attach web1 data --size 1GiB --bus ide",
+        "vm disk attach web1 data --size 1GiB --bus floppy",
         "volume create data --size lots --host h1",
         "vm stop web1 --force --within 1m",
         "host drain h1 --parallel 0",
