@@ -36,6 +36,7 @@ impl Spec for VmSpec {
     const SINCE: Version = Version::FIRST;
 
     fn keys(vm: &Vm) -> Vec<VmKey> {
+        let nics = vm.spec.networks.iter().enumerate();
         [VmKey::State(vm.indexed_state()), vm.sibling_key()]
             .into_iter()
             .chain(vm.hosts().map(VmKey::Host))
@@ -43,7 +44,7 @@ impl Spec for VmSpec {
             .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
             .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
             .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
-            .chain(vm.spec.networks.iter().filter_map(|nic| nic.mac).map(VmKey::MacAddress))
+            .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
             .collect()
     }
 }
@@ -58,7 +59,7 @@ pub enum VmKey {
     Unplaced,
     Replicated,
     ReplicaHost(HostId),
-    /// Indexes VMs by explicitly configured MAC address. Not unique, because adopted libvirt
+    /// Indexes VMs by configured or generated MAC address. Not unique, because adopted libvirt
     /// domains may share an address.
     MacAddress(MacAddress),
     /// Indexes VMs by name without the trailing number, so that `web-12` and `web-13` are grouped

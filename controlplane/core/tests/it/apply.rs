@@ -148,6 +148,11 @@ fn mac_addresses_are_unique() {
     lab.edit(1, VmSpec { priority: 9, ..*with(1, first).spec }, 901).unwrap();
     lab.edit(1, *new_vm(1, "vm-1").spec, 902).unwrap();
     lab.edit(2, *with(2, first).spec, 903).expect("the address is free again");
+
+    let plain = new_vm(1, "vm-1");
+    let generated = plain.spec.networks[0].mac_address(plain.id, 0).to_string();
+    assert_eq!(field(lab.apply(VmCommand::Create(with(3, &generated)))).0, taken.0);
+    lab.edit(1, *with(1, &generated).spec, 904).expect("a VM may name its own address");
 }
 
 #[test]

@@ -8,8 +8,8 @@ use crate::outcome::Rejection;
 use crate::resources::vm::VmKey;
 
 impl Transaction<'_> {
-    /// Checks that no other VM uses a MAC address that `spec` adds to VM `id`. Generated addresses
-    /// derive from the VM id and need no check.
+    /// Checks that no other VM uses a MAC address that `spec` adds to VM `id`. The other VM's
+    /// address may be a generated one, as when an exported VM is imported next to its original.
     pub(crate) fn check_mac_addresses(
         &self,
         id: VmId,
