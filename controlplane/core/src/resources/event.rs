@@ -146,6 +146,9 @@ pub enum EventKind {
     /// An agent reported a new state of a VM.
     #[strum(to_string = "vm.observed")]
     VmObserved,
+    /// A stop or restart forced a guest off, because it did not shut down in time.
+    #[strum(to_string = "vm.forced-off")]
+    VmForcedOff,
     /// A VM was started or stopped locally on its host.
     #[strum(to_string = "vm.overridden")]
     VmOverridden,
@@ -189,6 +192,8 @@ pub enum EventScope {
 pub struct EventLog {
     /// Two ring buffers: index 0 holds system events and index 1 holds user actions.
     rings: [EventRing; 2],
+    /// Number of events of each kind that has occurred, including evicted events.
+    totals: Vec<(EventKind, u64)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,6 +212,10 @@ pub struct EventsEvicted {
 
 impl EventLog {
     pub(crate) fn push(&mut self, event: Event) {
+        match self.totals.iter_mut().find(|(kind, _)| *kind == event.kind) {
+            Some((_, total)) => *total += 1,
+            None => self.totals.push((event.kind, 1)),
+        }
         let [rest, audit] = &mut self.rings;
         let ring = if event.is_user_action() { audit } else { rest };
         ring.push(event);
@@ -243,6 +252,11 @@ impl EventLog {
         oldest
             .map_or(LogIndex(0), |oldest| LogIndex(oldest.0.saturating_sub(1)))
             .max(self.evicted(scope))
+    }
+
+    /// Returns how many events of `kind` have occurred since the cluster was created.
+    pub fn total(&self, kind: EventKind) -> u64 {
+        self.totals.iter().find(|(known, _)| *known == kind).map_or(0, |(_, total)| *total)
     }
 
     /// All kept events, oldest first.
@@ -342,6 +356,7 @@ mod tests {
         assert_eq!(log.before_newest(EventScope::Everything, usize::MAX), evicted);
         let rest: Vec<_> = log.after(EventScope::Everything, evicted).unwrap().collect();
         assert_eq!(rest.len(), EVENTS_RETAINED);
+        assert_eq!(log.total(EventKind::VmObserved), last / 2 - 1);
         assert!(rest.is_sorted_by_key(|event| event.index), "both rings are merged in log order");
         assert_eq!(tagged::decode(&tagged::encode(&log).unwrap(), usize::MAX), Ok(log));
     }

@@ -13,15 +13,13 @@ impl State {
     /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts with
     /// older VMs come first, because they are the most likely to have the whole image.
     pub fn site_peers(&self, host: HostId, image: ImageId) -> Vec<(HostId, SocketAddr)> {
-        let Some(site) = self.host(host).and_then(site_of) else { return Vec::new() };
+        let Some(site) = self.host(host).and_then(Host::site) else { return Vec::new() };
         let uses_image = |vm: &&Vm| {
             vm.spec.image == Some(image) || vm.spec.cdroms.iter().any(|it| it.image == Some(image))
         };
         let mut peers: Vec<_> = self
             .hosts()
-            .filter(|peer| {
-                peer.meta.id != host && peer.is_connected() && site_of(peer) == Some(site)
-            })
+            .filter(|peer| peer.meta.id != host && peer.is_connected() && peer.site() == Some(site))
             .filter_map(|peer| {
                 let vms = self.vms_on(peer.meta.id).filter(uses_image);
                 Some((vms.map(|vm| vm.meta.created_at).min()?, peer.meta.id, peer.address()?))
@@ -32,6 +30,9 @@ impl State {
     }
 }
 
-fn site_of(host: &Host) -> Option<&str> {
-    host.meta.labels.value("site")
+impl Host {
+    /// Returns the host's site, which is its label `site`.
+    pub fn site(&self) -> Option<&str> {
+        self.meta.labels.value("site")
+    }
 }

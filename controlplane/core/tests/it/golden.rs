@@ -370,6 +370,7 @@ samples!(event_kinds: EventKind {
     "host.resynced": EventKind::HostResynced => EventKind::HostResynced,
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
+    "vm.forced-off": EventKind::VmForcedOff => EventKind::VmForcedOff,
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,

@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use novacron_controlplane_core::command::HostCommand;
+use novacron_protocol::Labels;
+
 use crate::api::fixture::TestMember;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
@@ -48,4 +51,23 @@ fn histograms_have_cumulative_buckets_in_seconds() {
     assert!(value("count") > 0);
     assert!(value(r#"bucket{le="0.01"}"#) <= value(r#"bucket{le="0.5"}"#));
     assert_eq!(value(r#"bucket{le="+Inf"}"#), value("count"));
+}
+
+#[test]
+fn unattached_volumes_are_counted() {
+    let member = TestMember::start();
+    member.volume("kept", member.host("h1"));
+    let text = scrape(&member);
+    assert!(text.contains("\nnovacron_volumes 1\n"), "{text}");
+    assert!(!text.contains("\nnovacron_volumes_bytes 0"), "{text}");
+}
+
+#[test]
+fn hosts_are_listed_with_their_site() {
+    let member = TestMember::start();
+    let host = member.host("h1");
+    let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
+    inventory.labels = Labels::from_pairs(["site=shop"]).unwrap();
+    member.propose(HostCommand::SetInventory { host, inventory }.into());
+    assert!(scrape(&member).contains(r#"novacron_host_site{peer="h1",site="shop"} 1"#));
 }

@@ -87,11 +87,15 @@ impl Transaction<'_> {
         let (target, result) = (vm.status.target, operation_result(vm, report));
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived = report.state == VmState::Running || target.is_met_by(report.state);
+        // A repeated report finds no open operation, so a forced stop is recorded once.
+        let is_forced = report.forced_off && self.open_operation_of(report.id).is_some();
+        let forced_message = is_forced.then(|| format!("{vm}: {}", ObservedVm::FORCED_OFF));
         if phase == Some(Phase::Switchover) && has_arrived {
             self.start_cleanup(report.id);
         }
         if let Some(result) = result {
-            if report.forced_off {
+            if let Some(message) = forced_message {
+                self.emit(EventKind::VmForcedOff, ResourceId::Vm(report.id), message);
                 self.warn_operation_on(OperationSubject::Vm(report.id), ObservedVm::FORCED_OFF);
             }
             self.end_operation_on(OperationSubject::Vm(report.id), result);

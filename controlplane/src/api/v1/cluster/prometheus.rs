@@ -7,6 +7,7 @@ use std::fmt;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use novacron_controlplane_core::resources::event::EventKind;
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
@@ -49,6 +50,8 @@ impl Collector for MemberCollector {
         let mut out = MetricWriter(encoder);
         raft_metrics(&mut out, &self.0)?;
         cluster_metrics(&mut out, &self.0)?;
+        event_metrics(&mut out, &self.0)?;
+        storage_metrics(&mut out, &self.0)?;
         transport_metrics(&mut out, &self.0)
     }
 }
@@ -98,6 +101,36 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.family("novacron_api_requests", "API responses, by HTTP `status` class", requests)?;
     let help = "Requests denied by authentication or authorization";
     out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
+}
+
+fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let mut total = |name, kind, subject: &str| {
+        let help = format!("{subject}, since the cluster was created");
+        out.single(name, &help, &ConstCounter::new(state.events().total(kind)))
+    };
+    let subject = "Stops and restarts that forced the guest off after its timeout";
+    total("novacron_vm_forced_stops", EventKind::VmForcedOff, subject)?;
+    let subject = "Old copies and replicas of VMs whose disks were kept";
+    total("novacron_vm_disks_kept", EventKind::VmDisksKept, subject)?;
+    let subject = "Expired host certificates that were replaced";
+    total("novacron_host_reenrolments", EventKind::HostReenrolled, subject)
+}
+
+fn storage_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let volumes = state.volumes();
+    let help = "Number of unattached volumes, including disks kept after a failover";
+    out.gauge("novacron_volumes", help, volumes.len())?;
+    let bytes: f64 = volumes.values().map(|(_, volume)| volume.size.0 as f64).sum();
+    out.gauge("novacron_volumes_bytes", "Virtual size of all unattached volumes", bytes)?;
+    let sites = state.hosts().filter_map(|host| {
+        let site = host.site()?.to_owned();
+        Some(([("peer", host.meta.name.to_string()), ("site", site)], ConstGauge::new(1_i64)))
+    });
+    let help = "1 for each host (`peer`) in a `site`; join it with the `bulk` class of \
+                `dwcp_sent_bytes_total` for the image bytes sent to a site";
+    out.family("novacron_host_site", help, sites)
 }
 
 fn transport_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
