@@ -8,6 +8,7 @@ mod export;
 mod guest;
 pub(super) mod migration;
 mod platform;
+mod side_effects;
 mod snapshot;
 
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
@@ -35,7 +36,7 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::{crud, diff, find};
-use action::{accepted, accepted_with};
+use action::accepted_with;
 
 pub(super) fn group() -> RouteGroup {
     let changes =
@@ -169,6 +170,7 @@ const fn start_policy(choice: StartChoice) -> StartPolicy {
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
     let read = ctx.read_latest().await?;
+    let mut warnings = Vec::new();
     // A retried request gets its first result, even if the source has changed since.
     if ctx.previous_outcome(&read.state)?.is_none() {
         let source = find::vm(&read.state, &ctx.target)?;
@@ -179,6 +181,10 @@ async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
             spec.errors().into_iter().map(|it| ("/network_config".to_owned(), it.message)),
         )?;
         cloud_init::check_clone(source, &spec.cloud_init)?;
+        warnings.extend(cloud_init::clone_warning(&spec.cloud_init));
+        if spec.platform().tpm {
+            warnings.push(format!("the clone's TPM has the same secrets and identity as {source}"));
+        }
     }
     let new = NewClone {
         network_config: request.network_config,
@@ -189,7 +195,7 @@ async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
     };
     let expected = ctx.expected;
     let command = |source| VmCommand::Clone { source, new, expected }.into();
-    accepted(&ctx.change_target::<VmSpec>(command).await?)
+    accepted_with(&ctx.change_target::<VmSpec>(command).await?, warnings)
 }
 
 /// Rename a VM.
@@ -249,10 +255,13 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, spec: VmSpec)
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, &ctx.target)?;
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
-    let warnings = cloud_init::change_warnings(&vm.spec.cloud_init, &spec.cloud_init);
+    let mut warnings = cloud_init::change_warnings(&vm.spec.cloud_init, &spec.cloud_init);
     let (operation, expected) = (ctx.new_operation(), ctx.expected);
     let command = VmCommand::SetSpec { vm: vm.meta.id, spec: Box::new(spec), operation, expected };
     let change = ctx.submit(command, dry_run).await.map_err(|error| error.with_spec_at(prefix))?;
+    if let Some(updated) = change.state.vm(vm.meta.id) {
+        warnings.extend(side_effects::of_edit(vm, updated));
+    }
     if !dry_run {
         return accepted_with(&change, warnings);
     }

@@ -31,6 +31,8 @@ fn doubtful_cloud_init_is_accepted_with_a_warning() {
         ("user_data", "#cloud-config\n", None),
         ("user_data", "version: v1alpha1\nmachine:\n  type: worker", None),
         ("user_data", "#cloud-config\npackages: [vim", Some("not valid YAML")),
+        ("user_data", "# cloud-config\npackages: [vim]", Some("no header")),
+        ("user_data", "#!/bin/sh\ntrue", None),
         ("user_data", "packages: [vim]", Some("no header")),
         ("network_config", "ethernets: {e: {routes: [{to: default}]}}", Some("0.0.0.0/0")),
         ("network_config", "ethernets: {e: {routes: [{on-link: true}]}}", Some("networkd")),
@@ -104,7 +106,11 @@ fn forced_stop_is_named_in_the_operation_and_its_event() {
     let stop = member.post("/vms/web/stop", json!({})).expect(202);
     let generation = member.state().vm(vm).unwrap().status.revision;
     let seen = ObservedVm { forced_off: true, ..ObservedVm::new(vm, generation, VmState::Stopped) };
-    member.propose(HostCommand::Observe { host, generation, vms: vec![seen] }.into());
+    for _ in 0..2 {
+        member.propose(HostCommand::Observe { host, generation, vms: vec![seen.clone()] }.into());
+    }
+    let metrics = String::from_utf8(member.get("/metrics").body).unwrap();
+    assert!(metrics.contains("\nnovacron_vm_forced_stops_total 1\n"), "{metrics}");
     let id = stop.json["operation"]["id"].as_str().unwrap();
     let ended = member.get(&format!("/operations/{id}"));
     assert_eq!(ended.json["status"], "done");
@@ -146,4 +152,39 @@ fn export_needs_an_operator_and_each_attempt_is_audited() {
         state.events().iter().filter(|it| it.message.contains("export its disks")).count(),
         2
     );
+}
+
+#[test]
+fn plan_and_clone_announce_their_side_effects() {
+    let (member, host, vm) = running();
+    let mut spec = spec_with(&member, json!({ "user_data": "#cloud-config\nhostname: web" }));
+    (spec["tpm"], spec["delete_protection"]) = (json!(true), json!(true));
+    spec["disks"] = json!([{ "name": "data", "size": "1GiB" }]);
+    spec["replicate"] = json!("15m");
+    member.call("PUT", "/vms/web/spec", Some(spec.clone())).expect(202);
+    member.run_vm(vm, host, VmState::Running);
+    let generation = member.state().vm(vm).unwrap().status.revision;
+    let seen =
+        ObservedVm { has_snapshots: true, ..ObservedVm::new(vm, generation, VmState::Running) };
+    member.propose(HostCommand::Observe { host, generation, vms: vec![seen] }.into());
+    for (field, value, expected) in [
+        ("networks", json!([{}, {}]), "null"),
+        ("firmware", json!("uefi"), "BIOS and UEFI"),
+        ("machine", json!("pc"), "rename its NICs"),
+        ("secure_boot", json!(true), "boot measurements"),
+        ("tpm", json!(false), "loses its TPM"),
+        ("networks", json!([{ "mac": "52:54:00:12:34:56" }]), "another MAC"),
+        ("disks", json!([{ "name": "renamed", "size": "1GiB" }]), "cannot revert"),
+        ("root", json!({ "cache": "unsafe" }), "corrupt"),
+        ("replicate", Value::Null, "replication stops"),
+        ("delete_protection", json!(false), "delete protection"),
+    ] {
+        let mut edited = spec.clone();
+        edited[field] = value;
+        let plan = member.call("PUT", "/vms/web/spec?dry_run=true", Some(edited)).expect(200);
+        assert!(plan.json["warnings"].to_string().contains(expected), "{field}: {}", plan.json);
+    }
+    let clone = member.post("/vms/web/clone", json!({ "name": "copy" })).expect(202);
+    let warnings = clone.json["warnings"].to_string();
+    assert!(warnings.contains("same hostname") && warnings.contains("TPM"), "{warnings}");
 }

@@ -16,7 +16,21 @@ const NEW_INSTANCE: &str = "changing cloud_init changes the instance id: at its 
     guest runs its first-boot steps again and replaces its SSH host keys, unless user_data sets \
     `ssh_deletekeys: false`";
 /// Prefixes of the user-data formats of cloud-init and Cloudbase-Init, and of JSON for Ignition.
-const HEADERS: [&str; 6] = ["#", "Content-Type:", "MIME-Version:", "rem cmd", "<", "{"];
+const HEADERS: [&str; 11] = [
+    "#!",
+    "#cloud-",
+    "#include",
+    "#part-handler",
+    "## template:",
+    "#ps1",
+    "content-type:",
+    "mime-version:",
+    "rem cmd",
+    "<",
+    "{",
+];
+/// cloud-config keys whose values identify one machine. `ssh_keys` holds the SSH host keys.
+const IDENTITY_KEYS: [&str; 3] = ["hostname", "fqdn", "ssh_keys"];
 
 /// Lists the settings that a guest is likely to ignore.
 pub(super) fn warnings(settings: &CloudInit) -> Vec<String> {
@@ -50,13 +64,23 @@ pub(super) fn check_clone(source: &Vm, clone: &CloudInit) -> Result<(), ApiError
         .hint("give the clone its own network_config with `--network-config FILE` or `--dhcp`"))
 }
 
+/// Warns if the user-data that a clone inherits sets the identity of the guest.
+pub(super) fn clone_warning(settings: &CloudInit) -> Option<String> {
+    let config = parse(settings.user_data.as_deref()?).ok()?;
+    let shared: Vec<_> =
+        IDENTITY_KEYS.into_iter().filter(|key| config.get(*key).is_some()).collect();
+    (!shared.is_empty())
+        .then(|| format!("cloud_init.user_data gives both VMs the same {}", shared.join(", ")))
+}
+
 fn user_data_warning(text: &str) -> Option<String> {
     let text = text.trim_start();
     if text.lines().next()?.trim_end() == "#cloud-config" {
         return parse(text).err();
     }
     let is_talos = text.lines().any(|line| line.starts_with("machine:"));
-    let is_known = is_talos || HEADERS.iter().any(|header| text.starts_with(header));
+    let lower = text.to_ascii_lowercase();
+    let is_known = is_talos || HEADERS.iter().any(|header| lower.starts_with(header));
     (!is_known).then(|| "has no header such as `#cloud-config`, so cloud-init ignores it".into())
 }
 
