@@ -68,6 +68,13 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     xml.leaf("on_poweroff", &[], "destroy");
     xml.leaf("on_reboot", &[], "restart");
     xml.leaf("on_crash", &[], "destroy");
+    if spec.chipset() != Chipset::Virt {
+        // Desktop guests suspend when idle, which takes them off the network.
+        xml.open("pm", &[]);
+        xml.empty("suspend-to-mem", &[("enabled", "no")]);
+        xml.empty("suspend-to-disk", &[("enabled", "no")]);
+        xml.close("pm");
+    }
     render_devices(&mut xml, spec);
     xml.close("domain");
     xml.into_text()

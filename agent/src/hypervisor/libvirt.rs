@@ -324,12 +324,17 @@ impl Hypervisor for Libvirt {
     }
 
     fn take_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
-        self.call(|connection| connection.take_snapshot(vm, &domain_xml::snapshot(name)))
+        self.call(|connection| {
+            let taken = connection.take_snapshot(vm, &domain_xml::snapshot(name));
+            // QEMU pauses the guest while it saves the memory.
+            connection.sync_clock(vm);
+            taken
+        })
     }
 
-    fn revert(&self, vm: VmId, name: &Name) -> HypervisorResult<Generation> {
+    fn revert(&self, spec: &DomainSpec, name: &Name) -> HypervisorResult<Generation> {
         self.call(|connection| {
-            connection.revert(vm, name.as_str()).inspect(|_| connection.sync_clock(vm))
+            connection.revert(spec, name.as_str()).inspect(|_| connection.sync_clock(spec.vm))
         })
     }
 

@@ -7,12 +7,34 @@
 mod iso9660;
 
 use novacron_protocol::Digest;
-use novacron_protocol::vm::{CloudInit, DesiredVm, GuestHostname};
+use novacron_protocol::vm::{
+    Chipset, CloudInit, DesiredVm, DiskBus, GuestHostname, OsProfile, VmSpec,
+};
 
 /// Whether `vm` needs a cloud-init seed image. It does if it has a boot disk or any cloud-init
 /// settings.
 pub fn is_needed(vm: &DesiredVm) -> bool {
     vm.boot_disk().is_some() || vm.spec.cloud_init != CloudInit::default()
+}
+
+/// Returns the slot of the CD drive that holds the seed of a Windows guest, which has no built-in
+/// virtio driver. `spec` must be normalized.
+///
+/// Returns `None` if the guest needs no such drive or the first controller is full. Takes the last
+/// free slot, because new drives take the first.
+pub(super) fn cd_slot(spec: &VmSpec) -> Option<u8> {
+    if spec.os != OsProfile::Windows || spec.cloud_init == CloudInit::default() {
+        return None;
+    }
+    let (bus, default_bus) =
+        (Chipset::of(spec.machine.as_ref()).emulated_bus(), spec.platform().disk_bus);
+    let disks = spec.disks.iter().map(|disk| (disk.bus, disk.slot));
+    let cds = spec.cdroms.iter().map(|drive| (Some(bus), drive.slot));
+    let drives = disks.chain(cds).chain([(spec.root.bus, spec.root.slot)]);
+    let used: Vec<_> =
+        drives.filter_map(|(on, slot)| Some(on.unwrap_or(default_bus).target(slot?))).collect();
+    let ports: u8 = if bus == DiskBus::Ide { 4 } else { 6 };
+    (0..ports).rfind(|slot| !used.contains(&bus.target(*slot)))
 }
 
 /// Returns the cloud-init seed ISO of `vm`, or `None` if the VM needs no seed.

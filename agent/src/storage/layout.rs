@@ -116,6 +116,8 @@ impl VmFiles {
             cmdline: vm.boot.as_ref().map(|boot| boot.cmdline.clone()).unwrap_or_default(),
         });
         let pin = vm.pin.as_ref();
+        let seed_cd = cloud_init::cd_slot(spec)
+            .map(|slot| DomainCd { path: Some(self.of(vm.id).join(SEED)), slot });
         Ok(DomainSpec {
             name: vm.domain_name().clone(),
             revision: vm.revision,
@@ -129,7 +131,12 @@ impl VmFiles {
             nvram: spec.platform().uefi.then(|| self.of(vm.id).join(NVRAM)),
             kernel,
             disks: self.domain_disks(vm)?,
-            cdroms: spec.cdroms.iter().map(|drive| domain_cd(vm, drive, images)).collect(),
+            cdroms: spec
+                .cdroms
+                .iter()
+                .map(|drive| domain_cd(vm, drive, images))
+                .chain(seed_cd)
+                .collect(),
             detaching: self
                 .detached(vm)?
                 .into_iter()
@@ -174,7 +181,7 @@ impl VmFiles {
         }
         let uses_cloud_init =
             vm.spec.os == OsProfile::Linux || vm.spec.cloud_init != CloudInit::default();
-        if uses_cloud_init && cloud_init::is_needed(vm) {
+        if uses_cloud_init && cloud_init::is_needed(vm) && cloud_init::cd_slot(&vm.spec).is_none() {
             disks.push(DomainDisk::seed(self.of(vm.id).join(SEED)));
         }
         Ok(disks)
@@ -235,7 +242,15 @@ impl VmFiles {
         if let Some((image, base)) = base {
             let dir = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?;
             make_dir(&dir).map_err(disk)?;
-            qemu_img::ensure(&dir.join(DISK), &image, &base, vm.spec.disk)?;
+            let root = dir.join(DISK);
+            if vm.spec.replicate.is_some() && self.was_resident(vm.id) && !root.exists() {
+                return Err(StorageError::Refused(format!(
+                    "disk {} is missing, and a new one would overwrite its replica; restore the \
+                     file, or remove `replicate` from the spec to discard the replica",
+                    root.display()
+                )));
+            }
+            qemu_img::ensure(&root, &image, &base, vm.spec.disk)?;
         }
         for data in &vm.spec.disks {
             self.make_data_disk(vm, data)?;
@@ -346,7 +361,9 @@ impl VmFiles {
     /// host, largest first. Disks that are configured to survive the VM's deletion are never
     /// included.
     pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
-        if !self.is_arriving(vm.id) || vm.retention == DiskRetention::All {
+        // The marker outlives a migration whose handover the control plane completed.
+        let is_partial = self.is_arriving(vm.id) && !self.was_resident(vm.id);
+        if !is_partial || vm.retention == DiskRetention::All {
             return Vec::new();
         }
         let root = self.dir_of(vm.id, vm.spec.root.pool.as_ref()).map(|dir| dir.join(DISK));

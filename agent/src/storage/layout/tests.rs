@@ -222,3 +222,47 @@ fn backing_files_are_recorded_until_vm_is_removed() {
     vms.remove(vm.id).expect("remove is idempotent");
     assert_eq!(vms.bases().unwrap(), []);
 }
+
+#[test]
+fn windows_gets_its_cloud_init_seed_in_a_free_cd_drive() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    let images = ImageStore::open(dir.path().join("images")).unwrap();
+    vm.spec.os = OsProfile::Windows;
+    assert_eq!(vms.domain_spec(&vm, &images).unwrap().cdroms, []);
+    vm.spec.cloud_init.user_data = Some("#ps1".to_owned());
+    vm.spec.cdroms = vec![CdDrive { image: None, slot: Some(5) }];
+    let domain = vms.domain_spec(&vm, &images).unwrap();
+    assert_eq!(domain.cdroms[1], DomainCd { path: Some(vms.of(vm.id).join(SEED)), slot: 4 });
+    assert_eq!(domain.disks, []);
+}
+
+#[test]
+fn disk_of_a_vm_that_ran_here_is_not_partial() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
+    vms.add_bases(&vm).unwrap();
+    vms.mark_arriving(vm.id).unwrap();
+    for (file, partial) in [(DISK, 1), ("definition", 0)] {
+        fs::write(vms.of(vm.id).join(file), "").unwrap();
+        assert_eq!(vms.partial_disks(&vm).len(), partial);
+    }
+}
+
+#[test]
+fn lost_root_disk_is_not_recreated_while_it_has_a_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    vm.spec.replicate = Some("5m".parse().unwrap());
+    let image = ImageFile { role: FileRole::RawDisk, ..vm.boot.clone().unwrap().files.remove(0) };
+    let base = dir.path().join("base");
+    fs::write(&base, [0; 512]).unwrap();
+    let make = |vm: &DesiredVm| vms.make_on(vm, Some((image.clone(), base.clone())));
+    make(&vm).unwrap();
+    fs::write(vms.of(vm.id).join("definition"), "").unwrap();
+    make(&vm).unwrap();
+    fs::remove_file(vms.of(vm.id).join(DISK)).unwrap();
+    assert!(make(&vm).unwrap_err().to_string().contains("would overwrite its replica"));
+    vm.spec.replicate = None;
+    make(&vm).unwrap();
+}
