@@ -175,8 +175,8 @@ pub(crate) enum VmCommand {
   novacron vm migrate web1 --to rack2-b --dry-run
   novacron vm migrate busy1 --auto-converge")]
     Migrate {
-        /// Name or ID of the VM
-        vm: String,
+        #[command(flatten)]
+        vms: VmSelector,
         /// Migrate to this host [default: chosen by the scheduler]
         #[arg(long, value_name = "HOST")]
         to: Option<String>,
@@ -184,7 +184,7 @@ pub(crate) enum VmCommand {
         #[arg(long)]
         auto_converge: bool,
         /// Estimate the migration time from a two-second measurement, without migrating the VM
-        #[arg(long, conflicts_with = "detach")]
+        #[arg(long, conflicts_with_all = ["detach", "labels"])]
         dry_run: bool,
         #[command(flatten)]
         detach: Detach,
@@ -402,18 +402,18 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Start(args) => action(args, "start"),
         VmCommand::Stop(args) => stop(args, "stop"),
         VmCommand::Restart(args) => stop(args, "restart"),
-        VmCommand::Migrate { vm, to, auto_converge, dry_run: true, .. } => {
-            let vm = resolve::find::<VmView>(client, &vm)?.view;
+        VmCommand::Migrate { vms, to, auto_converge, dry_run: true, .. } => {
+            let vm = resolve::find::<VmView>(client, &vms.vm.unwrap_or_default())?.view;
             let target = format!("/vms/{}/migrate?dry_run=true", vm.meta.id);
             let plan: JsonResponse<MigrationPlan> =
                 client.post(&target, &MigrateVm { to, auto_converge })?;
             let render = || Ok(view::migration_plan(&vm.meta.name, &plan.view));
             invocation.output.show(&plan.value, render)
         }
-        VmCommand::Migrate { vm, to, auto_converge, detach, .. } => {
+        VmCommand::Migrate { vms, to, auto_converge, detach, .. } => {
             let request = MigrateVm { to, auto_converge };
             let change = |target: &str| client.post(&format!("{target}/migrate"), &request);
-            self::change(invocation, &vm, detach, change)
+            vms.change(invocation, detach, change)
         }
         VmCommand::Pause(args) => action(args, "pause"),
         VmCommand::Resume(args) => action(args, "resume"),

@@ -45,11 +45,11 @@ pub(crate) struct CreateVmArgs {
     /// Choose hardware that suits this guest OS [default: linux]
     #[arg(long, value_name = "OS", value_parser = ["linux", "windows", "generic"])]
     os: Option<String>,
-    /// Set the number of virtual CPUs [default: 1]
+    /// Set the number of virtual CPUs [default: 1; 2 for Windows]
     #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(i64::from(VCPUS_MIN)..=i64::from(VCPUS_MAX)))]
     cpus: Option<u32>,
-    /// Set the memory size, such as 512MiB or 2GiB [default: 512MiB]
+    /// Set the memory size, such as 512MiB or 2GiB [default: 512MiB; 4GiB for Windows]
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteCount>,
     /// Reserve memory so that the running VM can grow to this size [default: --memory]
@@ -113,6 +113,10 @@ pub(super) fn run(invocation: &Invocation, args: &CreateVmArgs) -> CliResult {
         if spec["disk"].is_null() {
             return Err(CliError::new("a VM without an image needs a disk size")
                 .hint("add an option such as `--disk 40GiB`"));
+        }
+        // Most installers show nothing on the serial console.
+        if spec["display"].is_null() {
+            spec["display"] = json!("vnc");
         }
         spec["image"] = json!(empty_image(client, args)?);
     }

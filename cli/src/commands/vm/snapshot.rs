@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmView};
 
-use super::change;
+use super::batch::VmSelector;
 use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
@@ -32,9 +32,10 @@ pub(crate) enum SnapshotCommand {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(allow_missing_positional = true)]
 pub(crate) struct SnapshotArgs {
-    /// Name or ID of the VM
-    vm: String,
+    #[command(flatten)]
+    vms: VmSelector,
     /// Name of the snapshot: lower-case letters, digits and inner hyphens
     name: Name,
     #[command(flatten)]
@@ -44,9 +45,9 @@ pub(crate) struct SnapshotArgs {
 pub(super) fn run(invocation: &Invocation, command: SnapshotCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
-        SnapshotCommand::Create(SnapshotArgs { vm, name, detach }) => {
-            change(invocation, &vm, detach, |target| {
-                client.post(&format!("{target}/snapshots"), &TakeSnapshot { name })
+        SnapshotCommand::Create(SnapshotArgs { vms, name, detach }) => {
+            vms.change(invocation, detach, |target| {
+                client.post(&format!("{target}/snapshots"), &TakeSnapshot { name: name.clone() })
             })
         }
         SnapshotCommand::List { vm } => {
@@ -55,13 +56,13 @@ pub(super) fn run(invocation: &Invocation, command: SnapshotCommand) -> CliResul
                 client.get(&format!("/vms/{}/snapshots", vm.view.meta.id))?;
             invocation.output.show(&snapshots.value, || Ok(list(invocation, &snapshots.view)))
         }
-        SnapshotCommand::Revert(SnapshotArgs { vm, name, detach }) => {
-            change(invocation, &vm, detach, |target| {
+        SnapshotCommand::Revert(SnapshotArgs { vms, name, detach }) => {
+            vms.change(invocation, detach, |target| {
                 client.post_empty(&format!("{target}/snapshots/{name}/revert"))
             })
         }
-        SnapshotCommand::Delete(SnapshotArgs { vm, name, detach }) => {
-            change(invocation, &vm, detach, |target| {
+        SnapshotCommand::Delete(SnapshotArgs { vms, name, detach }) => {
+            vms.change(invocation, detach, |target| {
                 client.delete(&format!("{target}/snapshots/{name}"))?.json()
             })
         }
@@ -78,4 +79,26 @@ fn list(invocation: &Invocation, snapshots: &[SnapshotView]) -> String {
         ]);
     }
     invocation.output.table_or(&table, "no snapshots")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn snapshot_name_follows_either_a_vm_or_a_label() {
+        let parse = |line: &str| {
+            let command = SnapshotArgs::augment_args(Command::new("create"));
+            let matches = command.try_get_matches_from(line.split(' ')).ok()?;
+            let args = SnapshotArgs::from_arg_matches(&matches).unwrap();
+            assert_eq!(args.name.as_str(), "old");
+            Some(args.vms.vm.unwrap_or_default())
+        };
+        assert_eq!(parse("create web old --detach").as_deref(), Some("web"));
+        assert_eq!(parse("create -l a=b old").as_deref(), Some(""));
+        assert_eq!(parse("create old -l a=b").as_deref(), Some(""));
+        assert_eq!([parse("create old"), parse("create -l a=b web old")], [None, None]);
+    }
 }

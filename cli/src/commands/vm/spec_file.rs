@@ -25,6 +25,9 @@ pub(super) struct SpecFile {
 /// The default CPU count and memory are enough for a small Linux guest.
 const CPUS: u32 = 1;
 const MEMORY: ByteCount = ByteCount::mib(512);
+/// The minimum that the installer of Windows 11 accepts.
+const WINDOWS_CPUS: u32 = 2;
+const WINDOWS_MEMORY: ByteCount = ByteCount::gib(4);
 /// Names of fields, at any depth, that hold a byte count.
 pub(super) const SIZES: [&str; 5] = ["memory", "memory_max", "disk", "size", "bytes_per_second"];
 
@@ -57,14 +60,20 @@ impl SpecFile {
 
 /// Resolves image names to IDs and fills in the default CPU count and memory.
 pub(crate) fn complete_spec(client: &Client, spec: &mut Map<String, Value>) -> CliResult {
-    spec.entry("cpus").or_insert(CPUS.into());
-    spec.entry("memory").or_insert(MEMORY.0.into());
+    fill_sizes(spec);
     for field in image_fields(spec) {
         if let Value::String(text) = field {
             *text = resolve::find::<ImageView>(client, text)?.view.meta.id.to_string();
         }
     }
     Ok(())
+}
+
+fn fill_sizes(spec: &mut Map<String, Value>) {
+    let is_windows = spec.get("os").is_some_and(|os| os == "windows");
+    let (cpus, memory) = if is_windows { (WINDOWS_CPUS, WINDOWS_MEMORY) } else { (CPUS, MEMORY) };
+    spec.entry("cpus").or_insert(cpus.into());
+    spec.entry("memory").or_insert(memory.0.into());
 }
 
 /// Returns the fields of `spec` that refer to an image.
@@ -161,5 +170,12 @@ mod tests {
         size = "2"
         "#);
         assert_eq!("1000001B".parse(), Ok(ByteCount(1_000_001)));
+    }
+
+    #[test]
+    fn windows_defaults_to_the_sizes_that_its_installer_requires() {
+        let mut spec = parse("os = 'windows'").unwrap().spec;
+        fill_sizes(&mut spec);
+        assert_eq!(json!(spec), json!({ "os": "windows", "cpus": 2, "memory": 4_u64 << 30 }));
     }
 }
