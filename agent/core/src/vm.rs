@@ -617,7 +617,8 @@ impl VmReconciler {
     /// Returns the next one-time action to start, such as a reset or snapshot. Returns `None` while
     /// the VM is still changing to its target state.
     fn next_action(&self) -> Option<OneShotAction> {
-        let action = self.desired.action.as_ref()?;
+        // Both hosts of a migration receive the action, so it waits until the owner is settled.
+        let action = self.desired.action.as_ref().filter(|_| self.role().is_resident())?;
         let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
         // One-time actions must wait while the VM is kept stopped because the control plane is

@@ -511,6 +511,18 @@ fn inbound_guest_is_reported_paused_until_handover() {
 }
 
 #[test]
+fn inbound_guest_is_not_reverted_until_handover() {
+    let mut harness = prepared_destination();
+    harness.observe(Some(DomainState::Paused));
+    harness.update(|vm| vm.action = action(1, OneShotKind::Revert("old".parse().unwrap())));
+    assert_eq!((harness.journal(), harness.next()), (None, None));
+    harness.update(|vm| vm.migration_role = MigrationRole::Received);
+    harness.observe(Some(DomainState::On));
+    harness.journal();
+    harness.steps(&["action"]);
+}
+
+#[test]
 fn source_receives_the_preparation_error() {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
     let mut harness =

@@ -1,7 +1,7 @@
 //! Starts migrations and advances them through their phases.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{ObservedVm, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{ObservedVm, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -38,6 +38,8 @@ impl Transaction<'_> {
         self.change_migration(id, Some(migration));
         self.update_vm(id, |status| {
             status.attempts = attempt;
+            // A destination that still has its record of an earlier stay would repeat the revert.
+            status.action.take_if(|action| matches!(action, OneShotKind::Revert(_)));
             if status.target == TargetState::Stopped {
                 // To migrate a stopped VM, the source starts it paused. The guest OS never boots
                 // and cannot respond to an ACPI shutdown, so force the VM off after the migration.
