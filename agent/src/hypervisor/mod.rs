@@ -111,7 +111,8 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Reverts a domain's disks, memory and hardware to a snapshot, discarding the current state.
     /// Returns the revision of the VM's spec that the domain was using when the snapshot was taken.
-    fn revert(&self, _vm: VmId, _name: &Name) -> HypervisorResult<Generation> {
+    /// Refuses a snapshot that includes a disk that is no longer in the spec.
+    fn revert(&self, _spec: &DomainSpec, _name: &Name) -> HypervisorResult<Generation> {
         Err(unsupported("snapshots"))
     }
 

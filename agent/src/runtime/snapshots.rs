@@ -49,7 +49,7 @@ pub(super) fn revert(
     let spec = vms.domain_spec(desired, images)?;
     // Read the firmware state first, so that a corrupt copy leaves the VM unchanged.
     let firmware = vms.snapshot_firmware(vm, name).map_err(failed("read"))?;
-    let revision = hypervisor.revert(vm, name)?;
+    let revision = hypervisor.revert(&spec, name)?;
     // If the snapshot has memory, the guest is active and QEMU has restored the firmware state.
     if let Some(firmware) = firmware
         && hypervisor.live_definition(vm)?.is_none()

@@ -22,6 +22,7 @@ use crate::disk::qemu_img::has_snapshot;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
+use crate::hypervisor::{DomainDisk, DomainSpec};
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -119,7 +120,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn revert(&self, vm: VmId, name: &str) -> CallResult<Generation> {
+    pub(super) fn revert(&self, spec: &DomainSpec, name: &str) -> CallResult<Generation> {
+        let vm = spec.vm;
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         let xml = snapshot.xml_desc(0)?;
@@ -129,7 +131,7 @@ impl Connection {
         }
         // Check that every disk still contains the snapshot. libvirt would notice a missing one
         // only after it has stopped the guest and reverted some of the disks.
-        let is_gone = |file: &String| has_snapshot(Path::new(file), name) == Some(false);
+        let is_gone = |file: &String| was_detached(Path::new(file), name, &spec.disks);
         if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
             let why = format!("part of the snapshot is in a disk that was detached since: {file}");
             return Err(CallError::Refused(why));
@@ -178,6 +180,12 @@ impl Connection {
         QemuMonitor(&domain).delete_snapshot(name)?;
         Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
     }
+}
+
+/// Whether the disk that was at `file` when `snapshot` was taken has left the VM. An adopted disk
+/// keeps its path when it is detached, and may now hold the data of another VM.
+fn was_detached(file: &Path, snapshot: &str, attached: &[DomainDisk]) -> bool {
+    attached.iter().all(|disk| disk.path != file) || has_snapshot(file, snapshot) == Some(false)
 }
 
 /// Returns the writable disks in a domain's `xml`. Fails unless all of them are qcow2 files.
@@ -229,6 +237,17 @@ fn leaf<'a>(xml: &'a str, tag: &str) -> &'a str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::qemu_img;
+
+    #[test]
+    fn disk_that_keeps_its_path_and_snapshot_can_still_be_detached() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("adopted.qcow2");
+        qemu_img::ensure_empty(&file, novacron_protocol::ByteCount::mib(1)).unwrap();
+        qemu_img::add_snapshot(&file, "old").unwrap();
+        assert!(!was_detached(&file, "old", &[DomainDisk::writable(file.clone())]));
+        assert!(was_detached(&file, "old", &[]));
+    }
 
     #[test]
     fn the_text_of_an_element_is_found() {

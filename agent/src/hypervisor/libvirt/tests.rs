@@ -95,8 +95,8 @@ fn revert_returns_the_revision_of_the_snapshot() {
     spec.revision = Generation(4);
     hypervisor.record_revision(&spec).unwrap();
     hypervisor.take_snapshot(spec.vm, &second).unwrap();
-    assert_eq!(hypervisor.revert(spec.vm, &first), Ok(Generation(3)));
-    assert_eq!(hypervisor.revert(spec.vm, &second), Ok(Generation(4)));
+    assert_eq!(hypervisor.revert(&spec, &first), Ok(Generation(3)));
+    assert_eq!(hypervisor.revert(&spec, &second), Ok(Generation(4)));
 }
 
 #[test]
