@@ -98,7 +98,9 @@ impl VmFiles {
             return Ok(());
         }
         self.save_tpm(vm, &fs::read(from)?)?;
-        fs::remove_file(from)
+        fs::remove_file(from)?;
+        // If the file reappeared after a power loss, it would overwrite the guest's later changes.
+        from.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
     }
 
     /// Moves the VM's TPM state, if it has any, to the file `to`.

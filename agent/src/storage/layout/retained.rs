@@ -51,6 +51,10 @@ impl VmFiles {
         let keeps_boot_disk = vm.boot.is_none()
             && vm.spec.disks.first().is_some_and(|disk| !is_deleted_with_vm(vm, disk));
         if !keeps_all && !keeps_boot_disk {
+            // A migration does not carry the state of a TPM that is switched off.
+            if vm.retention == DiskRetention::DetachedOnly && !vm.spec.platform().tpm {
+                self.retain_firmware(vm, &[TPM])?;
+            }
             return Ok(());
         }
         let pool = vm.spec.root.pool.as_ref();
@@ -59,8 +63,13 @@ impl VmFiles {
             qemu_img::flatten(&root)?;
             self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
         }
+        self.retain_firmware(vm, FIRMWARE_STATE)
+    }
+
+    /// Moves the TPM state into the VM's directory, then keeps the files there that have `names`.
+    fn retain_firmware(&self, vm: &DesiredVm, names: &[&str]) -> StorageResult<()> {
         self.move_tpm_out(vm.id, &self.of(vm.id).join(TPM)).map_err(keep_error)?;
-        for file in FIRMWARE_STATE {
+        for file in names {
             let path = self.of(vm.id).join(file);
             if path.try_exists().map_err(keep_error)? {
                 self.retain_file(&path, None, &vm.name, file)?;
@@ -155,6 +164,14 @@ mod tests {
         let disk = DataDisk::new("vda".parse().unwrap(), ByteCount::mib(1));
         vm.spec.disks.push(DataDisk { volume, ..disk });
         assert!(kept_after_removal(&vm, &[NVRAM]).1.contains(&NVRAM.to_owned()));
+    }
+
+    #[test]
+    fn migration_source_keeps_only_tpm_state_that_did_not_move() {
+        let mut vm = desired_vm(1);
+        assert_eq!(kept_after_removal(&vm, &[NVRAM, TPM]), (0, vec![TPM.to_owned()]));
+        vm.spec.tpm = Some(true);
+        assert_eq!(kept_after_removal(&vm, &[NVRAM, TPM]), (0, vec![]));
     }
 
     #[test]
