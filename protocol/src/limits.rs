@@ -165,9 +165,10 @@ pub const GUEST_TEXT_LEN_MAX: usize = 253;
 pub const GUEST_ADDRESSES_MAX: usize = 32;
 /// Maximum number of IP addresses per VM in the cluster state. Further addresses are dropped.
 pub const VM_ADDRESSES_MAX: usize = 8;
-/// Maximum size in bytes of a guest file read or write, and of a guest command's standard
-/// input. It takes 2 s at 1 Mbit/s, well within the RPC timeout.
+/// Maximum size in bytes of one part of a file that is copied to or from a guest.
 pub const GUEST_CHUNK_BYTES_MAX: usize = 256 << 10;
+/// Maximum size in bytes of a guest command's standard input.
+pub const GUEST_STDIN_BYTES_MAX: usize = 64 << 10;
 /// Maximum total size in bytes of a guest command's arguments, which share an RPC with its input.
 pub const GUEST_ARGS_BYTES_MAX: usize = 12 << 10;
 /// A guest command's standard output and standard error are each truncated to this many bytes.

@@ -39,7 +39,7 @@ pub struct GuestCommand {
     pub program: String,
     #[serde(default)]
     pub args: Vec<String>,
-    /// Standard input in base64, at most 256 KiB.
+    /// Standard input in base64, at most 64 KiB.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = Byte))]
     pub stdin: GuestBytes,

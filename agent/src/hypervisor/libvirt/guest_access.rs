@@ -22,6 +22,8 @@ use super::{CallError, CallResult};
 const COMMAND_TIMEOUT_S: i32 = 8;
 /// libvirt 9.0's error for a guest agent response of more than 4 MiB.
 const RESPONSE_TOO_LARGE: &str = "Unable to encode message payload";
+/// Largest command that is sent, so that it fits the buffer of the socket to QEMU.
+const COMMAND_BYTES_MAX: usize = 128 << 10;
 const CHMOD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHMOD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -114,13 +116,13 @@ impl GuestAgent<'_> {
             if is_new && path.starts_with('/') {
                 self.make_private(path)?;
             }
-            if data.0.is_empty() {
-                return Ok(());
-            }
-            let arguments = json!({ "handle": handle, "buf-b64": data });
-            let written: FileTransfer = self.execute("guest-file-write", &arguments)?;
-            if written.count != data.0.len() {
-                return Err(CallError::Refused(format!("the guest wrote only part of {path}")));
+            // Half of the limit leaves room for base64 and JSON.
+            for part in data.0.chunks(COMMAND_BYTES_MAX / 2) {
+                let arguments = json!({ "handle": handle, "buf-b64": GuestBytes(part.to_vec()) });
+                let written: FileTransfer = self.execute("guest-file-write", &arguments)?;
+                if written.count != part.len() {
+                    return Err(CallError::Refused(format!("the guest wrote only part of {path}")));
+                }
             }
             Ok(())
         })
@@ -166,6 +168,10 @@ impl GuestAgent<'_> {
             r#return: T,
         }
         let request = json!({ "execute": command, "arguments": arguments }).to_string();
+        if request.len() > COMMAND_BYTES_MAX {
+            let text = "the arguments and input are too large; copy the data to a file instead";
+            return Err(CallError::Refused(text.to_owned()));
+        }
         // No error is passed on as temporary, because the command may have taken effect.
         let response = self.0.qemu_agent_command(&request, COMMAND_TIMEOUT_S, 0);
         let response = response.map_err(|error| {

@@ -43,7 +43,7 @@ pub(crate) struct SshArgs {
 pub(crate) struct ExecArgs {
     /// Name or ID of the VM
     vm: String,
-    /// Pass standard input, up to 256 KiB, to the program
+    /// Pass standard input, up to 64 KiB, to the program
     #[arg(long)]
     stdin: bool,
     /// Stop waiting after this time; the program keeps running [default: no limit]
@@ -89,8 +89,8 @@ pub(super) fn exec(invocation: &Invocation, args: &ExecArgs) -> CliResult {
     let target = route(client, &args.vm, "exec")?;
     let mut stdin = GuestBytes::default();
     if args.stdin {
-        // Read one byte beyond the limit, so that the API rejects oversized input.
-        let read = io::stdin().take(CHUNK_BYTES + 1).read_to_end(&mut stdin.0);
+        // Read beyond the limit, so that the API rejects oversized input.
+        let read = io::stdin().take(CHUNK_BYTES).read_to_end(&mut stdin.0);
         read.map_err(|error| CliError::new(format!("cannot read standard input: {error}")))?;
     }
     let (program, rest) = args.command.split_first().expect("clap requires a program");

@@ -5,7 +5,9 @@ use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::resources::event::{EventKind, EventScope};
 use novacron_protocol::Millis;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::limits::{GUEST_ARGS_BYTES_MAX, GUEST_CHUNK_BYTES_MAX, TEXT_LEN_MAX};
+use novacron_protocol::limits::{
+    GUEST_ARGS_BYTES_MAX, GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX, TEXT_LEN_MAX,
+};
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::guest_access::{
     GuestCommand, GuestFileChunk, GuestProcess, GuestRequest, GuestResponse,
@@ -37,7 +39,7 @@ pub(crate) async fn exec(ctx: RequestContext, Json(command): Json<GuestCommand>)
     // Allow five bytes per argument for its encoded length.
     let args_bytes: usize = command.args.iter().map(|arg| arg.len() + 5).sum();
     check_size("/args", args_bytes, GUEST_ARGS_BYTES_MAX)?;
-    check_size("/stdin", command.stdin.0.len(), GUEST_CHUNK_BYTES_MAX)?;
+    check_size("/stdin", command.stdin.0.len(), GUEST_STDIN_BYTES_MAX)?;
     let state = ctx.read_latest().await?.state;
     if ctx.previous_outcome(&state)?.is_some() {
         let detail = "an earlier attempt of this request may have started the program";
