@@ -49,7 +49,7 @@ impl Connection {
     pub(super) fn addresses(&self, vm: VmId) -> CallResult<Vec<IpAddr>> {
         let domain = self.domain(vm)?;
         let xml = domain.xml_desc(0)?;
-        let is_own = |mac: Option<&str>| mac.is_some_and(|mac| xml.contains(mac));
+        let is_own = |mac: Option<&str>| mac.is_some_and(|mac| xml.contains(&format!("'{mac}'")));
         let query = |source| -> Result<Vec<IpAddr>, Error> {
             let mut nics = domain.interface_addresses(source, 0)?;
             // Skip interfaces that exist only inside the guest, such as container bridges, unless
@@ -66,11 +66,8 @@ impl Connection {
         {
             return Ok(found);
         }
-        let sources = [
-            sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_LEASE,
-            sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_ARP,
-        ];
-        Ok(sources.into_iter().flat_map(query).find(|found| !found.is_empty()).unwrap_or_default())
+        let leased = query(sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_LEASE).unwrap_or_default();
+        Ok(if leased.is_empty() { arp_addresses(|mac| is_own(Some(mac))) } else { leased })
     }
 
     /// Advances the clock of a guest that was paused or reverted, if it has a guest agent. Works in
@@ -106,6 +103,17 @@ impl Connection {
             Ok(GuestIdentity::identity(&hostname, &os, addresses))
         })?)
     }
+}
+
+/// Returns the resolved addresses in the host's ARP table whose MAC address passes `is_wanted`.
+/// Reads the table directly, because libvirt 9.0's own ARP lookup fails on Linux 7.3.
+fn arp_addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
+    let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
+    let address = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [ip, _, flags, mac, ..] if flags != "0x0" && is_wanted(mac) => ip.parse::<IpAddr>().ok(),
+        _ => None,
+    };
+    table.lines().filter_map(address).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Sets the guest's clock to the host's time if it is behind.

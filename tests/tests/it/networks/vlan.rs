@@ -28,6 +28,7 @@ networks = [{ bridge = "trunk", vlan = 12 }, { network = "lan", vlan = 13 }, {}]
 [cloud_init]
 user_data = '''
 #!/bin/sh
+rm /bin/agent
 for it in failover net_failover virtio_net; do insmod /lib/$it.ko; done
 for nic in 0 1 2; do ip address add 10.0.$((12 + nic)).9/24 dev eth$nic; ip link set eth$nic up; done
 for host in 1 2; do
@@ -77,6 +78,10 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
         fleet.cli.run(&["host", "cordon", "h2"])?;
         lab.create_vm(SPEC)?;
         found("h1", 1)?;
+        // The guest has no guest agent and no DHCP lease.
+        wait::for_true("an address from the host's ARP table", LIMIT, || {
+            Ok(fleet.vm(VM)?.addresses.iter().any(|it| it.to_string().starts_with("10.0.1")))
+        })?;
         fleet.cli.run(&["host", "uncordon", "h2"])?;
         fleet.cli.run(&["vm", "migrate", VM])?;
         found("h2", 1)?;
