@@ -61,7 +61,6 @@ fn devices_keep_their_addresses_and_odd_sizes_start() -> Result<()> {
         assert!(monitor(lab, "info block")?.contains("iops=321"));
         run(lab, "vm disk limit box b")?;
         assert!(!monitor(lab, "info block")?.contains("iops=321"));
-        run(lab, "vm stop box --force")?;
         let fleet = lab.fleet();
         wait::for_true("the detached disk to be deleted", BOOT_TIMEOUT, || {
             Ok(fleet.cli.run(&["volume", "delete", "box-a"]).is_ok())
@@ -93,7 +92,7 @@ fn rescue_cd_boots_before_the_disk_and_media_change_live() -> Result<()> {
         run(lab, "vm cdrom eject box")?;
         assert!(monitor(lab, "info block")?.contains("not inserted"));
         assert!(!lab.fleet().vm("box")?.needs_restart);
-        run(lab, "vm stop box --force").map(drop)
+        Ok(())
     })
 }
 
@@ -120,7 +119,6 @@ fn qemu_provides_the_hardware_of_each_profile() -> Result<()> {
                 assert!(tree.contains(&format!("dev: {device},")), "no {device} for {spec}");
             }
             assert!(settings.iter().all(|setting| xml.contains(setting)), "{xml}");
-            run(lab, "vm stop box --force")?;
             run(lab, "vm delete box")?;
         }
         Ok(())

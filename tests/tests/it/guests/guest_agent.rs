@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::limits::GUEST_CHUNK_BYTES_MAX;
+use novacron_protocol::limits::{GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX};
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::guest::Guest;
 use novacron_tests::lab::{Lab, binaries, process, testing};
@@ -20,7 +20,8 @@ fn guest_agent_runs_programs_copies_files_and_sets_the_clock() -> Result<()> {
         let (fleet, dir) = (lab.fleet(), binaries::target_dir()?.join("lab/qemu-ga"));
         let script = binaries::workspace().join("tests/scripts/qemu-ga-initrd.sh");
         process::output(Command::new(script).arg(&lab.guest.initrd).arg(&dir))?;
-        fleet.import_linux(VM, &Guest { initrd: dir.join("initrd.img"), ..lab.guest.clone() })?;
+        let guest = Guest { initrd: dir.join("initrd.img"), ..lab.guest.clone() };
+        fleet.import_with_disk(VM, &guest, "")?;
         fleet.cli.run(&["vm", "create", VM, "--image", VM, "--memory", "192MiB"])?;
         wait::for_true("the guest's address", TIMEOUT, || {
             Ok(fleet.cli.run(&["vm", "list"])?.contains("192.0.2.9"))
@@ -37,12 +38,25 @@ fn guest_agent_runs_programs_copies_files_and_sets_the_clock() -> Result<()> {
         );
         copy_files(lab, &fleet)?;
 
-        shell(&fleet, "date -s 2001-06-01")?;
-        fleet.cli.run(&["vm", "pause", VM])?;
-        fleet.cli.run(&["vm", "resume", VM])?;
-        wait::for_true("the guest's clock to be set", TIMEOUT, || {
-            Ok(shell(&fleet, "date +%Y")?.trim().parse::<u32>()? > 2020)
-        })?;
+        let input = lab.dir().join("input");
+        fs::write(&input, vec![7; GUEST_STDIN_BYTES_MAX])?;
+        let mut count = fleet.cli.command(&["vm", "exec", VM, "--stdin", "--", "wc", "-c"]);
+        assert_eq!(count.stdin(fs::File::open(input)?).output()?.stdout, b"65536\n");
+
+        for commands in [
+            &["vm pause qga", "vm resume qga"][..],
+            &["vm migrate qga"],
+            &["vm snapshot create qga old", "vm snapshot revert qga old"],
+        ] {
+            shell(&fleet, "date -s 2001-06-01")?;
+            for line in commands {
+                fleet.cli.run(&line.split(' ').collect::<Vec<_>>())?;
+            }
+            wait::for_true(&format!("the clock to be set after {commands:?}"), TIMEOUT, || {
+                let year: u32 = shell(&fleet, "date +%Y")?.trim().parse()?;
+                Ok(year > 2020 && fleet.vm(VM)?.migration.is_none())
+            })?;
+        }
 
         let stopped = fleet.cli.output(&["vm", "stop", VM, "--within", "1s"])?;
         assert!(String::from_utf8(stopped.stderr)?.contains("forced off"));
