@@ -363,7 +363,9 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     assert_rejected(fleet, &adopt, &format!("virsh autostart --disable {}", id.trim()))?;
     virsh(space, &["autostart", "--disable", "Old One"])?;
     ensure!(fleet.vms()?.is_empty(), "a rejected adoption created a VM");
-    fleet.cli.run(&adopt)?;
+    // Without a graphics adapter, libvirt puts the disk in the slot that a VM reserves for one.
+    assert_rejected(fleet, &adopt, "would drop: the PCI address of vda")?;
+    fleet.cli.run(&[&adopt[..], &["--force"]].concat())?;
     let vm = fleet.vm("adopted")?;
     assert_eq!((vm.meta.id.to_string().as_str(), vm.state), (id.trim(), VmStatus::Running));
     assert_eq!(run()?, before, "adoption restarted the domain");
