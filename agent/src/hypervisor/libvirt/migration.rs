@@ -29,7 +29,9 @@ use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::stats::for_each_number;
 use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network};
-use crate::hypervisor::migrations::{GuestLocation, MigrationDriver, MigrationRoute};
+use crate::hypervisor::migrations::{
+    GuestLocation, MigrationDriver, MigrationRoute, SnapshotMetadata,
+};
 use crate::hypervisor::{HypervisorError, HypervisorResult, NicLink, nic_mapping, path_map};
 
 /// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
@@ -118,7 +120,8 @@ impl MigrationDriver for Libvirt {
     fn written(&self, vm: VmId) -> HypervisorResult<ByteCount> {
         let record =
             self.call(|connection| connection.stats_of(vm, sys::VIR_DOMAIN_STATS_BLOCK))?;
-        Ok(ByteCount(record.ok_or(HypervisorError::NotFound)?.counters().disk_write_bytes))
+        let written = record.ok_or(HypervisorError::NotFound)?.counters().disk_write_bytes;
+        Ok(ByteCount(written.unwrap_or_default()))
     }
 
     fn write_through(&self, vm: VmId) -> HypervisorResult<()> {
@@ -147,6 +150,24 @@ impl MigrationDriver for Libvirt {
         self.call(|connection| connection.reclaim(vm, guest))
     }
 
+    fn export_snapshots(&self, vm: VmId) -> HypervisorResult<Vec<SnapshotMetadata>> {
+        self.call(|connection| connection.export_snapshots(vm))
+    }
+
+    fn undefine_snapshots(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| connection.undefine_snapshots(vm))
+    }
+
+    fn redefine_snapshots(&self, vm: VmId, all: &[SnapshotMetadata]) -> HypervisorResult<()> {
+        self.call(|connection| connection.redefine_snapshots(vm, all))
+    }
+
+    fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String> {
+        let xml = path_map::translate(xml, &route.path_map);
+        nic_mapping::replug(&xml, network::default_name(self.bridge.as_ref()), &route.nics)
+            .map_err(|error| HypervisorError::Refused(error.to_string()))
+    }
+
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink> {
         self.call(|connection| network::resolve_link(connection, link, self.bridge.as_ref()))
     }
@@ -172,13 +193,19 @@ impl Connection {
         if guest == MigrationMode::Cold {
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
         }
+        if guest == MigrationMode::Paused && QemuMonitor(&domain).must_run_before_migration()? {
+            domain.resume()?;
+            domain.suspend()?;
+        }
         let xml = domain.xml_desc(0)?;
         if let Some(why) = adjust::difference(&xml, &route.disks) {
             return Err(CallError::Refused(why.to_owned()));
         }
         let described = |flags| -> CallResult<String> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
-            let xml = path_map::translate(&domain.xml_desc(flags | secrets)?, &route.path_map);
+            let xml = path_map::flatten_linked(&domain.xml_desc(flags | secrets)?, &route.disks)
+                .map_err(|error| CallError::Refused(error.to_string()))?;
+            let xml = path_map::translate(&xml, &route.path_map);
             nic_mapping::replug(&xml, default, &route.nics)
                 .map_err(|error| CallError::Refused(error.to_string()))
         };
@@ -193,11 +220,16 @@ impl Connection {
             parallel_connections: route.multifd.map(|count| count.get().into()),
             ..MigrateParameters::default()
         };
+        // The destination lacks the backing files of an adopted disk, so their data must be sent.
+        let storage = match route.disks.iter().any(|disk| disk.is_linked) {
+            true => sys::VIR_MIGRATE_NON_SHARED_DISK,
+            false => sys::VIR_MIGRATE_NON_SHARED_INC,
+        };
         let flags = sys::VIR_MIGRATE_LIVE
             | sys::VIR_MIGRATE_PEER2PEER
             | sys::VIR_MIGRATE_PAUSED
             | sys::VIR_MIGRATE_PERSIST_DEST
-            | sys::VIR_MIGRATE_NON_SHARED_INC
+            | storage
             | sys::VIR_MIGRATE_AUTO_CONVERGE
             | sys::VIR_MIGRATE_ABORT_ON_ERROR
             | route.multifd.map_or(0, |_| sys::VIR_MIGRATE_PARALLEL);
@@ -284,15 +316,17 @@ impl Connection {
         if state == DomainState::Paused.into() {
             // A cold migration starts the domain paused, which libvirt reports as the pause reason
             // "user". A running guest that a migration paused has the reason "migration" instead.
-            let was_started_paused = matches!(
+            let is_user_pause = matches!(
                 &reason,
                 Enum::Known(DomainStateReason::Paused(why)) if why.is(DomainPausedReason::User)
             );
-            if guest == MigrationMode::Cold && was_started_paused {
+            if guest == MigrationMode::Cold && is_user_pause {
                 domain.destroy()?;
                 return Ok(SourceStatus::Off);
             }
-            self.resume(vm)?;
+            if guest != MigrationMode::Paused {
+                self.resume(vm)?;
+            }
             return Ok(SourceStatus::Alive);
         }
         let is_alive = state == DomainState::Running.into() || state == DomainState::Blocked.into();
