@@ -3,31 +3,25 @@
 //! [`samples!`] expands to an exhaustive `match`, so a new variant does not compile until it has a
 //! sample. The golden tests therefore cover the encoding of every variant.
 
-use novacron_protocol::host::{
-    HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, HostSummary,
-    HypervisorHealth, PoolCapacity, SecureBootKeys,
-};
+mod values;
+
+use novacron_protocol::host::{HostSummary, HypervisorHealth};
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
 use novacron_protocol::storage::export::ExportFile;
-use novacron_protocol::storage::image::{
-    FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
-};
+use novacron_protocol::storage::image::{FileRole, ImageManifest};
 use novacron_protocol::storage::replica::{
-    DesiredReplica, ObservedReplica, ReplicaFile, ReplicaFileRole, ReplicaStatus,
-    ReplicationInterval, ReplicationSide,
+    DesiredReplica, ObservedReplica, ReplicaFileRole, ReplicaStatus, ReplicationSide,
 };
-use novacron_protocol::storage::volume::{Volume, VolumeRequest};
-use novacron_protocol::version::{Version, VersionRange};
+use novacron_protocol::storage::volume::VolumeRequest;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::vm::{
-    CdDrive, CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache,
-    DiskOptions, DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy,
-    IoLimits, LocalName, LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift,
-    OneShotAction, OneShotKind, PlatformPin, SignedDesiredSet, StopMode, TargetState, VmSnapshot,
-    VmSpec, VmState,
+    ConsoleKind, DesiredSet, DiskBus, DiskCache, DiskOrigin, DiskRetention, DisplayKind, Firmware,
+    GuestIdentity, HaPolicy, NicModel, OnDisconnect, OneShotKind, SignedDesiredSet, StopMode,
+    TargetState, VmSnapshot, VmSpec, VmState,
 };
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
@@ -38,20 +32,24 @@ use novacron_protocol::wire::hello::{
     CertificateUpdate, Hello, HelloRejection, HelloResponse, Peer,
 };
 use novacron_protocol::wire::join::{
-    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
-    MemberAddresses, MemberWelcome, ReenrolRequest,
+    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberWelcome,
+    ReenrolRequest,
 };
-use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::{
-    EntryKind, RaftConfiguration, RaftEntry, RaftMessage, RaftMessageKind, SnapshotMeta,
-};
-use novacron_protocol::wire::telemetry::{HostMetrics, HostSample, SampleBatch, VmSample};
+use novacron_protocol::wire::raft::{EntryKind, RaftMessage, RaftMessageKind};
+use novacron_protocol::wire::telemetry::HostMetrics;
 use novacron_protocol::{
-    Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
-    Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
+    Bitrate, ByteCount, Digest, Generation, ImageId, LogIndex, MemberId, Millis, Term, Timestamp,
+    VcpuCount,
 };
-use uuid::Uuid;
+
+use self::values::{
+    address, addresses, batch, cluster, desired_set, digest, file_of, host, join_request_of,
+    local_override, members, migration_target, name, observed, replica_file, spec, token_of,
+    volume,
+};
+pub(crate) use self::values::{inventory, pin, raft_message, versions, vm};
 
 /// Named example values of a protocol type, for the encoding tests.
 pub(crate) type Samples<T> = Vec<(&'static str, T)>;
@@ -597,306 +595,3 @@ samples!(manifest: ImageManifest {
         cmdline: "console=ttyS0".to_owned(),
     },
 });
-
-pub(crate) fn vm() -> VmId {
-    VmId::from_uuid(Uuid::from_u128(0xA0))
-}
-
-pub(crate) fn versions() -> VersionRange {
-    VersionRange { oldest: Version(1), newest: Version(2) }
-}
-
-fn cluster() -> ClusterId {
-    ClusterId::from_uuid(Uuid::from_u128(0xC0))
-}
-
-fn host() -> HostId {
-    HostId::from_uuid(Uuid::from_u128(0xB0))
-}
-
-fn digest() -> Digest {
-    Digest([0xD1; 32])
-}
-
-fn name(text: &str) -> Name {
-    text.parse().unwrap()
-}
-
-fn address<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
-    text.parse().unwrap()
-}
-
-fn addresses() -> MemberAddresses {
-    MemberAddresses { cluster: address("192.0.2.1:7410"), api: address("[2001:db8::1]:7411") }
-}
-
-fn members() -> Vec<MemberAddress> {
-    vec![
-        MemberAddress { id: MemberId(1), cluster: address("192.0.2.1:7410") },
-        MemberAddress { id: MemberId(300), cluster: address("cp2.example.org:7410") },
-    ]
-}
-
-fn labels() -> Labels {
-    Labels::from_pairs(["zone=north", "rack=3"]).unwrap()
-}
-
-fn join_request_of(role: JoinRole, member: Option<MemberAddresses>) -> JoinRequest {
-    JoinRequest {
-        token: TokenId::from_uuid(Uuid::from_u128(0xE0)),
-        secret: Secret([7; 32]),
-        role,
-        csr: vec![0x30, 0x81],
-        name: name("edge-1"),
-        member,
-    }
-}
-
-fn token_of(role: JoinRole) -> JoinToken {
-    JoinToken {
-        cluster: cluster(),
-        role,
-        id: TokenId::from_uuid(Uuid::from_u128(0xE0)),
-        secret: Secret([7; 32]),
-        ca_fingerprint: [9; 32],
-        members: vec![address("192.0.2.1:7410"), address("[2001:db8::1]:7410")],
-    }
-}
-
-pub(crate) fn inventory() -> HostInventory {
-    HostInventory {
-        name: name("edge-1"),
-        agent_version: "0.1.0".to_owned(),
-        hypervisor: "QEMU 7.2.0 via libvirt 9.0.0 (tcg)".to_owned(),
-        capacity: HostCapacity {
-            cpus: VcpuCount(8),
-            memory: ByteCount::gib(32),
-            disk: ByteCount::tib(1),
-        },
-        labels: labels(),
-        address: Some(address("192.0.2.7:7412")),
-        volumes: vec![volume()],
-        cpu: HostCpu { architecture: "x86_64".to_owned(), threads: 4 },
-        platform: Some(Box::new(HostPlatform {
-            kvm: true,
-            cpu_vendor: Some(local_name("AMD")),
-            cpu_models: vec![pin().cpu_model],
-            cpu_features: pin().cpu_features,
-            machines: vec![pin().machine],
-            machine_aliases: [(local_name("q35"), pin().machine)].into(),
-            uefi: true,
-            secure_boot: Some(SecureBootKeys::Microsoft2023),
-            tpm: true,
-        })),
-        pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
-        networks: Some(HostNetworks {
-            bridges: [local_name("br0")].into(),
-            networks: [local_name("default")].into(),
-        }),
-    }
-}
-
-fn volume() -> Volume {
-    Volume {
-        id: VolumeId::from_uuid(Uuid::from_u128(0xF0)),
-        name: name("web1-data"),
-        size: ByteCount::gib(1),
-        pool: Some(name("fast")),
-    }
-}
-
-fn file_of(role: FileRole, virtual_size: u64, size: u32) -> ManifestFile {
-    let size_bytes = ByteCount(u64::from(size));
-    ManifestFile {
-        file: ImageFile {
-            role,
-            digest: digest(),
-            size: size_bytes,
-            virtual_size: ByteCount(virtual_size),
-        },
-        chunks: vec![ImageChunk { digest: digest(), len: size }],
-    }
-}
-
-/// Returns a spec whose fields have distinct, non-default values.
-fn spec() -> VmSpec {
-    VmSpec {
-        disk: Some(ByteCount::gib(10)),
-        labels: labels(),
-        host_labels: Labels::from_pairs(["gpu=yes"]).unwrap(),
-        cpus_max: Some(VcpuCount(4)),
-        memory_max: Some(ByteCount::gib(2)),
-        cpu_model: Some(local_name("EPYC")),
-        machine: Some(local_name("q35")),
-        firmware: Firmware::Uefi,
-        display: Some(DisplayKind::Vnc),
-        root: DiskOptions {
-            bus: Some(DiskBus::Scsi),
-            cache: DiskCache::None,
-            pool: Some(name("fast")),
-            ..DiskOptions::default()
-        },
-        disks: vec![DataDisk {
-            name: name("data"),
-            size: ByteCount::gib(20),
-            bus: Some(DiskBus::Sata),
-            limits: IoLimits { iops: Some(500), bytes_per_second: Some(ByteCount::mib(50)) },
-            slot: Some(1),
-            pci_slot: None,
-            cache: DiskCache::Unsafe,
-            pool: None,
-            volume: Some(volume().id),
-        }],
-        networks: vec![Nic {
-            bridge: Some(local_name("br0")),
-            network: None,
-            vlan: Some(12),
-            mac: Some("52:54:00:12:34:56".parse().unwrap()),
-            model: Some(NicModel::E1000e),
-            slot: Some(3),
-            pci_slot: Some(4),
-        }],
-        cloud_init: CloudInit {
-            hostname: Some("www.example.org".parse().unwrap()),
-            ssh_keys: vec!["ssh-ed25519 AAAA ann".to_owned()],
-            user_data: Some("#cloud-config".to_owned()),
-            network_config: Some("version: 2".to_owned()),
-        },
-        cdroms: vec![CdDrive { image: Some(ImageId(digest())), slot: Some(2) }],
-        priority: 7,
-        on_disconnect: OnDisconnect::StopAfter(Millis(600_000)),
-        on_drift: OnDrift::Adopt,
-        ha: HaPolicy::Restart,
-        replicate: Some(ReplicationInterval(Millis(900_000))),
-        ..VmSpec::new(VcpuCount(2), ByteCount::mib(512), ImageId(digest()))
-    }
-}
-
-fn local_name(text: &str) -> LocalName {
-    text.parse().unwrap()
-}
-
-fn desired_set() -> DesiredSet {
-    let boot = ImageBoot {
-        image: ImageId(digest()),
-        files: vec![file_of(FileRole::Qcow2Disk, 1 << 30, 9).file],
-        cmdline: String::new(),
-    };
-    let vm = DesiredVm {
-        id: vm(),
-        name: name("web1"),
-        domain_name: None,
-        pin: Some(pin()),
-        revision: Generation(5),
-        target: TargetState::Running,
-        stop_mode: StopMode::Graceful,
-        restarts: 1,
-        spec: spec(),
-        media: vec![boot.clone()],
-        boot: Some(boot),
-        migration_role: MigrationRole::Resident,
-        action: Some(OneShotAction { number: 3, kind: OneShotKind::Reset }),
-        origin: DiskOrigin::Vm(vm()),
-        retention: DiskRetention::All,
-    };
-    DesiredSet { generation: Generation(7), disarmed: false, vms: vec![vm], replicas: Vec::new() }
-}
-
-pub(crate) fn pin() -> PlatformPin {
-    PlatformPin {
-        machine: local_name("pc-q35-7.2"),
-        cpu_model: local_name("EPYC"),
-        cpu_features: ["avx2", "rfds-clear"].into_iter().collect(),
-    }
-}
-
-fn replica_file() -> ReplicaFile {
-    ReplicaFile { role: ReplicaFileRole::Data(name("data")), pool: Some(name("fast")) }
-}
-
-fn local_override() -> LocalOverride {
-    let revision = Generation(5);
-    LocalOverride { target: TargetState::Stopped, stop_mode: StopMode::Graceful, revision }
-}
-
-fn observed(state: VmState, reason: &str) -> ObservedVm {
-    ObservedVm {
-        id: vm(),
-        revision: Generation(5),
-        state,
-        restarts: 1,
-        reason: reason.to_owned(),
-        actions: 3,
-        action_failure: "no disk".to_owned(),
-        defined: Generation(4),
-        migration_outcome: None,
-        has_snapshots: true,
-        forced_off: true,
-        addresses: vec![[192, 0, 2, 1].into()],
-    }
-}
-
-fn migration_target() -> MigrationTarget {
-    MigrationTarget { attempt: 3, to: host(), address: address("192.0.2.7:7412") }
-}
-
-fn batch() -> SampleBatch {
-    let host = HostSample {
-        cpu_busy_permille: 125,
-        load1_milli: 900,
-        memory_used_bytes: 3 << 30,
-        memory_total_bytes: 32 << 30,
-        disk_used_bytes: 20 << 30,
-        disk_total_bytes: 1 << 40,
-        net_rx_bytes_per_s: 1_000,
-        net_tx_bytes_per_s: 70_000,
-    };
-    let vm = VmSample {
-        vm: vm(),
-        cpu_milli: 1_500,
-        memory_bytes: 512 << 20,
-        disk_read_bytes_per_s: 0,
-        disk_write_bytes_per_s: 4_096,
-        net_rx_bytes_per_s: 250,
-        net_tx_bytes_per_s: 251,
-    };
-    SampleBatch { at: Timestamp(1_700_000_000_000), host, vms: vec![vm] }
-}
-
-/// Returns a Raft message with a distinct value in every field.
-pub(crate) fn raft_message(kind: RaftMessageKind) -> RaftMessage {
-    let ids = |ids: [u64; 2]| ids.map(MemberId).to_vec();
-    RaftMessage {
-        kind,
-        to: MemberId(1),
-        from: MemberId(2),
-        term: Term(3),
-        log_term: Term(4),
-        index: LogIndex(5),
-        entries: vec![RaftEntry {
-            kind: EntryKind::Normal,
-            term: Term(6),
-            index: LogIndex(7),
-            data: vec![8, 8],
-            context: vec![9],
-        }],
-        commit: LogIndex(10),
-        commit_term: Term(11),
-        snapshot: Some(SnapshotMeta {
-            index: LogIndex(12),
-            term: Term(13),
-            configuration: RaftConfiguration {
-                voters: ids([14, 15]),
-                learners: ids([16, 17]),
-                voters_outgoing: ids([18, 19]),
-                learners_next: ids([20, 21]),
-                auto_leave: true,
-            },
-        }),
-        request_snapshot: LogIndex(22),
-        reject: true,
-        reject_hint: LogIndex(23),
-        context: vec![24],
-        priority: -25,
-    }
-}
