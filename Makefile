@@ -77,7 +77,7 @@ test: ## Run the unit, integration and end-to-end tests; FILTER=name selects som
 	tests/scripts/test.sh $(FILTER)
 
 .PHONY: test-long
-test-long: ## Run the soak tests and the cloud-init test; FILTER=name selects some
+test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects some
 	@packaging/setup.sh build lab test debian
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	$(CARGO) build $(LONG_TESTS) --bins

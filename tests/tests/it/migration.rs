@@ -168,111 +168,6 @@ while :; do cat /a /b >/c; cat /b /a >/c; done &
 echo NOVACRON BUSY
 ";
 
-#[test]
-fn non_convergent_migration_requires_auto_converge() -> Result<()> {
-    testing::TWO_HOSTS.run(|lab| {
-        let fleet = lab.fleet();
-        fleet.import_linux("tiny", &lab.guest)?;
-        let script = lab.dir().join("busy");
-        fs::write(&script, BUSY)?;
-        let script = script.to_string_lossy();
-        let options = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
-        fleet.cli.run(&[&["vm", "create", VM], options.as_slice()].concat())?;
-        wait::for_true("the guest to be busy", LIMIT, || Ok(fleet.console(VM)?.contains("BUSY")))?;
-
-        let from = host_of(&fleet.vm(VM)?)?;
-        limit_bandwidth(lab, &from, 8)?;
-        // Check the bandwidth estimate now, because later dry runs compete with probe data that is
-        // still queued on the link. The lower bound is loose, since a busy machine may not saturate
-        // the link.
-        let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
-        let link = plan.progress.bandwidth;
-        ensure!(
-            (Bitrate::mbit(2)..Bitrate::mbit(12)).contains(&link),
-            "estimated bandwidth is {link}"
-        );
-        let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
-        println!("{plan}");
-        ensure!(plan.contains("--auto-converge") && !plan.contains(" 0 bit/s"), "{plan}");
-        let refused =
-            fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
-        println!("{refused:#}");
-        ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
-        wait_settled(&fleet, VM)?;
-        let stayed = fleet.vm(VM)?;
-        ensure!(host_of(&stayed)? == from);
-        assert_runs_once(lab, &stayed)?;
-
-        let send = || {
-            fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
-            wait::until("a forecast", LIMIT, || {
-                Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
-            })
-        };
-        send()?;
-        cancel_migration(lab, &fleet)?;
-        println!("{}", send()?);
-        remove_bandwidth_limit(lab, &from)?;
-        wait_settled(&fleet, VM)?;
-        let moved = fleet.vm(VM)?;
-        ensure!(host_of(&moved)? != from);
-        assert_runs_once(lab, &moved)?;
-        Ok(())
-    })
-}
-
-#[test]
-fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
-    // Copying the full disk takes 17 s at the 16 Mbit/s limit set below.
-    let disk_mib = 32;
-    let plan = Plan { name: "mirror".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    testing::with_lab(plan, CpuLoad::High, |lab| {
-        lab.hosts[1].configure("multifd = 2")?;
-        start_worker(lab, disk_mib)?;
-        let fleet = lab.fleet();
-        let from = host_of(&fleet.vm(VM)?)?;
-        limit_bandwidth(lab, &from, 16)?;
-        let send_until = |description: &str, condition: fn(MigrationProgress) -> bool| {
-            fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
-            wait::for_true(description, 2 * LIMIT, || {
-                Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(condition))
-            })
-        };
-        send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
-        cancel_migration(lab, &fleet)?;
-        // After 6 s the disk mirror is in write-blocking mode, where guest writes wait for the
-        // destination. Check that a partition does not stall those writes forever.
-        send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
-        let destination = lab.hosts[usize::from(from == "h1")].number;
-        lab.network.cut(destination)?;
-        assert_never_twice_for(lab, CUT)?;
-        // The migration aborts when the agents' QUIC connection times out. That can take longer
-        // than `CUT`, because a slow handshake increases the idle timeout.
-        wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(VM)?.operation.is_none()))?;
-        lab.network.heal(destination)?;
-        wait_settled(&fleet, VM)?;
-        wait_working(&fleet)?;
-
-        send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
-        remove_bandwidth_limit(lab, &from)?;
-        wait_settled(&fleet, VM)?;
-        let to = host_of(&fleet.vm(VM)?)?;
-        ensure!(to != from);
-        // Migrate the VM back to its original host. This tests deduplication: a memory page is not
-        // sent if the same data was already sent as a disk block.
-        limit_bandwidth(lab, &to, 100)?;
-        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
-        wait_settled(&fleet, VM)?;
-        ensure!(host_of(&fleet.vm(VM)?)? == from);
-        // Wait for enough iterations of the guest's write-and-verify workload to cover its whole
-        // disk.
-        wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
-        let console = fleet.console(VM)?;
-        ensure!(!console.contains(guest::DAMAGED), "{console}");
-        Ok(())
-    })
-}
-
 /// cloud-init user-data script that writes to consecutive unallocated qcow2 clusters.
 const APPENDS: &str = "#!/bin/sh
 while dd if=/bin/busybox of=/dev/vda bs=4k count=1 seek=$((16 * at)) oflag=direct conv=notrunc 2>/dev/null; do
@@ -436,75 +331,6 @@ fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
 /// Timeout of each wait in these tests, long enough for an emulated guest on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// After a partition interrupts a disk transfer, a retry sends only the missing data.
-#[test]
-fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
-    testing::TWO_HOSTS.run(|lab| {
-        let fleet = lab.fleet();
-        fleet.import_disk("sector", &lab.guest)?;
-        fleet.cli.run(&[
-            "vm",
-            "create",
-            OFF,
-            "--image",
-            "sector",
-            "--disk",
-            "1GiB",
-            "--stopped",
-        ])?;
-        wait_settled(&fleet, OFF)?;
-        let vm = fleet.vm(OFF)?;
-        let (from, uuid) = (host_of(&vm)?, vm.meta.id.to_string());
-        let (origin, destination) = match from == "h1" {
-            true => (&lab.hosts[0], &lab.hosts[1]),
-            false => (&lab.hosts[1], &lab.hosts[0]),
-        };
-        let noise = lab.dir().join("noise");
-        let source = fs::File::open("/dev/urandom")?;
-        std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
-        let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
-        let file = origin.boot_disk(&uuid);
-        let args = ["-c", &command, &file.to_string_lossy()];
-        process::output(&mut origin.space.command("qemu-io", &args)?)?;
-
-        // Limit the bandwidth, so that the test can cut the network in the middle of the disk copy.
-        limit_bandwidth(lab, &from, 64)?;
-        fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
-        let has_half = || {
-            let arrived = fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
-            Ok(arrived > NOISE_BYTES / 2)
-        };
-        wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
-        lab.network.cut(destination.number)?;
-        wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(OFF)?.operation.is_none()))?;
-        remove_bandwidth_limit(lab, &from)?;
-        lab.network.heal(destination.number)?;
-        wait_settled(&fleet, OFF)?;
-        fleet.wait_complete(1, 2, LIMIT)?;
-        ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(lab, "sent_bytes=")?.is_empty());
-        wait::for_true("the received data to be cached", LIMIT, || {
-            Ok(destination.data().join("migration-cache").join(&uuid).exists())
-        })?;
-
-        fleet.cli.run(&["vm", "migrate", OFF])?;
-        // Poll the log, because `vm migrate` may return before the source agent logs the bytes
-        // sent.
-        let sent = wait::until("the source to log the bytes sent", LIMIT, || {
-            Ok(Some(logged(lab, "sent_bytes=")?).filter(|sent| !sent.is_empty()))
-        })?;
-        println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
-        ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
-        let file = destination.boot_disk(&uuid);
-        let (noise, copy) = (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
-        let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
-        process::output(&mut destination.space.command("qemu-img", &convert)?)?;
-        let compare =
-            ["--ignore-initial", "0:1048576", "--bytes", &NOISE_BYTES.to_string(), &noise, &copy];
-        process::output(&mut destination.space.command("cmp", &compare)?)?;
-        Ok(())
-    })
-}
-
 const NOISE_BYTES: u64 = 64 << 20;
 
 /// Component that fails during a migration.
@@ -643,13 +469,211 @@ fn assert_never_twice(lab: &Lab) -> Result<()> {
 const CUT: Duration = Duration::from_secs(12);
 
 mod long {
+    use super::*;
+
     #[test]
-    fn many_migrations_preserve_memory_and_disk() -> anyhow::Result<()> {
-        super::migrate_repeatedly(20)
+    fn many_migrations_preserve_memory_and_disk() -> Result<()> {
+        migrate_repeatedly(20)
     }
 
     #[test]
-    fn exactly_one_copy_survives_many_faults() -> anyhow::Result<()> {
-        super::migrate_under_faults(24)
+    fn exactly_one_copy_survives_many_faults() -> Result<()> {
+        migrate_under_faults(24)
+    }
+
+    #[test]
+    fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
+        // Copying the full disk takes 17 s at the 16 Mbit/s limit set below.
+        let disk_mib = 32;
+        let plan = Plan { name: "mirror".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            lab.hosts[1].configure("multifd = 2")?;
+            start_worker(lab, disk_mib)?;
+            let fleet = lab.fleet();
+            let from = host_of(&fleet.vm(VM)?)?;
+            limit_bandwidth(lab, &from, 16)?;
+            let send_until = |description: &str, condition: fn(MigrationProgress) -> bool| {
+                fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+                wait::for_true(description, 2 * LIMIT, || {
+                    Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(condition))
+                })
+            };
+            send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
+            cancel_migration(lab, &fleet)?;
+            // After 6 s the disk mirror is in write-blocking mode, where guest writes wait for the
+            // destination. Check that a partition does not stall those writes forever.
+            send_until("the mirror to become write-blocking", |progress| {
+                progress.elapsed.0 > 6_000
+            })?;
+            let destination = lab.hosts[usize::from(from == "h1")].number;
+            lab.network.cut(destination)?;
+            assert_never_twice_for(lab, CUT)?;
+            // The migration aborts when the agents' QUIC connection times out. That can take longer
+            // than `CUT`, because a slow handshake increases the idle timeout.
+            wait::for_true("the migration to abort", LIMIT, || {
+                Ok(fleet.vm(VM)?.operation.is_none())
+            })?;
+            lab.network.heal(destination)?;
+            wait_settled(&fleet, VM)?;
+            wait_working(&fleet)?;
+
+            send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
+            remove_bandwidth_limit(lab, &from)?;
+            wait_settled(&fleet, VM)?;
+            let to = host_of(&fleet.vm(VM)?)?;
+            ensure!(to != from);
+            // Migrate the VM back to its original host. This tests deduplication: a memory page is not
+            // sent if the same data was already sent as a disk block.
+            limit_bandwidth(lab, &to, 100)?;
+            fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
+            wait_settled(&fleet, VM)?;
+            ensure!(host_of(&fleet.vm(VM)?)? == from);
+            // Wait for enough iterations of the guest's write-and-verify workload to cover its whole
+            // disk.
+            wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
+            let console = fleet.console(VM)?;
+            ensure!(!console.contains(guest::DAMAGED), "{console}");
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn non_convergent_migration_requires_auto_converge() -> Result<()> {
+        testing::TWO_HOSTS.run(|lab| {
+            let fleet = lab.fleet();
+            fleet.import_linux("tiny", &lab.guest)?;
+            let script = lab.dir().join("busy");
+            fs::write(&script, BUSY)?;
+            let script = script.to_string_lossy();
+            let options = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
+            fleet.cli.run(&[&["vm", "create", VM], options.as_slice()].concat())?;
+            wait::for_true("the guest to be busy", LIMIT, || {
+                Ok(fleet.console(VM)?.contains("BUSY"))
+            })?;
+
+            let from = host_of(&fleet.vm(VM)?)?;
+            limit_bandwidth(lab, &from, 8)?;
+            // Check the bandwidth estimate now, because later dry runs compete with probe data that is
+            // still queued on the link. The lower bound is loose, since a busy machine may not saturate
+            // the link.
+            let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
+            let link = plan.progress.bandwidth;
+            ensure!(
+                (Bitrate::mbit(2)..Bitrate::mbit(12)).contains(&link),
+                "estimated bandwidth is {link}"
+            );
+            let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
+            println!("{plan}");
+            ensure!(plan.contains("--auto-converge") && !plan.contains(" 0 bit/s"), "{plan}");
+            let refused = fleet
+                .cli
+                .run(&["vm", "migrate", VM])
+                .err()
+                .context("migration was not rejected")?;
+            println!("{refused:#}");
+            ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
+            wait_settled(&fleet, VM)?;
+            let stayed = fleet.vm(VM)?;
+            ensure!(host_of(&stayed)? == from);
+            assert_runs_once(lab, &stayed)?;
+
+            let send = || {
+                fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+                wait::until("a forecast", LIMIT, || {
+                    Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
+                })
+            };
+            send()?;
+            cancel_migration(lab, &fleet)?;
+            println!("{}", send()?);
+            remove_bandwidth_limit(lab, &from)?;
+            wait_settled(&fleet, VM)?;
+            let moved = fleet.vm(VM)?;
+            ensure!(host_of(&moved)? != from);
+            assert_runs_once(lab, &moved)?;
+            Ok(())
+        })
+    }
+
+    /// After a partition interrupts a disk transfer, a retry sends only the missing data.
+    #[test]
+    fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
+        testing::TWO_HOSTS.run(|lab| {
+            let fleet = lab.fleet();
+            fleet.import_disk("sector", &lab.guest)?;
+            fleet.cli.run(&[
+                "vm",
+                "create",
+                OFF,
+                "--image",
+                "sector",
+                "--disk",
+                "1GiB",
+                "--stopped",
+            ])?;
+            wait_settled(&fleet, OFF)?;
+            let vm = fleet.vm(OFF)?;
+            let (from, uuid) = (host_of(&vm)?, vm.meta.id.to_string());
+            let (origin, destination) = match from == "h1" {
+                true => (&lab.hosts[0], &lab.hosts[1]),
+                false => (&lab.hosts[1], &lab.hosts[0]),
+            };
+            let noise = lab.dir().join("noise");
+            let source = fs::File::open("/dev/urandom")?;
+            std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
+            let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
+            let file = origin.boot_disk(&uuid);
+            let args = ["-c", &command, &file.to_string_lossy()];
+            process::output(&mut origin.space.command("qemu-io", &args)?)?;
+
+            // Limit the bandwidth, so that the test can cut the network in the middle of the disk copy.
+            limit_bandwidth(lab, &from, 64)?;
+            fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
+            let has_half = || {
+                let arrived =
+                    fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
+                Ok(arrived > NOISE_BYTES / 2)
+            };
+            wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
+            lab.network.cut(destination.number)?;
+            wait::for_true("the migration to abort", LIMIT, || {
+                Ok(fleet.vm(OFF)?.operation.is_none())
+            })?;
+            remove_bandwidth_limit(lab, &from)?;
+            lab.network.heal(destination.number)?;
+            wait_settled(&fleet, OFF)?;
+            fleet.wait_complete(1, 2, LIMIT)?;
+            ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(lab, "sent_bytes=")?.is_empty());
+            wait::for_true("the received data to be cached", LIMIT, || {
+                Ok(destination.data().join("migration-cache").join(&uuid).exists())
+            })?;
+
+            fleet.cli.run(&["vm", "migrate", OFF])?;
+            // Poll the log, because `vm migrate` may return before the source agent logs the bytes
+            // sent.
+            let sent = wait::until("the source to log the bytes sent", LIMIT, || {
+                Ok(Some(logged(lab, "sent_bytes=")?).filter(|sent| !sent.is_empty()))
+            })?;
+            println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
+            ensure!(
+                host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10,
+                "{sent:?}"
+            );
+            let file = destination.boot_disk(&uuid);
+            let (noise, copy) =
+                (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
+            let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
+            process::output(&mut destination.space.command("qemu-img", &convert)?)?;
+            let compare = [
+                "--ignore-initial",
+                "0:1048576",
+                "--bytes",
+                &NOISE_BYTES.to_string(),
+                &noise,
+                &copy,
+            ];
+            process::output(&mut destination.space.command("cmp", &compare)?)?;
+            Ok(())
+        })
     }
 }

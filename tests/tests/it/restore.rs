@@ -99,40 +99,6 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
     })
 }
 
-#[test]
-fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
-    let plan = Plan { name: "revive".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
-    testing::with_lab(plan, CpuLoad::High, |lab| {
-        let fleet = lab.fleet();
-        fleet.import_linux("tiny", &lab.guest)?;
-        let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
-        fs::write(&key, "a key of at least thirty-two characters\n")?;
-        take_backup(&fleet, &backup, &key)?;
-        // Create this VM after the backup. The restored control plane can then learn about the VM
-        // only from its host.
-        fleet.create("web", "tiny")?;
-        fleet.wait_booted("web", LIMIT)?;
-        let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;
-        let uuid = fleet.vm("web")?.meta.id.to_string();
-
-        lab.members[0].daemon.kill()?;
-        lab.members[0].wipe()?;
-        lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
-        lab.members[0].daemon.start()?;
-        fleet.wait_state("web", VmStatus::Running, LIMIT)?;
-        ensure!(
-            hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu,
-            "the set of QEMU processes changed"
-        );
-        let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
-        ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
-        // Check that the restore also brought back the image `tiny`, by creating a VM from that
-        // image.
-        fleet.create("web-2", "tiny")?;
-        Ok(())
-    })
-}
-
 fn take_backup(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
     let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());
     fleet.cli.run(&["cluster", "backup", "--key-file", &key, &backup])?;
@@ -191,3 +157,41 @@ fn settled(fleet: &Fleet, count: usize) -> Result<Vec<(String, String, String, V
 }
 
 const LIMIT: Duration = Duration::from_secs(240);
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
+        let plan = Plan { name: "revive".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            let fleet = lab.fleet();
+            fleet.import_linux("tiny", &lab.guest)?;
+            let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
+            fs::write(&key, "a key of at least thirty-two characters\n")?;
+            take_backup(&fleet, &backup, &key)?;
+            // Create this VM after the backup. The restored control plane can then learn about the VM
+            // only from its host.
+            fleet.create("web", "tiny")?;
+            fleet.wait_booted("web", LIMIT)?;
+            let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;
+            let uuid = fleet.vm("web")?.meta.id.to_string();
+
+            lab.members[0].daemon.kill()?;
+            lab.members[0].wipe()?;
+            lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+            lab.members[0].daemon.start()?;
+            fleet.wait_state("web", VmStatus::Running, LIMIT)?;
+            ensure!(
+                hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu,
+                "the set of QEMU processes changed"
+            );
+            let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
+            ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
+            // Check that the restore also brought back the image `tiny`, by creating a VM from that
+            // image.
+            fleet.create("web-2", "tiny")?;
+            Ok(())
+        })
+    }
+}

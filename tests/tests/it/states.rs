@@ -21,25 +21,6 @@ const TABLE: &str = include_str!(
     "../../../controlplane/core/src/resources/vm/snapshots/novacron_controlplane_core__resources__vm__action__tests__verbs.snap"
 );
 
-#[test]
-fn every_verb_in_every_state_matches_the_table() -> Result<()> {
-    testing::THREE_HOSTS.run(|lab| {
-        let fleet = lab.fleet();
-        fleet.import_disk(IMAGE, &lab.guest)?;
-        for state in VmStatus::ALL {
-            let cases = cases(state)?;
-            enter(lab, &fleet, state, &cases)
-                .with_context(|| format!("bring VMs to be {state}"))?;
-            run_verbs(lab, &fleet, state, &cases)?;
-            leave(lab, &fleet, state)?;
-            settle(&fleet, state, &cases)?;
-            println!("{state}: {} verbs", cases.len());
-            clear(&fleet)?;
-        }
-        Ok(())
-    })
-}
-
 /// A test case: one VM action, such as `start`, and the VM to try it on.
 #[derive(Clone)]
 struct Case {
@@ -299,3 +280,26 @@ const SNAPSHOT: &str = "before";
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(240);
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_verb_in_every_state_matches_the_table() -> Result<()> {
+        testing::THREE_HOSTS.run(|lab| {
+            let fleet = lab.fleet();
+            fleet.import_disk(IMAGE, &lab.guest)?;
+            for state in VmStatus::ALL {
+                let cases = cases(state)?;
+                enter(lab, &fleet, state, &cases)
+                    .with_context(|| format!("bring VMs to be {state}"))?;
+                run_verbs(lab, &fleet, state, &cases)?;
+                leave(lab, &fleet, state)?;
+                settle(&fleet, state, &cases)?;
+                println!("{state}: {} verbs", cases.len());
+                clear(&fleet)?;
+            }
+            Ok(())
+        })
+    }
+}

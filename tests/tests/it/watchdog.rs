@@ -39,20 +39,6 @@ fn expired_lease_kills_the_guest_without_reset() -> Result<()> {
 }
 
 #[test]
-fn stopping_the_fencer_early_in_a_lease_keeps_the_guest() -> Result<()> {
-    run_scenario(
-        "kill $fencer; wait $fencer; sleep 12; test -e /proc/$guest/exe",
-        MachineRun::expect_survival,
-    )
-}
-
-#[test]
-fn stopping_the_fencer_late_in_a_lease_kills_the_guest() -> Result<()> {
-    let scenario = "at 14; kill $fencer; at 20; test ! -e /proc/$guest/exe; wait $fencer; at 30";
-    run_scenario(scenario, MachineRun::expect_survival)
-}
-
-#[test]
 fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
     run_scenario("at 14; kill -STOP $fencer; at 30", MachineRun::expect_reset)
 }
@@ -134,4 +120,23 @@ fn write_leases(dir: &Path) -> Result<()> {
         LeaseFile::open(&dir)?.write(Some(Duration::from_secs(second)), vec![vm.clone()])?;
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn stopping_the_fencer_early_in_a_lease_keeps_the_guest() -> Result<()> {
+        run_scenario(
+            "kill $fencer; wait $fencer; sleep 12; test -e /proc/$guest/exe",
+            MachineRun::expect_survival,
+        )
+    }
+
+    #[test]
+    fn stopping_the_fencer_late_in_a_lease_kills_the_guest() -> Result<()> {
+        let scenario =
+            "at 14; kill $fencer; at 20; test ! -e /proc/$guest/exe; wait $fencer; at 30";
+        run_scenario(scenario, MachineRun::expect_survival)
+    }
 }
