@@ -15,6 +15,7 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult, replaced};
+use crate::disk::qemu_img;
 use crate::hypervisor::domain_xml;
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
@@ -127,6 +128,11 @@ fn adjust_disks(
         let field = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
         match live.iter().find(|live| attribute(live, "source", "file") == Some(&escape(&path))) {
             None => {
+                // The disk may have been resized while the guest did not have it.
+                if let Some(size) = disk.size.filter(|_| !disk.is_linked && disk.path.exists()) {
+                    qemu_img::grow(&disk.path, size)
+                        .map_err(|error| CallError::Refused(format!("{field}: {error}")))?;
+                }
                 if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
                     // Attach a virtio-scsi controller explicitly, because libvirt's default SCSI
                     // controller cannot be plugged into a PCIe root port.
