@@ -12,7 +12,7 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 
 use crate::disk::link::{self, DiskFormat};
-use crate::disk::{StorageError, StorageResult};
+use crate::disk::{StorageError, StorageResult, allocated_bytes};
 use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
@@ -108,15 +108,39 @@ pub(crate) fn remove_snapshot(path: &Path, name: &str) -> StorageResult<()> {
     run(Command::new("qemu-img").args(["snapshot", "-d", name]).arg(path), &|| false)
 }
 
+/// Runs a `qemu-img` subcommand on a qcow2 disk and returns its JSON output.
+fn query(args: &[&str], path: &Path) -> StorageResult<serde_json::Value> {
+    let mut command = Command::new("qemu-img");
+    command.args(args).args(["-f", "qcow2", "--output", "json"]).arg(path);
+    let output = command.output().map_err(disk)?;
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        StorageError::Refused(String::from_utf8_lossy(&output.stderr).trim().to_owned())
+    })
+}
+
+/// Returns the backing file of an inactive disk, if the disk has snapshots.
+pub(crate) fn snapshot_base(path: &Path) -> StorageResult<Option<PathBuf>> {
+    let info = query(&["info"], path)?;
+    Ok(info.get("snapshots").and(info["full-backing-filename"].as_str()).map(PathBuf::from))
+}
+
+/// Estimates the bytes needed for a copy of the disk at `path`, which may be in use. The copy of an
+/// adopted disk includes the data of its backing files.
+pub(crate) fn copy_bytes(path: &Path) -> u64 {
+    let (file, format) = link::resolve(path);
+    if file != path
+        && format == DiskFormat::Qcow2
+        && let Ok(sizes) = query(&["measure", "--force-share", "-O", "qcow2"], &file)
+        && let Some(required) = sizes["required"].as_u64()
+    {
+        return required;
+    }
+    allocated_bytes(path)
+}
+
 /// Removes all dirty bitmaps from an inactive disk.
 pub(crate) fn remove_bitmaps(path: &Path) -> StorageResult<()> {
-    let mut command = Command::new("qemu-img");
-    command.args(["info", "-f", "qcow2", "--output", "json"]).arg(path);
-    let output = command.output().map_err(disk)?;
-    let Ok(info) = serde_json::from_slice::<serde_json::Value>(&output.stdout) else {
-        let text = String::from_utf8_lossy(&output.stderr);
-        return Err(StorageError::Refused(text.trim().to_owned()));
-    };
+    let info = query(&["info"], path)?;
     let bitmaps = info["format-specific"]["data"]["bitmaps"].as_array().into_iter().flatten();
     for name in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
         let mut command = Command::new("qemu-img");
@@ -413,5 +437,16 @@ mod tests {
         let made = fs::read(&data).unwrap();
         assert_eq!(number(&made, VIRTUAL_SIZE), Some(32 << 20), "a disk never shrinks");
         assert_eq!(rejection_of(&made), None);
+    }
+
+    #[test]
+    fn copy_size_of_an_adopted_disk_includes_its_backing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (overlay, linked) = (dir.path().join("overlay"), dir.path().join("linked"));
+        fs::write(dir.path().join("base"), vec![7; 1 << 20]).unwrap();
+        create(&overlay, &["-F", "raw", "-b", "base"].map(OsStr::new), None).unwrap();
+        std::os::unix::fs::symlink(&overlay, &linked).unwrap();
+        assert!(copy_bytes(&overlay) < 1 << 20);
+        assert!(copy_bytes(&linked) >= 1 << 20);
     }
 }

@@ -7,9 +7,10 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
 use novacron_agent_core::migration::source::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
-use novacron_protocol::vm::MacAddress;
+use novacron_protocol::vm::{MacAddress, VmSnapshot};
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
 use super::{DomainDisk, HypervisorResult, NicLink};
@@ -85,8 +86,21 @@ pub trait MigrationDriver: Send + Sync {
     /// and resumes the guest if it has not moved.
     ///
     /// A cold migration starts a stopped VM in paused mode to transfer its disks. Such a VM is
-    /// stopped again instead of resumed.
+    /// stopped again instead of resumed. A VM that a user paused stays paused.
     fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus>;
+
+    /// Returns the metadata of the VM's snapshots, parents first.
+    fn export_snapshots(&self, vm: VmId) -> HypervisorResult<Vec<SnapshotMetadata>>;
+
+    /// Removes the metadata of the VM's snapshots, because libvirt refuses to migrate a domain that
+    /// has any. The snapshots stay in the disks.
+    fn undefine_snapshots(&self, vm: VmId) -> HypervisorResult<()>;
+
+    /// Restores the result of [`Self::export_snapshots`]. Idempotent.
+    fn redefine_snapshots(&self, vm: VmId, all: &[SnapshotMetadata]) -> HypervisorResult<()>;
+
+    /// Rewrites the paths and networks in a snapshot's `xml` for the migration destination.
+    fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String>;
 
     /// Resolves `link` to a bridge or libvirt network on this host, so that a guest migrating here
     /// can attach its NIC. Starts the libvirt network if needed.
@@ -94,6 +108,16 @@ pub trait MigrationDriver: Send + Sync {
 
     /// Returns the socket on which this host's libvirt daemon accepts incoming migrations.
     fn control_socket(&self) -> PathBuf;
+}
+
+/// libvirt's record of a snapshot, which is stored apart from the disks.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct SnapshotMetadata {
+    pub summary: VmSnapshot,
+    /// The `domainsnapshot` document, which includes the domain's definition at the time.
+    pub xml: String,
+    /// Whether this snapshot will be the parent of the next one.
+    pub is_current: bool,
 }
 
 /// Which host currently has a migrating guest, according to the source host's hypervisor.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{CacheEntry, MigrationCache, extension};
+use super::snapshots;
 use super::socket_dir::SocketDir;
 use crate::blocking;
 use crate::hypervisor::workers::HypervisorWorkers;
@@ -151,7 +152,12 @@ impl MigrationDestination {
             CallRequest::AwaitTransfer { vm, attempt } if self.expects(from(vm, attempt)) => {
                 done(self.await_arrived(vm).await)
             }
-            CallRequest::AwaitTransfer { .. } => unavailable(UNEXPECTED),
+            CallRequest::SnapshotData { vm, attempt } if self.expects(from(vm, attempt)) => {
+                return self.receive_snapshots(call, vm).await;
+            }
+            CallRequest::AwaitTransfer { .. } | CallRequest::SnapshotData { .. } => {
+                unavailable(UNEXPECTED)
+            }
             CallRequest::MemoryConsumed { vm, attempt } => {
                 let consumed = self.consumed(from(vm, attempt), MigrationSocket::Memory);
                 return report_consumed(call, consumed).await;
@@ -180,7 +186,7 @@ impl MigrationDestination {
             }
             CallRequest::ConsoleHistory { vm, attempt } => {
                 let before = call.body().read_to_end(CONSOLE_TAIL_BYTES_MAX).await?;
-                self.save_console_history(from(vm, attempt), &before)
+                self.finish(from(vm, attempt), &before).await
             }
             CallRequest::Nvram { vm, attempt } => {
                 let nvram = call.body().read_to_end(NVRAM_BYTES_MAX).await?;
@@ -306,13 +312,28 @@ impl MigrationDestination {
     }
 
     /// Saves the guest's earlier serial console output, received from the migration source. This is
-    /// the source's last request, so the record of the incoming migration is removed too.
-    fn save_console_history(&self, from: SourceAttempt, before: &[u8]) -> CallResponse {
+    /// the source's last request and comes after the guest's downtime, so it also redefines the
+    /// VM's snapshots and removes the record of the incoming migration.
+    async fn finish(&self, from: SourceAttempt, before: &[u8]) -> CallResponse {
         if !self.expects(from) {
             return unavailable(UNEXPECTED);
         }
-        self.incoming.lock().remove(&from.vm);
-        done(self.vms.save_console_history(from.vm, before))
+        let (vm, vms) = (from.vm, self.vms.clone());
+        self.incoming.lock().remove(&vm);
+        let saved = vms.save_console_history(vm, before);
+        if let Err(error) = self.workers.call(move |it| vms.redefine_snapshots(vm, it)).await {
+            tracing::warn!(%vm, %error, "cannot redefine snapshots; their next use will retry");
+        }
+        done(saved)
+    }
+
+    async fn receive_snapshots(&self, call: IncomingCall, vm: VmId) -> Result<(), SessionError> {
+        let remote = call.open_channel(&CallResponse::Done).await?;
+        let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
+        if let Err(error) = snapshots::receive(remote, vm, vms, images).await {
+            tracing::info!(%vm, %error, "incoming snapshot stream failed");
+        }
+        Ok(())
     }
 
     /// Whether `from` is the migration attempt that this host has prepared for.

@@ -52,7 +52,7 @@ impl ConvergenceEstimator {
             MigrationMode::Live => {
                 workers.call_migration(move |it| it.measure_dirty_rate(vm)).await.is_ok()
             }
-            MigrationMode::Cold => false,
+            MigrationMode::Paused | MigrationMode::Cold => false,
         };
         let dirty_rate = if is_measuring { None } else { Some(Bitrate::ZERO) };
         Self {

@@ -16,6 +16,7 @@ mod destination;
 mod estimate;
 mod prepare_reply;
 mod probe;
+mod snapshots;
 mod socket_dir;
 mod source;
 mod source_tunnel;

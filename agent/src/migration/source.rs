@@ -17,14 +17,14 @@ use novacron_agent_core::migration::mirror::MirrorLag;
 use novacron_agent_core::migration::source::{
     MigrationEnd, MigrationMode, MigrationStep, SourceMigration,
 };
-use novacron_protocol::VmId;
 use novacron_protocol::migration::{
     MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
 };
-use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{ByteCount, VmId};
 use novacron_transport::{Endpoint, Links, Session};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -35,11 +35,13 @@ use uuid::Uuid;
 
 use super::cache::MigrationCache;
 use super::estimate::ConvergenceEstimator;
+use super::snapshots::OutgoingSnapshots;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
 use crate::blocking;
 use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
+    SnapshotMetadata,
 };
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{DiskKind, HypervisorError, HypervisorResult, nic_mapping, path_map};
@@ -140,7 +142,11 @@ impl MigrationSource {
         }
         let ended = self.run_attempt(desired, MigrationMode::of(desired), to, &cancellation).await;
         if ended != Ok(MigrationEnd::Completed) {
-            self.active.lock().remove(&desired.id);
+            let (vm, vms) = (desired.id, self.vms.clone());
+            if let Err(error) = self.workers.call(move |it| vms.redefine_snapshots(vm, it)).await {
+                tracing::warn!(%vm, %error, "cannot redefine snapshots; their next use will retry");
+            }
+            self.active.lock().remove(&vm);
         }
         tracing::info!(vm = %desired.id, attempt = to.attempt, to = %to.to, ?ended, "migration ended");
         match ended {
@@ -185,7 +191,15 @@ impl MigrationSource {
                     migration.handle_recovered(here.await?);
                 }
                 MigrationStep::Prepare => {
-                    match cancellation.run_until_cancelled(self.open_tunnel(desired, to)).await {
+                    let vms = self.vms.clone();
+                    let snapshots = self.workers.call(move |it| vms.undefine_snapshots(vm, it));
+                    let snapshots = snapshots.await.map_err(|error| error.to_string());
+                    let prepare = Box::pin(async {
+                        let opened = self.open_tunnel(desired, to).await?;
+                        let sent = self.send_snapshots(desired, to, snapshots?, &opened.0).await;
+                        sent.map(|()| opened).map_err(|why| format!("cannot send snapshots: {why}"))
+                    });
+                    match cancellation.run_until_cancelled(prepare).await {
                         None => {}
                         Some(Ok(opened)) => {
                             tunnel = Some(opened);
@@ -224,9 +238,7 @@ impl MigrationSource {
             prepare_destination(&session, vm, to, id)
         );
         let (remote, offer) = response?;
-        if desired.target != TargetState::Running {
-            self.send_nvram(vm, to, &session).await?;
-        }
+        self.send_nvram(vm, to, &session).await?;
         let mut path_map = path_map::pair(&self.vms.migration_paths(vm, &self.images), &remote);
         let adopted = self.vms.linked_disk_paths(desired, &remote);
         path_map.extend(adopted.map_err(|error| error.to_string())?);
@@ -240,8 +252,8 @@ impl MigrationSource {
         Ok((tunnel.map_err(io)?, estimator))
     }
 
-    /// Sends the UEFI variables of a stopped or paused VM. QEMU migrates them with memory, but
-    /// writes them to the file only once the guest runs.
+    /// Sends the UEFI variables of a VM. QEMU migrates them with memory, but writes them to the
+    /// file only once the guest runs. Even a running guest may be stopped before it resumes.
     async fn send_nvram(
         &self,
         vm: VmId,
@@ -258,6 +270,34 @@ impl MigrationSource {
             (CallResponse::Rejected(rejection), _) => Err(lost(&rejection)),
             _ => Err(lost(&"unexpected response from the destination")),
         }
+    }
+
+    /// Sends the snapshots that `metadata` describes, and reports them as disk progress.
+    async fn send_snapshots(
+        &self,
+        desired: &DesiredVm,
+        to: &MigrationTarget,
+        mut metadata: Vec<SnapshotMetadata>,
+        tunnel: &MigrationTunnel,
+    ) -> std::io::Result<()> {
+        if metadata.is_empty() {
+            return Ok(());
+        }
+        let driver = self.workers.hypervisor().migrations().map_err(std::io::Error::other)?;
+        for SnapshotMetadata { xml, .. } in &mut metadata {
+            *xml = driver.relocate_snapshot(xml, &tunnel.route).map_err(std::io::Error::other)?;
+        }
+        let (vm, active) = (desired.id, Arc::clone(&self.active));
+        active.lock().entry(vm).or_default();
+        let progress = move |total, left| {
+            let (disk_total, disk_left) = (ByteCount(total), ByteCount(left));
+            let now = MigrationProgress { disk_total, disk_left, ..MigrationProgress::default() };
+            active.lock().entry(vm).and_modify(|it| it.progress = Some(now));
+        };
+        let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
+        let route = tunnel.route.clone();
+        let snapshots = OutgoingSnapshots { vm: desired.clone(), metadata, route, vms, images };
+        snapshots.send(&tunnel.session, to.attempt, progress).await
     }
 
     /// Notifies the task that is migrating `vm` of a libvirt event for that VM. Has no effect if

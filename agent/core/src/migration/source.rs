@@ -19,11 +19,13 @@
 
 use novacron_protocol::vm::{DesiredVm, TargetState};
 
-/// Whether a migration is live or cold.
+/// The guest's power state during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationMode {
     /// The guest keeps running.
     Live,
+    /// The guest is paused, and stays paused whether or not the migration succeeds.
+    Paused,
     /// The VM is off. Its domain is started paused, so that libvirt can migrate the disks. The
     /// destination then powers the domain off again.
     Cold,
@@ -72,7 +74,11 @@ const GUEST_STARTED: &str = "the guest was started during a cold migration";
 
 impl MigrationMode {
     pub fn of(desired: &DesiredVm) -> Self {
-        if desired.target == TargetState::Stopped { Self::Cold } else { Self::Live }
+        match desired.target {
+            TargetState::Stopped => Self::Cold,
+            TargetState::Paused => Self::Paused,
+            TargetState::Running | TargetState::Absent => Self::Live,
+        }
     }
 }
 
@@ -101,13 +107,13 @@ impl SourceMigration {
             {
                 self.abort(CANCELLED.to_owned());
             }
-            (SourceStatus::Alive, MigrationMode::Live, None)
+            (SourceStatus::Alive, MigrationMode::Live | MigrationMode::Paused, None)
             | (SourceStatus::Off, MigrationMode::Cold, None) => {
                 self.step = MigrationStep::Prepare;
             }
             (.., Some(failure)) => self.abort(failure),
-            (_, MigrationMode::Live, None) => self.abort(GUEST_STOPPED.to_owned()),
             (_, MigrationMode::Cold, None) => self.abort(GUEST_STARTED.to_owned()),
+            (.., None) => self.abort(GUEST_STOPPED.to_owned()),
         }
     }
 

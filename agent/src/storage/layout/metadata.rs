@@ -1,7 +1,7 @@
 //! Metadata files in a VM's directory. They record:
 //!
-//! - the backing images and storage pools that the VM uses
-//! - whether a clone or incoming migration is unfinished
+//! - the backing images, storage pools and data disks that the VM uses
+//! - whether a clone or incoming migration is unfinished, and whether the VM migrated away
 //! - a digest of the domain XML, used to detect changes made outside NovaCron
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 
 use novacron_protocol::encoding::record;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::vm::{DataDisk, DesiredVm};
 use novacron_protocol::{Digest, Name, VmId};
 
 use super::{COPYING, VmFiles};
@@ -20,6 +20,8 @@ use crate::hypervisor::DefinitionDigest;
 
 const BASES: &str = "bases";
 const POOLS: &str = "pools";
+const DATA_DISKS: &str = "disks";
+const DEPARTED: &str = "departed";
 const ARRIVING: &str = "arriving";
 const DEFINITION: &str = "definition";
 const DEFINITION_FORMAT: u16 = 2;
@@ -69,6 +71,51 @@ impl VmFiles {
         files::remove(&self.of(vm).join(ARRIVING))
     }
 
+    /// Records that a migration has copied the VM's disks to another host. The marker is not fsynced,
+    /// because the guest is paused meanwhile. If it is lost, the disks are kept as volumes.
+    pub(crate) fn mark_departed(&self, vm: VmId) -> io::Result<()> {
+        File::create(self.of(vm).join(DEPARTED)).map(drop)
+    }
+
+    /// Undoes [`Self::mark_departed`]. Call this before the guest runs on this host.
+    pub(crate) fn clear_departed(&self, vm: VmId) -> io::Result<()> {
+        let removed = files::optional(fs::remove_file(self.of(vm).join(DEPARTED)))?;
+        removed.map_or(Ok(()), |()| File::open(self.of(vm))?.sync_all())
+    }
+
+    /// Whether a migration has copied the VM's disks to another host since the guest last ran here.
+    pub(super) fn has_departed(&self, vm: VmId) -> bool {
+        self.of(vm).join(DEPARTED).exists()
+    }
+
+    /// Whether `disk` has existed on this host since it was added to the VM's spec.
+    pub(super) fn had_data_disk(&self, vm: VmId, disk: &DataDisk) -> io::Result<bool> {
+        let (recorded, line) = (read_or_empty(&self.of(vm).join(DATA_DISKS))?, disk_line(disk));
+        Ok(recorded.split_inclusive('\n').any(|it| it == line))
+    }
+
+    /// Records that `disk` exists, so that its loss is not mistaken for a request for a new disk.
+    pub(super) fn record_data_disk(&self, vm: VmId, disk: &DataDisk) -> io::Result<()> {
+        if self.had_data_disk(vm, disk)? {
+            return Ok(());
+        }
+        let path = self.of(vm).join(DATA_DISKS);
+        let text = [read_or_empty(&path)?, disk_line(disk)].concat();
+        files::replace(&path, text.as_bytes(), files::Fsync::Yes)
+    }
+
+    /// Drops the records of data disks that left the VM's spec, so that their names can be reused.
+    pub(super) fn forget_detached_disks(&self, vm: &DesiredVm) -> io::Result<()> {
+        let path = self.of(vm.id).join(DATA_DISKS);
+        let recorded = read_or_empty(&path)?;
+        let is_in_spec = |line: &&str| vm.spec.disks.iter().any(|disk| disk_line(disk) == *line);
+        let text: String = recorded.split_inclusive('\n').filter(is_in_spec).collect();
+        if text == recorded {
+            return Ok(());
+        }
+        files::replace(&path, text.as_bytes(), files::Fsync::Yes)
+    }
+
     /// Saves the digest of the VM's domain definition, used to detect changes made outside
     /// NovaCron. The file is not fsynced, because a missing digest is recreated.
     ///
@@ -114,13 +161,22 @@ impl VmFiles {
     /// from garbage collection. Entries are never removed, because an existing disk may still use
     /// an earlier image as its backing file.
     pub(super) fn add_bases(&self, vm: &DesiredVm) -> io::Result<()> {
-        let dir = self.of(vm.id);
+        self.keep_images(vm.id, vm.images().flat_map(|image| &image.files).map(|file| file.digest))
+    }
+
+    /// Protects image files from garbage collection for as long as the VM is on this host.
+    pub(crate) fn keep_images(
+        &self,
+        vm: VmId,
+        digests: impl IntoIterator<Item = Digest>,
+    ) -> io::Result<()> {
+        let dir = self.of(vm);
         make_dir(&dir)?;
         let path = dir.join(BASES);
         let recorded = read_or_empty(&path)?;
         let mut text = recorded.clone();
-        for file in vm.images().flat_map(|image| &image.files) {
-            let line = format!("{}\n", file.digest);
+        for digest in digests {
+            let line = format!("{digest}\n");
             if !text.contains(&line) {
                 text.push_str(&line);
             }
@@ -172,6 +228,10 @@ impl VmFiles {
         let sync = if pools.is_empty() { files::Fsync::No } else { files::Fsync::Yes };
         files::replace(&self.of(vm).join(POOLS), text.as_bytes(), sync)
     }
+}
+
+fn disk_line(disk: &DataDisk) -> String {
+    format!("{}/{}\n", disk.pool.as_ref().map_or("", Name::as_str), disk.name)
 }
 
 fn read_or_empty(path: &Path) -> io::Result<String> {

@@ -195,7 +195,7 @@ fn blocked_vms_are_listed_after_all_others_have_migrated() {
         status(&lab.state, DRAIN).reason(),
         Some(
             "2 VM(s) cannot migrate: picky: no host can take it: host h2: it lacks the label rack=a / \
-             host h3: it lacks the label rack=a; vm-3: it is paused; resume it or stop it first"
+             host h3: it lacks the label rack=a; vm-3: its hypervisor paused it; resume it or stop it first"
         )
     );
 }
@@ -245,12 +245,11 @@ fn cancelling_a_migration_stops_the_drain_but_stopping_a_vm_does_not() {
 }
 
 #[test]
-fn plan_reports_snapshots_as_a_blocker() {
+fn plan_migrates_a_vm_with_snapshots() {
     let mut lab = lab(1);
     let revision = lab.state.vm(vm(1)).unwrap().status.revision;
     let seen = ObservedVm::new(vm(1), revision, VmState::Running);
     observe(&mut lab, host(1), revision, ObservedVm { has_snapshots: true, ..seen });
     let planned = drain::plan(&lab.state, lab.state.host(host(1)).unwrap()).next().unwrap().1;
-    let why = "it has snapshots, which cannot be migrated; delete them first";
-    assert_eq!(planned, DrainAction::Blocked(why.to_owned()));
+    assert!(matches!(planned, DrainAction::Migrate(_)), "{planned:?}");
 }

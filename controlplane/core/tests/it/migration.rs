@@ -306,13 +306,12 @@ impl World {
                 copy.domain = Some(DomainState::On);
                 (copy.sent, copy.frozen) = (false, false);
             }
-            (VmTask::Start | VmTask::Resume, _) => {}
+            (VmTask::Pause, Some(DomainState::On)) => copy.domain = Some(DomainState::Paused),
+            (VmTask::Start | VmTask::Resume | VmTask::Pause, _) => {}
             (VmTask::Destroy | VmTask::Shutdown, _) => {
                 (copy.domain, copy.frozen) = (Some(DomainState::Off), false);
             }
-            (VmTask::Pause | VmTask::Action(..), _) => {
-                unreachable!("this test requests no such task")
-            }
+            (VmTask::Action(..), _) => unreachable!("this test requests no such task"),
             (VmTask::Migrate(_) | VmTask::Confirm(_), _) => {
                 unreachable!("migration tasks are handled in `work`")
             }
@@ -341,12 +340,12 @@ impl World {
         match migration.step().clone() {
             MigrationStep::Recover => {
                 let copy = &mut self.machines[at].copy;
-                if copy.domain == Some(DomainState::Paused) {
+                if copy.domain == Some(DomainState::Paused) && guest != MigrationMode::Paused {
                     let is_off = std::mem::take(&mut copy.frozen) && guest == MigrationMode::Cold;
                     copy.domain = Some(if is_off { DomainState::Off } else { DomainState::On });
                 }
                 migration.handle_recovered(match copy.domain {
-                    Some(DomainState::On) => SourceStatus::Alive,
+                    Some(DomainState::On | DomainState::Paused) => SourceStatus::Alive,
                     _ if copy.sent => SourceStatus::Sent,
                     _ => SourceStatus::Off,
                 });
@@ -402,6 +401,7 @@ impl World {
         let (mut here, there) = (self.machines[at].copy, self.machines[other].copy);
         let ready = match guest {
             MigrationMode::Live => DomainState::On,
+            MigrationMode::Paused => DomainState::Paused,
             MigrationMode::Cold => DomainState::Off,
         };
         if here.domain != Some(ready) || there.domain.is_some() || there.disk.is_none() {
@@ -644,21 +644,22 @@ fn a_vm_that_does_not_run_or_has_nowhere_to_go_is_refused_with_reasons() {
     let rejection = migrate(&mut lab, 62).unwrap_err();
     assert_eq!(
         rejection.message,
-        "VM web cannot migrate: it is paused; resume it or stop it first"
+        "VM web cannot migrate: its hypervisor paused it; resume it or stop it first"
     );
 }
 
 #[test]
-fn a_vm_with_snapshots_is_refused_before_anything_is_sent() {
-    let mut lab = World::new().lab;
-    let revision = lab.state.vm(vm(VM)).unwrap().status.revision;
-    let seen = ObservedVm::new(vm(VM), revision, VmState::Running);
-    let vms = vec![ObservedVm { has_snapshots: true, ..seen }];
-    lab.apply(HostCommand::Observe { host: host(1), generation: revision, vms }).unwrap();
-    let rejection = migrate(&mut lab, 70).unwrap_err();
-    let why =
-        "VM web cannot migrate: it has snapshots, which cannot be migrated; delete them first";
-    assert_eq!(rejection.message, why);
+fn paused_vm_stays_paused_whether_its_migration_is_cancelled_or_completes() {
+    let (mut world, paused) = (World::new(), Some(DomainState::Paused));
+    world.lab.act(VM, VmAction::Pause, 70).unwrap();
+    world.settle();
+    for (next, domains) in [(Event::Cancel, [paused, None]), (Event::Write, [None, paused])] {
+        world.play(Event::Migrate);
+        world.play(next);
+        world.settle();
+        assert_eq!([0, 1].map(|at| world.machines[at].copy.domain), domains);
+        assert!(world.lab.state.open_operation_of(vm(VM)).is_none());
+    }
 }
 
 #[test]
@@ -708,4 +709,15 @@ mod long {
     fn at_most_one_copy_runs_and_no_write_is_lost() {
         super::check_random_histories(2000);
     }
+}
+
+#[test]
+fn finished_revert_is_not_sent_to_the_destination() {
+    let mut lab = World::new().lab;
+    lab.act(VM, VmAction::Revert(fixture::name("old")), 900).unwrap();
+    lab.report(VM, VmState::Running, "").unwrap();
+    let (to, operation, expected) = (None, operation(901), None);
+    lab.apply(VmCommand::Migrate { vm: vm(VM), to, operation, expected, auto_converge: false })
+        .unwrap();
+    assert_eq!(lab.state.vm(vm(VM)).unwrap().desired_on(host(2)).action, None);
 }

@@ -65,7 +65,7 @@ pub enum Phase {
 /// Whether a VM can migrate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MigrationReadiness {
-    /// The VM is running and can migrate live.
+    /// The VM is running or paused, and can migrate with its memory.
     Running,
     /// The VM is stopped. It can migrate offline, which copies only its disks.
     Off,
@@ -97,11 +97,19 @@ impl MigrationReadiness {
             (TargetState::Absent, _) | (_, VmStatus::Deleting) => soon("it is being deleted"),
             (_, VmStatus::Pending) => soon("it has no host yet"),
             (_, VmStatus::Placed) => soon("its host has not created it yet"),
-            (TargetState::Running, VmStatus::Running) => Self::Running,
+            (TargetState::Running, VmStatus::Running) | (TargetState::Paused, VmStatus::Paused) => {
+                Self::Running
+            }
             (TargetState::Stopped, VmStatus::Stopped) => Self::Off,
             (_, VmStatus::Failed) => Self::Blocked(format!("it has failed: {reason}")),
-            (TargetState::Paused, _) | (_, VmStatus::Paused) => {
-                Self::Blocked("it is paused; resume it or stop it first".to_owned())
+            (TargetState::Running, VmStatus::Paused) => {
+                Self::Blocked("its hypervisor paused it; resume it or stop it first".to_owned())
+            }
+            (TargetState::Paused, VmStatus::Stopped) => {
+                Self::Blocked("it stopped while paused; resume it or stop it first".to_owned())
+            }
+            (TargetState::Paused, _) => {
+                Self::NotYet(format!("it is {status} and waiting to pause"))
             }
             (TargetState::Running, _) => {
                 Self::NotYet(format!("it is {status} and waiting to start"))
@@ -155,15 +163,7 @@ impl Vm {
             ObservedState::Known { reason, .. } => reason,
             ObservedState::Absent | ObservedState::Unknown { .. } => "",
         };
-        let has_snapshots = self.status.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
-        match MigrationReadiness::of(self.status.target, self.display_status(observed), reason) {
-            MigrationReadiness::Running | MigrationReadiness::Off if has_snapshots => {
-                MigrationReadiness::Blocked(
-                    "it has snapshots, which cannot be migrated; delete them first".to_owned(),
-                )
-            }
-            readiness => readiness,
-        }
+        MigrationReadiness::of(self.status.target, self.display_status(observed), reason)
     }
 
     /// Returns the migration event, if any, implied by the VM status that `host` reported.
