@@ -1,0 +1,72 @@
+//! Runs a seeded random sequence of VM operations on real QEMU. After each step, `vm show`,
+//! libvirt and the guest must agree with a model.
+//!
+//! `NOVACRON_STEPS` and `NOVACRON_SEED` in the environment select the sequence.
+
+mod checks;
+mod state;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::env;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use novacron_tests::lab::Plan;
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use state::Model;
+use steps::{Verb, WEIGHTS};
+
+const STEPS: u64 = 30;
+const SEED: u64 = 1;
+
+#[test]
+fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
+    let setting = |name, default: u64| env::var(name).map_or(Ok(default), |text| text.parse());
+    let (steps, seed) = (setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?);
+    let name = format!("mod{}", seed % 1000);
+    let plan = Plan { name, members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let mut model = Model::create(lab, StdRng::seed_from_u64(seed))?;
+        model.check()?;
+        let mut counts = BTreeMap::<Verb, u32>::new();
+        for _ in 0..steps {
+            let allowed: Vec<_> = WEIGHTS.into_iter().filter(|it| model.allows(it.0)).collect();
+            // Prefer verbs that have not run yet, so that a short sequence covers all of them.
+            // `Start` gains less, so that verbs that need a stopped VM run before it.
+            let weight = |&(verb, weight): &(Verb, u32)| match verb {
+                _ if counts.contains_key(&verb) => weight,
+                Verb::Start => weight * 4,
+                _ => weight * 1000,
+            };
+            let verb = allowed.choose_weighted(&mut model.rng, weight)?.0;
+            *counts.entry(verb).or_default() += 1;
+            step(&mut model, verb, seed)?;
+        }
+        println!("{counts:?}");
+        if (steps, seed) == (STEPS, SEED) {
+            assert_eq!(counts.len(), WEIGHTS.len(), "the default sequence must use every verb");
+            return Ok(());
+        }
+        for verb in [Verb::Migrate, Verb::Stop, Verb::Start] {
+            if model.allows(verb) {
+                step(&mut model, verb, seed)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+fn step(model: &mut Model<'_>, verb: Verb, seed: u64) -> Result<()> {
+    model.step += 1;
+    let title = format!("seed {seed}, step {}: {verb:?} while {}", model.step, model.power);
+    let started = Instant::now();
+    model.apply(verb).and_then(|()| model.check()).with_context(|| title.clone())?;
+    println!("{title}: {} ms", started.elapsed().as_millis());
+    Ok(())
+}
