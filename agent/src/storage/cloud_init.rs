@@ -47,7 +47,8 @@ pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
     let hostname = configured_name.unwrap_or(vm.name.as_str());
     let keys = cloud_init.ssh_keys.iter().filter(|line| !CloudInit::is_key_comment(line));
     let keys: Vec<String> = keys.map(|key| serde_json::json!(key.trim()).to_string()).collect();
-    let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n");
+    // cloud-init warns about a cloud config that is not a YAML mapping.
+    let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n{}\n");
     let network_config = cloud_init.network_config.as_deref();
     let settings = [
         configured_name.unwrap_or_default(),
@@ -88,7 +89,7 @@ mod tests {
         let text = text_of(&first);
         assert!(text.contains(r#""local-hostname": "vm1""#));
         assert!(text.contains(r#""public-keys": ["ssh-ed25519 AAAA \"ann\" \\"]"#));
-        assert!(text.contains("#cloud-config\n"));
+        assert!(text.contains("#cloud-config\n{}\n"));
         vm.revision = vm.revision.next();
         assert_eq!(
             seed_image(&vm).as_ref(),
