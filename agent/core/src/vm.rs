@@ -298,7 +298,9 @@ impl VmReconciler {
     /// `false` if no check is possible now, for example because the domain is missing or a task is
     /// running. If a task starts during the check, the check's result is ignored.
     pub fn begin_drift_check(&mut self) -> bool {
-        self.is_checking_drift = self.has_domain() && !self.unlisted && self.role().is_resident();
+        // A check marks the VM's files as this host's own, which an aborted migration's are not.
+        let is_owner = self.role().is_resident() && self.desired.target != TargetState::Absent;
+        self.is_checking_drift = self.has_domain() && !self.unlisted && is_owner;
         self.is_checking_drift
     }
 

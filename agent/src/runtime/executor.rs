@@ -128,6 +128,9 @@ impl Executor {
                 let copier = self.copier.clone();
                 self.calls.task(vm, move |hypervisor| {
                     let _hold = copier.hold_to_start(vm)?;
+                    copier.vms.clear_departed(vm).map_err(|error| {
+                        HypervisorError::Refused(format!("cannot update the VM's files: {error}"))
+                    })?;
                     hypervisor.start(vm)
                 });
             }
@@ -273,8 +276,15 @@ impl Executor {
         let outbound = self.outbound.clone();
         let copier = self.copier.clone();
         self.calls.spawn(vm, async move {
+            let vms = copier.vms.clone();
             let _hold = blocking::run(move || copier.hold(vm)).await;
-            Box::pin(outbound.migrate(&desired, cancellation)).await
+            let outcome = Box::pin(outbound.migrate(&desired, cancellation)).await;
+            if outcome == TaskOutcome::Done
+                && let Err(error) = blocking::run(move || vms.mark_departed(vm)).await
+            {
+                tracing::warn!(%vm, %error, "the migrated VM's old disks will be kept as volumes");
+            }
+            outcome
         });
     }
 }

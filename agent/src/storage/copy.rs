@@ -22,7 +22,7 @@ use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
-use crate::disk::{DiskCopy, StorageError, StorageResult, allocated_bytes, free_in, qemu_img};
+use crate::disk::{DiskCopy, StorageError, StorageResult, free_in, qemu_img};
 use crate::files::{Fsync, replace};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
@@ -287,7 +287,7 @@ fn check_free_space(
     let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
     for copy in copies {
         let pool = copy.to.parent().and_then(Path::parent).unwrap_or(Path::new("/"));
-        *wanted.entry(pool).or_default() += allocated_bytes(&copy.from);
+        *wanted.entry(pool).or_default() += qemu_img::copy_bytes(&copy.from);
     }
     for (pool, wanted) in wanted {
         let free = ByteCount(free_in(pool).map_err(disk)?);

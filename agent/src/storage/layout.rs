@@ -211,9 +211,13 @@ impl VmFiles {
         if !matches!(vm.migration_role, MigrationRole::Destination { .. }) {
             for data in vm.spec.disks.iter().filter(|data| data.volume.is_none()) {
                 if let Some(file) = vm.boot.as_ref().and_then(|boot| boot.data_disk(&data.name)) {
-                    let (files, id, data) = (self.clone(), vm.id, data.clone());
+                    let (files, vm, data) = (self.clone(), vm.clone(), data.clone());
                     let content = images.path(file.digest);
-                    blocking::run(move || files.fill_data_disk(id, &data, &content)).await?;
+                    blocking::run(move || {
+                        files.check_not_lost(&vm, &data)?;
+                        files.fill_data_disk(vm.id, &data, &content)
+                    })
+                    .await?;
                 }
             }
         }
@@ -244,11 +248,7 @@ impl VmFiles {
             make_dir(&dir).map_err(disk)?;
             let root = dir.join(DISK);
             if vm.spec.replicate.is_some() && self.was_resident(vm.id) && !root.exists() {
-                return Err(StorageError::Refused(format!(
-                    "disk {} is missing, and a new one would overwrite its replica; restore the \
-                     file, or remove `replicate` from the spec to discard the replica",
-                    root.display()
-                )));
+                return Err(lost_disk(&root));
             }
             qemu_img::ensure(&root, &image, &base, vm.spec.disk)?;
         }
@@ -403,6 +403,16 @@ impl VmFiles {
         Ok(())
     }
 
+    /// Fails if a replicated VM once had the disk `data` on this host and its file is gone.
+    fn check_not_lost(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
+        let path = self.data_disk(vm.id, data)?;
+        let is_lost = vm.spec.replicate.is_some()
+            && !matches!(vm.migration_role, MigrationRole::Destination { .. })
+            && !path.exists()
+            && self.had_data_disk(vm.id, data).map_err(disk)?;
+        if is_lost { Err(lost_disk(&path)) } else { Ok(()) }
+    }
+
     /// Ensures that a data disk exists, by attaching its volume or creating it empty.
     fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
         let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
@@ -421,7 +431,11 @@ impl VmFiles {
         if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
             self.volumes.attach(volume, pool, &path)?;
         }
+        self.check_not_lost(vm, data)?;
         let sized = qemu_img::ensure_empty(&path, data.size);
+        if path.exists() {
+            self.record_data_disk(vm.id, data).map_err(disk)?;
+        }
         match link::resolve(&path) {
             // This disk is a symlink to a file outside NovaCron's storage. The agent may lack
             // permission to resize that file, so the error tells the user how to do it.
@@ -442,6 +456,7 @@ impl VmFiles {
     /// If the guest still has such a disk open. The disk's name cannot be reused until the guest
     /// closes the disk.
     pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
+        self.forget_detached_disks(vm).map_err(disk)?;
         let mut in_use = Vec::new();
         for (pool, name, path) in self.detached(vm)? {
             if qemu_img::is_open(&path) {
@@ -641,6 +656,14 @@ fn rotate_console_log(console: &Path) -> io::Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+fn lost_disk(path: &Path) -> StorageError {
+    StorageError::Refused(format!(
+        "disk {} is missing, and a new one would overwrite its replica; restore the file, or \
+         remove `replicate` from the spec to discard the replica",
+        path.display()
+    ))
 }
 
 fn disk(error: io::Error) -> StorageError {

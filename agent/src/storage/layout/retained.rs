@@ -3,8 +3,8 @@
 //! Disks become volumes. Files that cannot be attached to a VM, such as UEFI variables, are moved to
 //! `retained/` in their storage directory. The agent never deletes files there.
 
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
@@ -34,11 +34,13 @@ impl VmFiles {
             // keeping.
             return Ok(());
         }
-        // An incoming migration first clears the VM's directory. After a control-plane restore,
-        // that directory may hold a forgotten copy with writes that exist nowhere else.
+        // An incoming migration clears the VM's directory when it starts and when it aborts. After
+        // a control-plane restore, that directory may hold a forgotten copy with writes that exist
+        // nowhere else.
         let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
-        let keeps_all =
-            vm.retention == DiskRetention::All || (is_incoming && self.was_resident(vm.id));
+        let is_aborted = vm.retention == DiskRetention::DetachedOnly && !self.has_departed(vm.id);
+        let keeps_all = vm.retention == DiskRetention::All
+            || ((is_incoming || is_aborted) && self.was_resident(vm.id));
         for (pool, name, path) in self.data_disks(vm.id)? {
             let is_deleted = |disk: &DataDisk| {
                 disk.name == name && disk.pool == pool && is_deleted_with_vm(vm, disk)
@@ -48,8 +50,7 @@ impl VmFiles {
             }
         }
         // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.
-        let keeps_boot_disk = vm.boot.is_none()
-            && vm.spec.disks.first().is_some_and(|disk| !is_deleted_with_vm(vm, disk));
+        let keeps_boot_disk = vm.boot.is_none() && vm.retention == DiskRetention::Volumes;
         if !keeps_all && !keeps_boot_disk {
             // A migration does not carry the state of a TPM that is switched off.
             if vm.retention == DiskRetention::DetachedOnly && !vm.spec.platform().tpm {
@@ -60,10 +61,42 @@ impl VmFiles {
         let pool = vm.spec.root.pool.as_ref();
         let root = self.dir_of(vm.id, pool)?.join(DISK);
         if root.try_exists().map_err(keep_error)? {
+            self.retain_snapshot_base(&root, &vm.name)?;
             qemu_img::flatten(&root)?;
             self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
         }
+        self.retain_snapshot_firmware(vm)?;
         self.retain_firmware(vm, FIRMWARE_STATE)
+    }
+
+    /// If the disk `root` has snapshots, keeps its image as `retained/<owner>.<digest>.image`.
+    /// Flattening copies the image only into the disk's current state, not into its snapshots.
+    fn retain_snapshot_base(&self, root: &Path, owner: &Name) -> StorageResult<()> {
+        let Some(base) = qemu_img::snapshot_base(root)? else { return Ok(()) };
+        let dir = self.dirs.require_mounted(None)?.join(RETAINED);
+        files::make_dir(&dir).map_err(keep_error)?;
+        let to =
+            dir.join(format!("{owner}.{}.image", base.file_name().unwrap_or_default().display()));
+        link_or_copy(&base, &to).map_err(keep_error)
+    }
+
+    /// Keeps the firmware state of each snapshot as `<snapshot>.nvram` and `<snapshot>.tpm`.
+    fn retain_snapshot_firmware(&self, vm: &DesiredVm) -> StorageResult<()> {
+        for (name, path) in self.snapshot_firmware_files(vm.id).map_err(keep_error)? {
+            let Ok(Some(state)) = self.snapshot_firmware(vm.id, &name) else {
+                // A corrupt file must not block the VM's removal.
+                self.retain_file(&path, None, &vm.name, &format!("{name}.firmware"))?;
+                continue;
+            };
+            for (ending, content) in [("nvram", state.nvram), ("tpm", state.tpm)] {
+                let Some(content) = content else { continue };
+                let part = path.with_extension(ending);
+                files::replace(&part, &content, files::Fsync::Yes).map_err(keep_error)?;
+                self.retain_file(&part, None, &vm.name, &format!("{name}.{ending}"))?;
+            }
+            files::remove(&path).map_err(keep_error)?;
+        }
+        Ok(())
     }
 
     /// Moves the TPM state into the VM's directory, then keeps the files there that have `names`.
@@ -118,14 +151,29 @@ impl VmFiles {
     }
 }
 
+/// Durably creates `to` with the content of the immutable file `from`, unless `to` exists.
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? {
+        return Ok(());
+    }
+    let draft = to.with_extension("draft");
+    files::remove(&draft)?;
+    if fs::hard_link(from, &draft).is_err() {
+        let mut copy = fs::File::create_new(&draft)?;
+        files::restrict_access(&draft);
+        io::copy(&mut fs::File::open(from)?, &mut copy)?;
+        copy.sync_all()?;
+    }
+    files::rename_durably(&draft, to)
+}
+
 fn keep_error(error: io::Error) -> StorageError {
     StorageError::Refused(format!("cannot keep the VM's files: {error}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
+    use novacron_protocol::storage::image::{FileRole, ImageFile};
     use novacron_protocol::{ByteCount, HostId};
 
     use super::*;
@@ -181,5 +229,52 @@ mod tests {
         vm.migration_role = MigrationRole::Destination { attempt: 1, from };
         assert_eq!(kept_after_removal(&vm, &[]).0, 0);
         assert_eq!(kept_after_removal(&vm, &["definition"]).0, 1);
+    }
+
+    #[test]
+    fn aborted_migration_keeps_a_forgotten_copy() {
+        let vm = desired_vm(1);
+        assert_eq!(kept_after_removal(&vm, &["definition"]).0, 1);
+        assert_eq!(kept_after_removal(&vm, &["definition", "departed"]).0, 0);
+    }
+
+    #[test]
+    fn tpm_state_of_an_adopted_vm_is_kept_after_its_disks_were_detached() {
+        let vm = DesiredVm { boot: None, retention: DiskRetention::Volumes, ..desired_vm(1) };
+        assert_eq!(kept_after_removal(&vm, &[TPM]).1, [TPM]);
+    }
+
+    #[test]
+    fn snapshot_of_a_kept_root_disk_can_be_recovered() {
+        let dir = tempfile::tempdir().unwrap();
+        let vms = vm_files(dir.path());
+        let vm = DesiredVm { retention: DiskRetention::All, ..desired_vm(1) };
+        let image =
+            ImageFile { role: FileRole::RawDisk, ..vm.boot.clone().unwrap().files.remove(0) };
+        let (base, out) = (dir.path().join("base"), dir.path().join("out"));
+        fs::write(&base, [7; 512]).unwrap();
+        vms.make_on(&vm, Some((image.clone(), base.clone()))).unwrap();
+        qemu_img::add_snapshot(&vms.of(vm.id).join(DISK), "old").unwrap();
+        vms.save_nvram(vm.id, b"before").unwrap();
+        vms.save_snapshot_firmware(vm.id, &"old".parse().unwrap()).unwrap();
+        vms.save_nvram(vm.id, b"after").unwrap();
+        vms.release_retained(&vm).unwrap();
+        vms.remove(vm.id).unwrap();
+        fs::remove_file(base).unwrap();
+
+        let find = |subdir: &str, ending: &str| {
+            let entries = fs::read_dir(dir.path().join("vms").join(subdir)).unwrap();
+            entries
+                .map(|it| it.unwrap().path())
+                .find(|it| it.to_string_lossy().ends_with(ending))
+                .unwrap()
+        };
+        assert_eq!(fs::read(find(RETAINED, "old.nvram")).unwrap(), b"before");
+        let volume = find("volumes", "qcow2");
+        qemu_img::set_backing_file(&volume, &image, &find(RETAINED, "image")).unwrap();
+        let mut convert = std::process::Command::new("qemu-img");
+        convert.args(["convert", "-l", "snapshot.name=old"]).arg(volume).arg(&out);
+        assert!(convert.status().unwrap().success());
+        assert_eq!(fs::read(out).unwrap(), [7; 512]);
     }
 }

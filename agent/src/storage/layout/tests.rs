@@ -266,3 +266,22 @@ fn lost_root_disk_is_not_recreated_while_it_has_a_replica() {
     vm.spec.replicate = None;
     make(&vm).unwrap();
 }
+
+#[test]
+fn lost_data_disk_is_not_recreated_until_it_was_detached() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    vm.spec.replicate = Some("5m".parse().unwrap());
+    let data = DataDisk::new("data".parse().unwrap(), novacron_protocol::ByteCount::mib(1));
+    let path = vms.data_disk(vm.id, &data).unwrap();
+    vm.spec.disks.push(data);
+    vms.make_new_disks(&vm).unwrap();
+    fs::remove_file(&path).unwrap();
+    vms.release_detached(&vm).unwrap();
+    for made in [vms.make_new_disks(&vm), vms.make_on(&vm, None)] {
+        assert!(made.unwrap_err().to_string().contains("would overwrite its replica"));
+    }
+    vms.release_detached(&desired_vm(1)).unwrap();
+    vms.make_new_disks(&vm).unwrap();
+    assert!(path.exists());
+}
