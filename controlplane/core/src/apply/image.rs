@@ -2,7 +2,7 @@
 //! image data in its blob store.
 
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::{ImageId, MemberId};
+use novacron_protocol::{ImageId, Labels, MemberId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -12,6 +12,10 @@ use crate::resources::image::{Image, ImageSpec};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::store::Manifest;
+
+/// Label that protects an image from deletion because the root disk of a retained replica is an
+/// overlay on it. Operators delete such disks by hand, so they also remove the label.
+const RETAINED_REPLICA: &str = "retained-replica";
 
 impl Lifecycle for ImageSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
@@ -27,8 +31,15 @@ impl Lifecycle for ImageSpec {
         let uses = |vm: &&Vm| {
             vm.spec.image == Some(id) || vm.spec.cdroms.iter().any(|drive| drive.image == Some(id))
         };
-        if let Some(vm) = tx.vms().filter(|vm| vm.status.target != TargetState::Absent).find(uses) {
+        let has_data = |vm: &&Vm| vm.status.target != TargetState::Absent || vm.status.keeps_disks;
+        if let Some(vm) = tx.vms().filter(has_data).find(uses) {
             return Err(conflict!("{vm} uses {image}"));
+        }
+        if image.meta.labels.value(RETAINED_REPLICA).is_some() {
+            return Err(conflict!(
+                "the root disk of a retained replica is unreadable without {image}; to delete the \
+                 image anyway, remove its label `{RETAINED_REPLICA}` with `novacron apply`"
+            ));
         }
         let cancelled = OperationStatus::Cancelled { reason: "the image was deleted".to_owned() };
         tx.end_operation_on(OperationSubject::Image(id), cancelled);
@@ -59,6 +70,21 @@ impl Transaction<'_> {
         }
         self.add_image_holder(id, new.holder)?;
         Ok(Outcome::Image { image: id, operation })
+    }
+
+    /// Adds [`RETAINED_REPLICA`] to the image under the root disk of `vm`, unless the image has no
+    /// room for another label.
+    pub(crate) fn protect_replica_image(&mut self, vm: VmId) {
+        let boot = self.vm(vm).and_then(|vm| vm.status.boot.as_ref());
+        let image =
+            boot.filter(|boot| boot.disk().is_some()).and_then(|boot| self.image(boot.image));
+        let Some(mut image) = image.cloned() else { return };
+        let pairs = image.meta.labels.iter().chain([(RETAINED_REPLICA, "true")]);
+        let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        if let Ok(labels) = Labels::parse(pairs) {
+            image.meta.labels = labels;
+            self.put(image);
+        }
     }
 
     pub(crate) fn add_image_holder(&mut self, id: ImageId, member: MemberId) -> ApplyResult {

@@ -114,7 +114,9 @@ impl Transaction<'_> {
             status.restarts += u32::from(matches!(action, VmAction::Restart(_)));
             status.actions += u32::from(intent.one_shot.is_some());
             status.action = intent.one_shot;
-            status.keeps_disks = *action == VmAction::Delete { keep_disks: true };
+            // A repeated delete, such as one by label, must not revoke a request to keep the disks.
+            let is_keeping = status.keeps_disks && status.target == TargetState::Absent;
+            status.keeps_disks = is_keeping || *action == VmAction::Delete { keep_disks: true };
         });
         let message = format!("VM {name}: {} accepted", intent.kind);
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);

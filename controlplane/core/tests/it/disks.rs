@@ -471,3 +471,14 @@ fn protected_vm_cannot_be_deleted_until_the_protection_is_removed() {
     lab.act(1, VmAction::Delete { keep_disks: false }, 703).unwrap();
     assert_eq!(lab.state.vm(vm(1)), None);
 }
+
+#[test]
+fn repeated_delete_still_keeps_the_disks() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.create_vm(1, "web").unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true }, 700).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 701).unwrap();
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::All);
+}

@@ -3,20 +3,24 @@
 
 use std::time::Duration;
 
-use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{
+    FailoverScope, HostCommand, ImageCommand, VmAction, VmCommand,
+};
 use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
+use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
 use novacron_protocol::vm::{
     DataDisk, DiskOrigin, DiskRetention, HaPolicy, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{ByteCount, HostId, Millis, Timestamp};
+use novacron_protocol::{ByteCount, Digest, HostId, ImageId, Millis, Timestamp};
 
 use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
 
@@ -429,4 +433,27 @@ fn replica_reserves_space_in_its_pool_as_the_disk_grows() {
     let plain = VmSpec { ha: HaPolicy::Recreate, replicate: None, ..db(&lab.state).spec.clone() };
     lab.edit(1, plain, 903).unwrap();
     assert_eq!(reserved(&lab), None);
+}
+
+#[test]
+fn image_of_a_retained_replica_cannot_be_deleted() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    let (mut image, id) = (fixture::new_image(), ImageId(Digest([9; 32])));
+    (image.name, image.operation) = ("disk".parse().unwrap(), operation(501));
+    (image.boot.image, image.boot.files[0].role) = (id, FileRole::RawDisk);
+    lab.apply(Command::Image(ImageCommand::Import(image))).unwrap();
+    let mut new = fixture::new_vm(1, "db");
+    *new.spec = VmSpec { image: Some(id), ..spec(EVERY) };
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(0));
+    report_replica(&mut lab, host(2), Some(NOON));
+    lose(&mut lab, host(1), FailoverScope::Protected);
+    lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+    let deleted = lab.apply(Command::Delete { id: ResourceId::Image(id), expected: None });
+    assert!(deleted.unwrap_err().message.contains("remove its label `retained-replica`"));
 }

@@ -72,6 +72,7 @@ impl Transaction<'_> {
     /// Tells `host` to turn its disk replica of a VM into volumes instead of deleting it.
     pub(crate) fn retain_replica(&mut self, host: HostId, id: VmId) {
         self.update_host(host, |status| status.retained_replicas.insert(id));
+        self.protect_replica_image(id);
         self.touch_host(host);
     }
 
