@@ -32,6 +32,9 @@ pub fn fetch(
     source: &str,
     checksum: Option<&str>,
 ) -> ImportResult<PathBuf> {
+    if source.contains("://") && !is_url(source) {
+        return Err(failed(source, "only http:// and https:// URLs are supported"));
+    }
     let checksum = checksum.map(|text| expected_checksum(source, text)).transpose()?;
     let path = if is_url(source) { download(workspace, source)? } else { source.into() };
     if let Some(checksum) = checksum {

@@ -49,6 +49,13 @@ fn interrupted_download_resumes_unless_the_file_changed() {
 }
 
 #[test]
+fn unsupported_url_scheme_is_not_taken_for_a_path() {
+    let folder = Folder::new();
+    let error = fetch(&folder.workspace(), "ftp://example.org/a.img", None).unwrap_err();
+    assert!(error.to_string().contains("only http://"), "{error}");
+}
+
+#[test]
 fn bad_download_is_refused_and_leaves_no_files() {
     for (response, cause) in [
         (ok(3, "abd"), "has checksum"),
