@@ -18,8 +18,8 @@ const OTHER_VARIABLES: [&str; 4] =
 /// Error loading a configuration, with the path of the offending file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read {path}: {source}")]
-    Unreadable { path: PathBuf, source: std::io::Error },
+    #[error("cannot read {path}: {error}")]
+    Unreadable { path: PathBuf, error: std::io::Error },
     #[error("{path}: {detail}")]
     Malformed { path: PathBuf, detail: String },
     #[error("{path} with its overrides: {detail}")]
@@ -51,7 +51,7 @@ pub fn load<T: DeserializeOwned>(
 
 fn read(path: &Path) -> Result<Table, ConfigError> {
     let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
+        .map_err(|error| ConfigError::Unreadable { path: path.to_owned(), error })?;
     text.parse().map_err(|error: toml::de::Error| ConfigError::Malformed {
         path: path.to_owned(),
         detail: error.to_string().trim().to_owned(),
@@ -66,12 +66,12 @@ fn fragments(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let entries = match std::fs::read_dir(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(source) => return Err(ConfigError::Unreadable { path: dir, source }),
+        Err(error) => return Err(ConfigError::Unreadable { path: dir, error }),
     };
     let mut files = Vec::new();
     for entry in entries {
         let entry =
-            entry.map_err(|source| ConfigError::Unreadable { path: dir.clone(), source })?;
+            entry.map_err(|error| ConfigError::Unreadable { path: dir.clone(), error })?;
         if entry.path().extension().is_some_and(|extension| extension == "toml") {
             files.push(entry.path());
         }
