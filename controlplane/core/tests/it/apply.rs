@@ -125,7 +125,7 @@ fn spec_references_must_exist() {
     let cd = |image| vec![CdDrive { image: Some(image), slot: None }];
     assert_eq!(create(&|spec| spec.cdroms = cd(ImageId(Digest([9; 32])))).0, "cdroms/0/image");
     let kernel = create(&|spec| spec.cdroms = cd(fixture::image()));
-    assert_eq!(kernel.1, "image tiny cannot be used as a CD-ROM: it has no raw disk");
+    assert_eq!(kernel.1, "image tiny cannot be used as a CD-ROM: it is not an ISO image");
     assert_eq!(create(&|spec| spec.memory = ByteCount(1)).0, "memory");
 }
 

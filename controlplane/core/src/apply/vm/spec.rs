@@ -57,7 +57,7 @@ impl Transaction<'_> {
             let field = format!("cdroms/{at}/image");
             let cd = image(id, &field)?;
             if cd.spec.boot.file(FileRole::RawDisk).is_none() {
-                let message = format!("{cd} cannot be used as a CD-ROM: it has no raw disk");
+                let message = format!("{cd} cannot be used as a CD-ROM: it is not an ISO image");
                 return Err(Rejection::invalid(&field, message));
             }
             media.push(cd.spec.boot.clone());
