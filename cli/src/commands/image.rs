@@ -6,6 +6,7 @@ mod source;
 mod vm_files;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -235,13 +236,14 @@ pub(super) fn hash(
     let mut read = ByteCount::ZERO;
     import::prepare(sources, cmdline, |path, bytes| {
         read += bytes;
-        progress.set(format!("reading {}", path.display()), read.to_string());
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        progress.set(format!("reading {name}"), read.to_string());
     })
 }
 
 /// Outcome of [`store`].
 pub(super) enum StoredImage {
-    /// The cluster already has the same content under the same name.
+    /// The cluster already has an image with the same content.
     Existing(Box<JsonResponse<ImageView>>),
     /// The image was created, and this operation replicates it.
     New(Box<JsonResponse<OperationView>>),
@@ -301,8 +303,12 @@ fn existing(
     }
 }
 
-fn find(client: &Client, name: &Name) -> CliResult<Option<JsonResponse<ImageView>>> {
-    match client.get(&format!("/images/{name}")) {
+/// Returns the image with exactly this name or ID, if there is one.
+pub(super) fn find(
+    client: &Client,
+    reference: &impl Display,
+) -> CliResult<Option<JsonResponse<ImageView>>> {
+    match client.get(&format!("/images/{reference}")) {
         Ok(image) => Ok(Some(image)),
         Err(error) if error.is(ProblemCode::NotFound) => Ok(None),
         Err(error) => Err(error.into()),

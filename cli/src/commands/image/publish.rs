@@ -1,15 +1,13 @@
 //! `novacron image publish`: makes an image and a spec file from a VM.
 
 use novacron_protocol::Name;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::{DataDisk, VmSpec};
 use serde_json::json;
 
-use super::{ExportSource, SourceFile, SourceRole, StoredImage, WorkDir, hash, store};
+use super::{ExportSource, SourceFile, SourceRole, StoredImage, WorkDir, find, hash, store};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::{output, wait};
@@ -54,13 +52,9 @@ pub(super) fn run(invocation: &Invocation, args: &PublishArgs) -> CliResult {
     let client = invocation.client()?;
     let source = ExportSource::find(client, &args.vm)?;
     let name = args.name.as_ref().unwrap_or(&source.vm.meta.name);
-    match client.get::<ImageView>(&format!("/images/{name}")) {
-        Ok(_) => {
-            return Err(CliError::new(format!("image {name} already exists"))
-                .hint("choose another name with --name"));
-        }
-        Err(error) if error.is(ProblemCode::NotFound) => {}
-        Err(error) => return Err(error.into()),
+    if find(client, name)?.is_some() {
+        return Err(CliError::new(format!("image {name} already exists"))
+            .hint("choose another name with --name"));
     }
     if source.vm.state != VmStatus::Stopped {
         output::note("the VM is not stopped, so the image lacks data that is only in its memory");
@@ -83,13 +77,31 @@ pub(super) fn run(invocation: &Invocation, args: &PublishArgs) -> CliResult {
             sources.push(SourceFile { path, role });
         }
         let prepared = hash(sources, source.cmdline.clone(), progress)?;
-        Ok((store(client, name, &prepared, progress)?, prepared.manifest.boot(prepared.id)))
+        let stored = match find(client, &prepared.id)? {
+            Some(image) => StoredImage::Existing(Box::new(image)),
+            None => store(client, name, &prepared, progress)?,
+        };
+        Ok((stored, prepared.manifest.boot(prepared.id)))
     })?;
-    if let StoredImage::New(operation) = stored {
-        wait::ensure_done(&wait::until_end(client, *operation)?.view)?;
-    }
-    let spec = template(source.vm.spec.clone(), name, &boot)?;
-    output::note(&format!("published image {name}, {} ({})", boot.size(), invocation.took()));
+    let name = match stored {
+        StoredImage::New(operation) => {
+            wait::ensure_done(&wait::until_end(client, *operation)?.view)?;
+            output::note(&format!(
+                "published image {name}, {} ({})",
+                boot.size(),
+                invocation.took()
+            ));
+            name.clone()
+        }
+        StoredImage::Existing(image) => {
+            let existing = image.view.meta.name;
+            output::note(&format!(
+                "image {existing} has the same content, so the template uses it"
+            ));
+            existing
+        }
+    };
+    let spec = template(source.vm.spec.clone(), &name, &boot)?;
     let text =
         format!("# Create VMs from this file with `novacron vm create NAME -f FILE`.\n{spec}");
     invocation.output.print(&json!(spec), text)

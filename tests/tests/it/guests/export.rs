@@ -32,6 +32,8 @@ fn running_vm_is_exported_and_published_with_all_disks() -> Result<()> {
             ./novacron vm export web $PWD/web.ova
             ./novacron image publish web >template.toml
             ./novacron vm stop web --force
+            ./novacron image publish web --name first >first.toml
+            ./novacron image publish web --name second | cmp - first.toml
             ./novacron vm create from-template -f $PWD/template.toml --stopped
             ./novacron vm import from-ova $PWD/web.ova --new-macs
             for vm in from-template from-ova; do
