@@ -4,8 +4,6 @@ use std::fs;
 use std::path::PathBuf;
 
 use clap::Args;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::ImageView;
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
 use novacron_protocol::storage::replica::ReplicationInterval;
 use novacron_protocol::vm::CloudInit;
@@ -158,10 +156,8 @@ fn empty_image(client: &Client, args: &CreateVmArgs) -> CliResult<ImageId> {
             .map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
         let sources = vec![SourceFile { path, role: SourceRole::RawDisk }];
         let prepared = image::hash(sources, String::new(), progress)?;
-        match client.get::<ImageView>(&format!("/images/{}", prepared.id)) {
-            Ok(_) => return Ok((prepared.id, None)),
-            Err(error) if error.is(ProblemCode::NotFound) => {}
-            Err(error) => return Err(error.into()),
+        if image::find(client, &prepared.id)?.is_some() {
+            return Ok((prepared.id, None));
         }
         if args.dry_run {
             return Err(CliError::new(format!("a dry run cannot create the image {EMPTY_IMAGE}"))
@@ -179,6 +175,9 @@ fn empty_image(client: &Client, args: &CreateVmArgs) -> CliResult<ImageId> {
 impl CreateVmArgs {
     /// Overrides fields of `file` with the command-line options.
     fn add_to(&self, file: &mut SpecFile) -> CliResult {
+        if self.networks.len() > 1 && self.networks.iter().any(|network| network.0.is_none()) {
+            return Err(CliError::new("`--network none` cannot be combined with other networks"));
+        }
         let spec = &mut file.spec;
         let mut set = |field: &str, value: Option<Value>| {
             spec.extend(value.map(|value| (field.to_owned(), value)));

@@ -3,7 +3,6 @@
 use novacron_import::appliance::{Appliance, SourceHardware, SourceNic};
 use novacron_import::disk::{self, TargetFormat};
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::vm::{StartChoice, VmAccepted, VmView};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::VmSpec;
@@ -86,7 +85,7 @@ pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResp
         let path = novacron_import::fetch(workspace, &args.source, args.checksum.as_deref())?;
         let Appliance { hardware, files } = Appliance::load(workspace, &path)?;
         // Report invalid hardware before the slow conversion.
-        args.spec(&hardware, None)?;
+        check_mac_addresses(client, &args.spec(&hardware, None)?)?;
         if !hardware.dropped.is_empty() {
             output::note(&format!("not imported: {}", hardware.dropped.join(", ")));
         }
@@ -104,12 +103,9 @@ pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResp
         let prepared = image::hash(sources, String::new(), progress)?;
         let spec = args.spec(&hardware, Some(&prepared.manifest.boot(prepared.id)))?;
         let image_path = format!("/images/{}", prepared.id);
-        let uploaded = match client.get::<ImageView>(&image_path) {
-            Ok(_) => None,
-            Err(error) if error.is(ProblemCode::NotFound) => {
-                Some(image::store(client, &args.name, &prepared, progress)?)
-            }
-            Err(error) => return Err(error.into()),
+        let uploaded = match image::find(client, &prepared.id)? {
+            Some(_) => None,
+            None => Some(image::store(client, &args.name, &prepared, progress)?),
         };
         Ok((spec, image_path, uploaded))
     })?;
@@ -124,6 +120,25 @@ pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResp
         output::note(&format!("image {} remains; repeating the command reuses it", args.name));
     }
     Ok(accepted?)
+}
+
+/// Fails if an existing VM has a MAC address that `spec` sets.
+fn check_mac_addresses(client: &Client, spec: &Value) -> CliResult {
+    let nics = spec["networks"].as_array().into_iter().flatten();
+    let wanted: Vec<&str> = nics.filter_map(|nic| nic["mac"].as_str()).collect();
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    for vm in client.list::<VmView>("/vms")?.view {
+        for (index, nic) in vm.spec.networks.iter().enumerate() {
+            let mac = nic.mac_address(vm.meta.id, index).to_string();
+            if wanted.contains(&mac.as_str()) {
+                let cause = format!("VM {} already has a NIC with address {mac}", vm.meta.name);
+                return Err(CliError::new(cause).hint("pass --new-macs to import a copy"));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl ImportVmArgs {

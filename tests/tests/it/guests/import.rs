@@ -56,9 +56,9 @@ fn ova_boots_with_its_hardware_and_data_disks() -> Result<()> {
         let disk = disks.find(|disk| disk.exists()).expect("a host has the data disk");
         sh(&dir, &format!("qemu-img compare data.raw {}", disk.display()))?;
 
-        // The cluster refuses the duplicate MAC address only after the new disks are uploaded.
         let error = sh(&dir, &format!("{pack}; ! ./novacron vm import twin $PWD/a.ova 2>&1"))?;
         assert!(error.contains("00:50:56:01:02:03"), "{error}");
+        assert!(error.contains("--new-macs") && !error.contains("converting"), "{error}");
         assert_eq!((fleet.images()?.len(), fleet.vms()?.len()), (1, 1));
         Ok(())
     })
