@@ -55,7 +55,8 @@ pub fn receive(
 }
 
 /// Writes an OVA (DMTF DSP0243 1.1, section 5.3) into the workspace and returns its path. `disks`
-/// are qcow2 files with their virtual sizes, the boot disk first; those in the workspace are deleted.
+/// are qcow2 files with their virtual sizes, the boot disk first; those in the workspace are
+/// deleted.
 ///
 /// The optional manifest is left out, because VMware is reported to reject correct digests of VMDK
 /// files that it did not write (osbuild/image-builder#431). Each VMDK grain has its own checksum.

@@ -1,5 +1,5 @@
-//! A VM with `ha: recreate` fails over after power loss or a partition, even if the agent crashes or
-//! hangs, and never runs twice. `NOVACRON_FAILOVERS` sets the number of rounds.
+//! A VM with `ha: recreate` fails over after power loss or a partition, even if the agent crashes
+//! or hangs, and never runs twice. `NOVACRON_FAILOVERS` sets the number of rounds.
 
 use std::env;
 use std::sync::Arc;

@@ -522,14 +522,14 @@ mod long {
             wait_settled(&fleet, VM)?;
             let to = host_of(&fleet.vm(VM)?)?;
             ensure!(to != from);
-            // Migrate the VM back to its original host. This tests deduplication: a memory page is not
-            // sent if the same data was already sent as a disk block.
+            // Migrate the VM back to its original host. This tests deduplication: a memory page is
+            // not sent if the same data was already sent as a disk block.
             limit_bandwidth(lab, &to, 100)?;
             fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
             wait_settled(&fleet, VM)?;
             ensure!(host_of(&fleet.vm(VM)?)? == from);
-            // Wait for enough iterations of the guest's write-and-verify workload to cover its whole
-            // disk.
+            // Wait for enough iterations of the guest's write-and-verify workload to cover its
+            // whole disk.
             wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
             let console = fleet.console(VM)?;
             ensure!(!console.contains(guest::DAMAGED), "{console}");
@@ -553,9 +553,9 @@ mod long {
 
             let from = host_of(&fleet.vm(VM)?)?;
             limit_bandwidth(lab, &from, 8)?;
-            // Check the bandwidth estimate now, because later dry runs compete with probe data that is
-            // still queued on the link. The lower bound is loose, since a busy machine may not saturate
-            // the link.
+            // Check the bandwidth estimate now, because later dry runs compete with probe data that
+            // is still queued on the link. The lower bound is loose, since a busy machine may not
+            // saturate the link.
             let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
             let link = plan.progress.bandwidth;
             ensure!(
@@ -626,7 +626,8 @@ mod long {
             let args = ["-c", &command, &file.to_string_lossy()];
             process::output(&mut origin.space.command("qemu-io", &args)?)?;
 
-            // Limit the bandwidth, so that the test can cut the network in the middle of the disk copy.
+            // Limit the bandwidth, so that the test can cut the network in the middle of the disk
+            // copy.
             limit_bandwidth(lab, &from, 64)?;
             fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
             let has_half = || {

@@ -170,8 +170,8 @@ mod long {
             let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
             fs::write(&key, "a key of at least thirty-two characters\n")?;
             take_backup(&fleet, &backup, &key)?;
-            // Create this VM after the backup. The restored control plane can then learn about the VM
-            // only from its host.
+            // Create this VM after the backup. The restored control plane can then learn about the
+            // VM only from its host.
             fleet.create("web", "tiny")?;
             fleet.wait_booted("web", LIMIT)?;
             let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use novacron_protocol::ByteCount;
 use novacron_protocol::vm::MacAddress;
 
-/// What an OVF or VMX file says about a VM.
+/// The hardware that an OVF or VMX file describes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SourceHardware {
     pub cpus: u32,

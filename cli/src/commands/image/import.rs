@@ -34,7 +34,7 @@ pub(crate) struct SourceFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceRole {
     Disk,
-    /// A disk that is taken as raw whatever it contains.
+    /// A disk that is imported as raw, without format detection.
     RawDisk,
     /// A qcow2 file with the content of a data disk.
     DataDisk,

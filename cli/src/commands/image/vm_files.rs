@@ -45,7 +45,8 @@ impl ExportSource {
         Ok(Self { vm, files, cmdline })
     }
 
-    /// Downloads [`Self::files`]. Returns the path and virtual size of each; only disks have a size.
+    /// Downloads [`Self::files`]. Returns the path and virtual size of each; only disks have a
+    /// size.
     pub(crate) fn download(
         &self,
         client: &Client,

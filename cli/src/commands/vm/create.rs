@@ -34,7 +34,8 @@ pub(crate) struct CreateVmArgs {
     /// Add a CD drive with this image (repeatable); without --image, the root disk starts empty
     #[arg(long = "iso", value_name = "IMAGE")]
     isos: Vec<String>,
-    /// Add a NIC on bridge:NAME[:VLAN], network:NAME[:VLAN] or default (repeatable); none adds no NIC
+    /// Add a NIC on bridge:NAME[:VLAN], network:NAME[:VLAN] or default (repeatable); none adds no
+    /// NIC
     #[arg(long = "network", value_name = "NETWORK", value_parser = parse_network)]
     networks: Vec<NetworkTarget>,
     /// Create this many VMs, named NAME-1, NAME-2 and so on
@@ -68,8 +69,8 @@ pub(crate) struct CreateVmArgs {
     /// Pass this file, which may be gzipped, to the guest as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Start the VM on another host if its host fails: `restart` (the default) uses the disk replica
-    /// and requires --replicate; `recreate` starts from the image, without the VM's data
+    /// Start the VM on another host if its host fails: `restart` (the default) uses the disk
+    /// replica and requires --replicate; `recreate` starts from the image, without the VM's data
     #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate"])]
     ha: Option<String>,

@@ -181,8 +181,8 @@ impl Transaction<'_> {
         self.retarget(id, TargetState::Absent, StopMode::Force);
     }
 
-    /// Makes the deletion of a new VM keep its disks if its host has been unreachable since the VM
-    /// was created. The guest may have run without the host being able to report it.
+    /// Makes the deletion of a new VM keep its disks if its host was unreachable at any time since
+    /// the VM was created. The guest may have run without the host being able to report it.
     fn keep_unreported_writes(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let since = self.host_of(vm).map(|host| host.status.connectivity_since);

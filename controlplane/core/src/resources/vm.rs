@@ -82,8 +82,8 @@ pub struct StoredVmStatus {
     pub domain_name: Option<Name>,
     /// The machine version and CPU with which the VM starts. Set at its first placement.
     pub pin: Option<PlatformPin>,
-    /// The pin with which the guest was started, if `pin` has changed since. Valid only while the VM
-    /// needs a restart.
+    /// The pin with which the guest was started, if `pin` has changed since. Valid only while the
+    /// VM needs a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub booted_pin: Option<Box<PlatformPin>>,
     /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an

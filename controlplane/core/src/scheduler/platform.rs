@@ -85,7 +85,8 @@ pub(super) fn migration_mismatch(state: &State, vm: &Vm, host: &Host) -> Option<
         .or_else(|| check(vm.running_pin()?, PlatformMismatch::Booted))
 }
 
-/// Whether `to` provides the CPU that the mode `cpu_model` yields on `from`. True for a named model.
+/// Whether `to` provides the CPU that the mode `cpu_model` yields on `from`. True for a named
+/// model.
 fn can_replace_host_cpu(cpu_model: &LocalName, from: &HostPlatform, to: &HostPlatform) -> bool {
     let best = from.cpu_models.first();
     match cpu_model.as_str() {
@@ -136,8 +137,8 @@ pub(crate) fn baseline(state: &State, spec: &VmSpec, host: &Host) -> Option<Plat
     Some(PlatformPin { machine, cpu_model, cpu_features })
 }
 
-/// Lists a host's versions of the machine type of `spec`, newest first. Empty unless that type is an
-/// alias.
+/// Lists a host's versions of the machine type of `spec`, newest first. Empty unless that type is
+/// an alias.
 fn machine_versions(spec: &VmSpec, offer: &HostPlatform) -> Vec<LocalName> {
     let is_wanted = |alias: &LocalName| match &spec.machine {
         Some(machine) => alias == machine,

@@ -10,8 +10,8 @@ use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 
 impl State {
-    /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts with
-    /// older VMs come first, because they are the most likely to have the whole image.
+    /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts
+    /// with older VMs come first, because they are the most likely to have the whole image.
     pub fn site_peers(&self, host: HostId, image: ImageId) -> Vec<(HostId, SocketAddr)> {
         let Some(site) = self.host(host).and_then(Host::site) else { return Vec::new() };
         let uses_image = |vm: &&Vm| {

@@ -130,8 +130,8 @@ mod long {
         ))
     }
 
-    /// Makes the guest store `value`, unless it is empty. Returns what the guest then reads from its
-    /// TPM, its UEFI variable and its disk. `tag` must be unique.
+    /// Makes the guest store `value`, unless it is empty. Returns what the guest then reads from
+    /// its TPM, its UEFI variable and its disk. `tag` must be unique.
     fn ask(lab: &Lab, tag: &str, value: &str) -> Result<String> {
         lab.fleet().wait_state("box", VmStatus::Running, LIMIT)?;
         let (host, id) = locate(lab, "box")?;

@@ -27,8 +27,8 @@ fn platform(lab: &Lab, host: &str) -> Result<HostPlatform> {
     lab.fleet().host(host)?.platform.context("the host reports no platform")
 }
 
-/// Takes the machine type `newest`, the CPU `model`, RDRAND and all UEFI firmware away from the second
-/// host, by giving its libvirtd an edited copy of the QEMU capability cache.
+/// Takes the machine type `newest`, the CPU `model`, RDRAND and all UEFI firmware away from the
+/// second host, by giving its libvirtd an edited copy of the QEMU capability cache.
 fn age_second_host(lab: &mut Lab, [newest, older]: [&str; 2], model: &str) -> Result<()> {
     let host = &mut lab.hosts[1];
     host.power_off()?;

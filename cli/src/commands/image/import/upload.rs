@@ -86,7 +86,8 @@ pub(crate) fn upload(
 /// Uploads the chunks of a disk during its conversion, so that [`upload`] finds few missing.
 ///
 /// Chunks are stored by digest, so one that changes afterwards is never referenced and is
-/// garbage-collected. Errors are left for [`upload`] to report. `on_progress` receives the position.
+/// garbage-collected. Errors are left for [`upload`] to report. `on_progress` receives the
+/// position.
 pub(crate) fn upload_ahead(
     client: &Client,
     disk: &GrowingFile,

@@ -5,8 +5,9 @@
 //! leftover in that host's desired state until the host confirms its removal. If the host comes
 //! back, it thus learns not to start the old copy or reuse its disks.
 //!
-//! The disks of a leftover hold writes that exist nowhere else, so the host turns them into volumes.
-//! If the VM restarts from a disk replica, that happens only after the restart has succeeded.
+//! The disks of a leftover hold writes that exist nowhere else, so the host turns them into
+//! volumes. If the VM restarts from a disk replica, that happens only after the restart has
+//! succeeded.
 
 use novacron_protocol::migration::MigrationRole;
 #[cfg(feature = "planted")]

@@ -73,8 +73,8 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host))
     }
 
-    /// Tells `host` to turn its stopped copy of a VM into volumes, if the VM belongs to another host.
-    /// A copy that `host` was already removing keeps its retention setting.
+    /// Tells `host` to turn its stopped copy of a VM into volumes, if the VM belongs to another
+    /// host. A copy that `host` was already removing keeps its retention setting.
     fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
         let is_elsewhere = self.vm(held.id).is_some_and(|vm| vm.hosts().all(|it| it != host));
         if !is_elsewhere || self.host(host).is_some_and(|host| host.has_leftover(held.id)) {
@@ -104,7 +104,7 @@ impl Transaction<'_> {
                 |vm: &&Vm| vm.spec.replicate.is_some() && vm.status.host != Some(host_id);
             let disk = vm.filter(is_copied).map(Vm::disk_usage);
             let Some((disk, address)) = disk.zip(address) else {
-                // The backup does not explain this replica, and the VM's host may never return.
+                // The restored state cannot use this replica, but it may be the only copy.
                 self.retain_replica(host_id, *id);
                 continue;
             };

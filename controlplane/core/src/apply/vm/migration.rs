@@ -38,7 +38,8 @@ impl Transaction<'_> {
         self.change_migration(id, Some(migration));
         self.update_vm(id, |status| {
             status.attempts = attempt;
-            // A destination that still has its record of an earlier stay would repeat the revert.
+            // A destination that hosted the VM before and still has its record would repeat the
+            // revert.
             status.action.take_if(|action| matches!(action, OneShotKind::Revert(_)));
             if status.target == TargetState::Stopped {
                 // To migrate a stopped VM, the source starts it paused. The guest OS never boots

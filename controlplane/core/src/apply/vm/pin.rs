@@ -12,8 +12,8 @@ use crate::resources::vm::{Vm, action};
 use crate::scheduler::{FilterReason, platform};
 
 impl Transaction<'_> {
-    /// Pins a VM that is about to start on `host`. After a failover, the VM keeps its pin unless the
-    /// host cannot provide it: other virtual hardware is better than staying down.
+    /// Pins a VM that is about to start on `host`. After a failover, the VM keeps its pin unless
+    /// the host cannot provide it: other virtual hardware is better than staying down.
     pub(super) fn pin_for_start(&mut self, id: VmId, host: HostId) {
         let Some((vm, host)) = self.vm(id).zip(self.host(host)) else { return };
         if vm.status.pin.is_some() && platform::keeps_pin(vm, host) {

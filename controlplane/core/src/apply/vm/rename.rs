@@ -1,7 +1,7 @@
 //! Renames VMs.
 //!
-//! A VM's libvirt domain keeps its name, because libvirt 9.0 cannot rename a domain that runs or has
-//! snapshots. Domain names stay unique in the cluster, so that any two VMs can share a host.
+//! A VM's libvirt domain keeps its name, because libvirt 9.0 cannot rename a domain that runs or
+//! has snapshots. Domain names stay unique in the cluster, so that any two VMs can share a host.
 
 use novacron_protocol::{LogIndex, Name, VmId};
 

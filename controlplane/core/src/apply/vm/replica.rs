@@ -76,8 +76,8 @@ impl Transaction<'_> {
         self.touch_host(host);
     }
 
-    /// Keeps a VM's disk replica as volumes if it may be the only copy of the VM's data, because the
-    /// VM's host is unreachable. Call this before dropping the VM's replicas.
+    /// Keeps a VM's disk replica as volumes if it may be the only copy of the VM's data, because
+    /// the VM's host is unreachable. Call this before dropping the VM's replicas.
     pub(crate) fn retain_last_replica(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let host = vm.status.replicas.complete().map(|replica| replica.host);
