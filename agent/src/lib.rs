@@ -5,7 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | [`check`] | tests of a machine before it joins |
+//! | [`check`] | checks that a machine can run VMs |
 //! | [`runtime`] | startup, the event loop, task execution and the admin socket |
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |

@@ -85,7 +85,8 @@ pub const DISK_SERIAL_LEN_MAX: usize = 20;
 pub const NETWORKS_MAX: usize = 8;
 /// Maximum number of CD drives of a VM.
 pub const CDROMS_MAX: usize = 4;
-/// Highest `pci_slot` of a device. Slots start at 1, and fit all NICs and disks of a VM.
+/// Highest `pci_slot` of a device. Slots start at 1. There are enough for the maximum number of
+/// NICs and disks.
 pub const PCI_SLOT_MAX: u8 = 25;
 /// Maximum number of vCPUs that an x86 guest can address without an IOMMU.
 pub const VCPUS_WITHOUT_IOMMU_MAX: u32 = 255;

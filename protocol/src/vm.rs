@@ -288,7 +288,7 @@ pub struct ObservedVm {
     /// The [`DesiredVm::revision`] from which the libvirt domain was last defined. Spec changes in
     /// later revisions have not reached the guest.
     pub defined: Generation,
-    /// Whether the VM has internal snapshots, which prevent migration.
+    /// Whether the VM has internal snapshots.
     pub has_snapshots: bool,
     /// Whether the agent forced the guest off in this `revision`, because a shutdown timed out.
     pub forced_off: bool,

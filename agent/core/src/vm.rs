@@ -298,7 +298,8 @@ impl VmReconciler {
     /// `false` if no check is possible now, for example because the domain is missing or a task is
     /// running. If a task starts during the check, the check's result is ignored.
     pub fn begin_drift_check(&mut self) -> bool {
-        // A check marks the VM's files as this host's own, which an aborted migration's are not.
+        // A drift check saves the definition digest, which marks this host as the VM's owner. The
+        // files left by an aborted incoming migration must not get that mark.
         let is_owner = self.role().is_resident() && self.desired.target != TargetState::Absent;
         self.is_checking_drift = self.has_domain() && !self.unlisted && is_owner;
         self.is_checking_drift
@@ -619,7 +620,7 @@ impl VmReconciler {
     /// Returns the next one-time action to start, such as a reset or snapshot. Returns `None` while
     /// the VM is still changing to its target state.
     fn next_action(&self) -> Option<OneShotAction> {
-        // Both hosts of a migration receive the action, so it waits until the owner is settled.
+        // Both hosts of a migration receive the action, so it waits until one owns the VM.
         let action = self.desired.action.as_ref().filter(|_| self.role().is_resident())?;
         let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// Header fields.
+/// Byte ranges of the header fields.
 const VERSION: Range<usize> = 4..8;
 const BACKING_FILE: Range<usize> = 8..20;
 const CLUSTER_BITS: Range<usize> = 20..24;

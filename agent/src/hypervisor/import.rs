@@ -1,8 +1,8 @@
 //! Converts the XML of an unmanaged domain to a VM spec, so that NovaCron can adopt the domain.
 //!
 //! At the VM's next start, its XML is regenerated from the spec. Settings that the spec cannot
-//! express are reported as *dropped*, by their libvirt names. Those without which the guest could not
-//! boot or read its data are *blockers*.
+//! express are reported as *dropped*, by their libvirt names. Those without which the guest could
+//! not boot or read its data are *blockers*.
 
 mod allowlist;
 mod devices;

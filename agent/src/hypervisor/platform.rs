@@ -15,7 +15,8 @@ use serde_json::Value;
 use super::domain_xml::ARCH;
 use super::xml::{element, escape};
 
-/// Directories of QEMU's firmware descriptors. A later file replaces an earlier one of the same name.
+/// Directories of QEMU's firmware descriptors. A later file replaces an earlier one of the same
+/// name.
 const DESCRIPTOR_DIRS: [&str; 2] = ["/usr/share/qemu/firmware", "/etc/qemu/firmware"];
 
 /// Builds the host's platform from libvirt's capabilities. `expand_cpu` adds all features of its
@@ -105,7 +106,8 @@ fn read_machines(capabilities: Node<'_, '_>, platform: &mut HostPlatform) {
 }
 
 /// Inspects the variable template that libvirt would choose for a Secure Boot VM: that of the first
-/// descriptor with enrolled keys among the usable `loaders`. See QEMU's `docs/interop/firmware.json`.
+/// descriptor with enrolled keys among the usable `loaders`. See QEMU's
+/// `docs/interop/firmware.json`.
 fn secure_boot_keys(dirs: &[impl AsRef<Path>], loaders: &[&str]) -> Option<SecureBootKeys> {
     let files = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
     let files: BTreeMap<_, _> = files.map(|file| (file.file_name(), file.path())).collect();

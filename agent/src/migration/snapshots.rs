@@ -46,7 +46,8 @@ const RECORD_BYTES_MAX: usize = 16 << 20;
 /// One item of the snapshot stream.
 #[derive(Debug, Encode, Decode)]
 enum Record {
-    /// Starts the disk that replaces `path` on the destination. `space` is the room that it needs.
+    /// Starts the disk that replaces `path` on the destination. `space` is the free disk space that
+    /// it needs.
     Disk {
         path: String,
         base: Option<ImageFile>,

@@ -233,8 +233,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Turns disk replicas into volumes as requested by the control plane. Skips a replica from which
-    /// its VM is about to start.
+    /// Turns disk replicas into volumes as requested by the control plane. Skips a replica from
+    /// which its VM is about to start.
     fn retain_pending(&self) {
         let retaining = self.state.lock().retaining.clone();
         for vm in retaining {

@@ -105,7 +105,8 @@ impl HypervisorCalls {
     }
 
     /// Sends [`LoopInput::Addresses`] for the VMs that `due` returns, unless a lookup is in flight.
-    /// Guests are queried one at a time, so that unresponsive ones cannot exhaust libvirt's workers.
+    /// Guests are queried one at a time, so that unresponsive ones cannot exhaust libvirt's
+    /// workers.
     pub(super) fn look_up_addresses(&mut self, due: impl FnOnce() -> Vec<VmId>) {
         let is_idle = self.address_lookup.as_ref().is_none_or(JoinHandle::is_finished);
         if !is_idle || !self.workers.hypervisor().needs_images() {

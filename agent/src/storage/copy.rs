@@ -266,8 +266,8 @@ impl DiskCopier {
         Ok(at)
     }
 
-    /// Copies the UEFI variables and TPM state, which hold the boot entries and the keys of encrypted
-    /// disks.
+    /// Copies the UEFI variables and TPM state, which hold the boot entries and the keys of
+    /// encrypted disks.
     fn copy_firmware(&self, source: VmId, vm: VmId) -> StorageResult<()> {
         self.vms.firmware(source).and_then(|state| self.vms.set_firmware(vm, &state)).map_err(disk)
     }

@@ -361,7 +361,8 @@ impl VmFiles {
     /// host, largest first. Disks that are configured to survive the VM's deletion are never
     /// included.
     pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
-        // The marker outlives a migration whose handover the control plane completed.
+        // The `arriving` marker remains if the control plane completed the handover, so the marker
+        // alone does not prove that the disks are incomplete.
         let is_partial = self.is_arriving(vm.id) && !self.was_resident(vm.id);
         if !is_partial || vm.retention == DiskRetention::All {
             return Vec::new();

@@ -76,7 +76,8 @@ pub struct GuestFileChunk {
     pub data: GuestBytes,
 }
 
-/// A request to a guest agent. No request leaves a file open, so a client may disappear at any time.
+/// A request to a guest agent. No request leaves a file open, so a client may disappear at any
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum GuestRequest {
     /// Starts a process.

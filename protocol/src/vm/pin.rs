@@ -32,7 +32,7 @@ impl fmt::Display for PlatformPin {
     }
 }
 
-/// A set of the x86 CPU features that a baseline can contain.
+/// A set of the x86 CPU features that can be part of a baseline, the CPU that hosts have in common.
 ///
 /// It is a bit set, because every VM stores one and the scheduler compares it with every host's.
 /// JSON lists libvirt's feature names. Other names are ignored.

@@ -124,7 +124,7 @@ pub enum Chipset {
 }
 
 impl Chipset {
-    /// Classifies a machine type such as `pc-i440fx-7.2`. `None` is the architecture's default.
+    /// Classifies a machine type such as `pc-i440fx-7.2`. `None` counts as `q35`, also on ARM.
     pub fn of(machine: Option<&LocalName>) -> Self {
         match machine.map(LocalName::as_str) {
             Some(name) if name.contains("q35") => Self::Q35,
@@ -158,8 +158,8 @@ pub struct Platform {
     pub video: Option<VideoModel>,
     pub sound: bool,
     pub scsi_controller: ScsiController,
-    /// Bus of the disks that name none.
+    /// Default bus, for disks that do not set `bus`.
     pub disk_bus: DiskBus,
-    /// Model of the NICs that name none.
+    /// Default model, for NICs that do not set `model`.
     pub nic_model: NicModel,
 }

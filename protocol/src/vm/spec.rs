@@ -317,7 +317,8 @@ impl VmSpec {
                 "needs UEFI firmware and a q35 machine; use these or set it to false",
             );
         }
-        // OVMF 2022.11 has no drivers for the others; see `findings/ovmf-scsi-controllers.sh`.
+        // OVMF 2022.11 has no drivers for SCSI controllers other than virtio-scsi; see
+        // `findings/ovmf-scsi-controllers.sh`.
         if platform.uefi
             && self.root.bus == Some(DiskBus::Scsi)
             && self.scsi_controller != ScsiController::VirtioScsi

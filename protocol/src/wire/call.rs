@@ -136,7 +136,8 @@ pub enum CallRequest {
     /// Asks a member which other hosts in the caller's site use `image`.
     SitePeers { image: ImageId },
     /// Fetches chunk `index` of the image file with digest `file` from another host. The callee
-    /// waits for the chunk if its own download of the file has a lower `ticket`.
+    /// waits for the chunk if its own download of the file has a lower `ticket`, which means that
+    /// it started earlier.
     ImageChunk { file: Digest, index: u32, ticket: u128 },
     /// Asks an agent for a point-in-time copy of a VM's files, or of `only` one. The response comes
     /// when the copy is ready, followed by the [archive](crate::storage::export).

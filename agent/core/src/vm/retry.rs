@@ -22,7 +22,7 @@ pub(super) enum RetryKind {
     Crashed,
 }
 
-/// Initial and maximum delay before retrying a VM task that ended with [`TaskOutcome::Rejected`].
+/// Initial and maximum delay before retrying a VM task that ended with `TaskOutcome::Rejected`.
 /// The delays are long because such errors rarely clear by themselves.
 pub(super) const FAILED_BACKOFF: (Duration, Duration) =
     (Duration::from_secs(10), Duration::from_secs(300));

@@ -2,8 +2,8 @@
 //!
 //! libvirt assigns addresses in document order, so removing a device would move the later ones.
 //! Each device therefore gets an explicit address. A NIC or virtio disk with `pci_slot` N is behind
-//! PCIe root port N, or in slot N + 2 on i440FX. Other devices are at the end of the root bus, where
-//! they leave the root ports free for hot-plug.
+//! PCIe root port N, or in slot N + 2 on i440FX. Other devices are at the end of the root bus,
+//! where they leave the root ports free for hot-plug.
 
 use novacron_protocol::limits::PCI_SLOT_MAX;
 use novacron_protocol::vm::Chipset;

@@ -84,8 +84,8 @@ impl ImportedDomain {
         }
     }
 
-    /// libvirt finds an emulated TPM's state by the domain's UUID, which the VM keeps. Any other TPM
-    /// is a blocker, because it may hold the keys of the guest's disks.
+    /// libvirt finds an emulated TPM's state by the domain's UUID, which the VM keeps. Any other
+    /// TPM is a blocker, because it may hold the keys of the guest's disks.
     fn read_tpm(&mut self, tpm: Node<'_, '_>) {
         let is_plain = setting(tpm, "backend", "version") == Some("2.0")
             && !tpm.descendants().any(|it| matches!(it.tag_name().name(), "encryption" | "source"));
@@ -194,7 +194,7 @@ fn check_storage(disk: Node<'_, '_>, found: &UnmanagedDisk) -> Result<DiskFormat
         let kind = disk.attribute("type").unwrap_or_default();
         return Err(format!("the disk has type {kind}, but must be a file with an absolute path"));
     }
-    // Each of these changes which data the guest sees, or who else may write to it.
+    // Each of these changes which data the guest sees, or permits other writers.
     let special = ["encryption", "slices", "dataStore", "shareable", "transient", "blockio"];
     if let Some(tag) =
         disk.descendants().map(|it| it.tag_name().name()).find(|it| special.contains(it))

@@ -20,7 +20,8 @@ use super::{CallError, CallResult};
 
 /// Timeout of one guest agent command, below the 10 s after which the member abandons its RPC.
 const COMMAND_TIMEOUT_S: i32 = 8;
-/// libvirt 9.0's error for a guest agent response of more than 4 MiB.
+/// libvirt 9.0's error for a guest agent response of more than 4 MiB, which holds about 3 MB of
+/// base64-encoded output.
 const RESPONSE_TOO_LARGE: &str = "Unable to encode message payload";
 /// Largest command that is sent, so that it fits the buffer of the socket to QEMU.
 const COMMAND_BYTES_MAX: usize = 128 << 10;
@@ -172,7 +173,7 @@ impl GuestAgent<'_> {
             let text = "the arguments and input are too large; copy the data to a file instead";
             return Err(CallError::Refused(text.to_owned()));
         }
-        // No error is passed on as temporary, because the command may have taken effect.
+        // Report every error as not retryable, because the command may have taken effect.
         let response = self.0.qemu_agent_command(&request, COMMAND_TIMEOUT_S, 0);
         let response = response.map_err(|error| {
             let reason = match error.message() {

@@ -40,7 +40,8 @@ const OS_NAME: &str = "os.pretty-name";
 const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
 /// Stack size of the shutdown, clock and thaw threads, which only wait for libvirt.
 const STACK_BYTES: usize = 256 << 10;
-/// A guest clock that lags by less is left alone, so that a short pause does not disturb NTP.
+/// Minimum lag, in seconds, at which a guest's clock is corrected, so that a short pause does not
+/// disturb NTP.
 const CLOCK_LAG_MIN_S: i64 = 2;
 const CLOCK_ATTEMPTS: usize = 10;
 const CLOCK_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -83,7 +83,8 @@ impl<'a> AttachedDisk<'a> {
     /// Returns whether this disk from the domain XML corresponds to `disk` from the VM's spec.
     ///
     /// A data disk is matched by serial number. In a domain that was created outside NovaCron, a
-    /// data disk may have no usable serial number. It is then matched by target name, such as `vdb`.
+    /// data disk may have no usable serial number. It is then matched by target name, such as
+    /// `vdb`.
     ///
     /// The root disk has no serial number, so it matches any disk in the XML that has none.
     fn matches(&self, disk: &DomainDisk) -> bool {

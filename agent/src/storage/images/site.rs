@@ -28,7 +28,8 @@ use super::{
 use crate::blocking;
 use crate::disk::{StorageError, StorageResult};
 
-/// How long to wait for one chunk from a peer, which may try each of five members for a minute.
+/// Timeout for one chunk from a peer. The peer may have to download the chunk first, trying up to
+/// five members for a minute each.
 const PEER_TIMEOUT: Duration = Duration::from_secs(300);
 /// A fast zstd level, because hosts of one site share a fast network.
 const ZSTD_LEVEL: i32 = -1;
@@ -146,7 +147,7 @@ pub(super) async fn copy_from_peers(
     Ok(download)
 }
 
-/// Returns `None` if the peer lacks the chunk.
+/// Fetches one chunk and verifies its digest. Returns `None` if the peer lacks the chunk.
 async fn fetch_verified(
     session: Session,
     request: CallRequest,

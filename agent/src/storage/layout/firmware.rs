@@ -1,8 +1,8 @@
 //! A VM's firmware state: its UEFI variables and the permanent state of its TPM.
 //!
-//! The variables are in the VM's directory. The TPM state is in libvirt's directory, because libvirt
-//! before 10.10 accepts no other location. libvirt's snapshots include neither, so each snapshot has
-//! a copy in `snapshots/<name>.firmware`.
+//! The variables are in the VM's directory. The TPM state is in libvirt's directory, because
+//! libvirt before 10.10 accepts no other location. libvirt's snapshots include neither, so each
+//! snapshot has a copy in `snapshots/<name>.firmware`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -36,8 +36,8 @@ impl VmFiles {
         Ok(FirmwareState { nvram: read_stable(&self.of(vm).join(NVRAM))?, tpm: self.tpm(vm)? })
     }
 
-    /// Replaces the firmware state of a VM that is off. libvirt recreates a missing part at the next
-    /// start.
+    /// Replaces the firmware state of a VM that is off. libvirt recreates a missing part at the
+    /// next start.
     pub(crate) fn set_firmware(&self, vm: VmId, state: &FirmwareState) -> io::Result<()> {
         match &state.nvram {
             Some(nvram) => self.save_nvram(vm, nvram)?,
@@ -77,7 +77,8 @@ impl VmFiles {
         Ok(entries.iter().filter_map(named).collect())
     }
 
-    /// Stores the `content` of a file that [`Self::snapshot_firmware_files`] listed on another host.
+    /// Stores the `content` of a file that [`Self::snapshot_firmware_files`] listed on another
+    /// host.
     pub(crate) fn receive_snapshot_firmware(
         &self,
         vm: VmId,

@@ -71,8 +71,9 @@ impl VmFiles {
         files::remove(&self.of(vm).join(ARRIVING))
     }
 
-    /// Records that a migration has copied the VM's disks to another host. The marker is not fsynced,
-    /// because the guest is paused meanwhile. If it is lost, the disks are kept as volumes.
+    /// Records that a migration has copied the VM's disks to another host. The marker is not
+    /// fsynced, because the guest is paused meanwhile. If it is lost, the disks are kept as
+    /// volumes.
     pub(crate) fn mark_departed(&self, vm: VmId) -> io::Result<()> {
         File::create(self.of(vm).join(DEPARTED)).map(drop)
     }

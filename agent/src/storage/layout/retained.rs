@@ -1,7 +1,7 @@
 //! Keeps the data of a VM or disk replica that is removed from this host.
 //!
-//! Disks become volumes. Files that cannot be attached to a VM, such as UEFI variables, are moved to
-//! `retained/` in their storage directory. The agent never deletes files there.
+//! Disks become volumes. Files that cannot be attached to a VM, such as UEFI variables, are moved
+//! to `retained/` in their storage directory. The agent never deletes files there.
 
 use std::path::Path;
 use std::{fs, io};
@@ -113,8 +113,8 @@ impl VmFiles {
 
     /// Keeps the file at `path`, if it exists, from an unused disk replica of `vm`.
     ///
-    /// A data disk becomes a volume. The root disk cannot, because it is an overlay on an image that
-    /// this host may not have.
+    /// A data disk becomes a volume. The root disk cannot, because it is an overlay on an image
+    /// that this host may not have.
     pub(crate) fn retain_replica_file(
         &self,
         vm: VmId,
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
     use crate::testing::{desired_vm, vm_files};
 
-    /// Removes `vm`, whose directory holds a root disk and the files `others`. Returns the number of
-    /// volumes and the content of the other files that were kept.
+    /// Removes `vm`, whose directory holds a root disk and the files `others`. Returns the number
+    /// of volumes and the content of the other files that were kept.
     fn kept_after_removal(vm: &DesiredVm, others: &[&str]) -> (usize, Vec<String>) {
         let dir = tempfile::tempdir().unwrap();
         let vms = vm_files(dir.path());

@@ -69,7 +69,7 @@ impl VmFiles {
         bytes.map(|bytes| record::decode(FORMAT, &bytes).map_err(failed)).transpose()
     }
 
-    /// Locks the VM's directory, if it exists, so that metadata moves one way at a time.
+    /// Locks the VM's directory, if it exists, to serialize undefining and redefining snapshots.
     fn lock_snapshots(&self, vm: VmId) -> HypervisorResult<Option<File>> {
         let locked = File::open(self.of(vm)).and_then(|dir| dir.lock().map(|()| dir));
         files::optional(locked).map_err(failed)
