@@ -113,8 +113,13 @@ impl GuestAgent<'_> {
 
     fn write(&self, GuestFileChunk { path, offset, data }: &GuestFileChunk) -> CallResult<()> {
         let is_new = *offset == 0 && self.with_file(path, "rb", 0, |_| Ok(())).is_err();
+        let needs_chmod = is_new && path.starts_with('/');
+        if needs_chmod {
+            // Fail before the world-writable file exists if the guest does not allow `guest-exec`.
+            self.make_private(path)?;
+        }
         self.with_file(path, if *offset == 0 { "wb" } else { "r+b" }, *offset, |handle| {
-            if is_new && path.starts_with('/') {
+            if needs_chmod {
                 self.make_private(path)?;
             }
             // Half of the limit leaves room for base64 and JSON.
