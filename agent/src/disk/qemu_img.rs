@@ -80,7 +80,9 @@ pub fn is_open(path: &Path) -> bool {
 fn has_lock(path: &Path) -> io::Result<bool> {
     let file = rustix::fs::stat(path)?;
     let (major, minor) = (rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev));
-    let id = format!(" {major:02x}:{minor:02x}:{} ", file.st_ino);
+    // A btrfs subvolume reports another anonymous device (major 0) than the one in `/proc/locks`.
+    let device = if major == 0 { String::new() } else { format!(" {major:02x}:{minor:02x}") };
+    let id = format!("{device}:{} ", file.st_ino);
     Ok(std::fs::read_to_string("/proc/locks")?.contains(&id))
 }
 
