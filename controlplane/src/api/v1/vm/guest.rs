@@ -76,6 +76,8 @@ pub(crate) async fn read(mut ctx: RequestContext) -> ApiResult {
     let offset = ctx.params.number("offset", 0..=u64::MAX)?.unwrap_or(0);
     check_file(&path)?;
     let state = ctx.read().await?.state;
+    // A repeated request reads again, so its idempotency key must not skip the audit event.
+    ctx.caller.request = None;
     forward(&ctx, &state, GuestRequest::Read { path, offset }).await
 }
 
@@ -85,10 +87,12 @@ pub(crate) async fn read(mut ctx: RequestContext) -> ApiResult {
 #[utoipa::path(put, path = "/api/v1/vms/{vm}/file", operation_id = "write_file",
     request_body = GuestFileChunk,
     responses((status = 204, description = "The data is written")))]
-pub(crate) async fn write(ctx: RequestContext, Json(chunk): Json<GuestFileChunk>) -> ApiResult {
+pub(crate) async fn write(mut ctx: RequestContext, Json(chunk): Json<GuestFileChunk>) -> ApiResult {
     check_file(&chunk.path)?;
     check_size("/data", chunk.data.0.len(), GUEST_CHUNK_BYTES_MAX)?;
     let state = ctx.read_latest().await?.state;
+    // A repeated request writes again, so its idempotency key must not skip the audit event.
+    ctx.caller.request = None;
     forward(&ctx, &state, GuestRequest::Write(chunk)).await
 }
 
