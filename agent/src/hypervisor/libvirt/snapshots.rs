@@ -172,13 +172,19 @@ impl Connection {
     pub(super) fn delete_snapshot(&self, vm: VmId, name: &str) -> CallResult<()> {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
+        // libvirt 9.0 deletes the snapshot but reports an error, if the stored definition in a
+        // child snapshot lacks one of its disks.
+        let delete = |flags| match snapshot.delete(flags) {
+            Err(_) if matches!(find(&domain, name), Err(CallError::Refused(_))) => Ok(()),
+            deleted => deleted.map_err(CallError::from),
+        };
         if !domain.is_active()? || files_of(&snapshot.xml_desc(0)?).is_empty() {
-            return Ok(snapshot.delete(0)?);
+            return delete(0);
         }
         // Delete a running domain's snapshot through QEMU. libvirt 9.0 fails after disks were
         // attached or detached. With UEFI, it reports success but leaves the data in the disks.
         QemuMonitor(&domain).delete_snapshot(name)?;
-        Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
+        delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)
     }
 }
 

@@ -73,7 +73,11 @@ fn paused_vm_keeps_its_state_and_snapshots_whether_or_not_it_moves() -> Result<(
     TWO_HOSTS.run(|lab| {
         create(lab, "")?;
         run(lab, "vm pause box")?;
+        // Deleting a parent must succeed although the stored definition lacks a hot-plugged disk.
+        run(lab, "vm disk attach box data --size 1MiB")?;
+        run(lab, "vm snapshot create box parent")?;
         run(lab, "vm snapshot create box kept")?;
+        run(lab, "vm snapshot delete box parent")?;
         let registers = ["qemu-monitor-command box --hmp 'p $pc'"];
         let before = virsh(&lab.hosts[0].space, &registers)?;
 
