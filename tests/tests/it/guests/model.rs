@@ -38,10 +38,10 @@ fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
         for _ in 0..steps {
             let allowed: Vec<_> = WEIGHTS.into_iter().filter(|it| model.allows(it.0)).collect();
             // Prefer verbs that have not run yet, so that a short sequence covers all of them.
-            // `Start` gains less, so that verbs that need a stopped VM run before it.
+            // Two gain less, so that verbs that need a stopped VM or a snapshot run first.
             let weight = |&(verb, weight): &(Verb, u32)| match verb {
                 _ if counts.contains_key(&verb) => weight,
-                Verb::Start => weight * 4,
+                Verb::Start | Verb::DeleteSnapshot => weight * 4,
                 _ => weight * 1000,
             };
             let verb = allowed.choose_weighted(&mut model.rng, weight)?.0;

@@ -30,7 +30,7 @@ pub(super) enum Verb {
     Migrate,
 }
 
-/// Relative frequencies. Stops are rare, because an emulated boot costs as much as ten other steps.
+/// Relative frequencies. A boot or a migration costs as much as ten other steps, so both are rare.
 pub(super) const WEIGHTS: [(Verb, u32); 15] = [
     (Verb::Write, 26),
     (Verb::ResizeDisk, 14),
@@ -44,9 +44,9 @@ pub(super) const WEIGHTS: [(Verb, u32); 15] = [
     (Verb::Clone, 4),
     (Verb::Pause, 3),
     (Verb::Resume, 14),
-    (Verb::Stop, 2),
+    (Verb::Stop, 1),
     (Verb::Start, 10),
-    (Verb::Migrate, 5),
+    (Verb::Migrate, 3),
 ];
 const DISKS_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 2;
