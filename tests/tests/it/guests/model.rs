@@ -2,6 +2,7 @@
 //! libvirt and the guest must agree with a model.
 //!
 //! `NOVACRON_STEPS` and `NOVACRON_SEED` in the environment select the sequence.
+//! `NOVACRON_MIGRATE_EVERY=N` adds a migration and a restart after every N steps.
 
 mod checks;
 mod state;
@@ -12,6 +13,7 @@ use std::env;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use novacron_protocol::api::vm::VmStatus;
 use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
@@ -29,16 +31,22 @@ const SEED: u64 = 1;
 fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
     let setting = |name, default: u64| env::var(name).map_or(Ok(default), |text| text.parse());
     let (steps, seed) = (setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?);
+    run_sequence(steps, seed, setting("NOVACRON_MIGRATE_EVERY", steps)?)
+}
+
+/// Runs `steps` random steps, and migrates and restarts the VM after every `migrate_every` of them.
+fn run_sequence(steps: u64, seed: u64, migrate_every: u64) -> Result<()> {
     let name = format!("mod{}", seed % 1000);
     let plan = Plan { name, members: 1, hosts: 2, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::High, |lab| {
         let mut model = Model::create(lab, StdRng::seed_from_u64(seed))?;
         model.check()?;
         let mut counts = BTreeMap::<Verb, u32>::new();
-        for _ in 0..steps {
+        for done in 1..=steps {
             let allowed: Vec<_> = WEIGHTS.into_iter().filter(|it| model.allows(it.0)).collect();
             // Prefer verbs that have not run yet, so that a short sequence covers all of them.
-            // Two gain less, so that verbs that need a stopped VM or a snapshot run first.
+            // `Start` and `DeleteSnapshot` get a smaller boost, so that verbs that need a stopped
+            // VM or a snapshot run first.
             let weight = |&(verb, weight): &(Verb, u32)| match verb {
                 _ if counts.contains_key(&verb) => weight,
                 Verb::Start | Verb::DeleteSnapshot => weight * 4,
@@ -47,19 +55,26 @@ fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
             let verb = allowed.choose_weighted(&mut model.rng, weight)?.0;
             *counts.entry(verb).or_default() += 1;
             step(&mut model, verb, seed)?;
+            if done.is_multiple_of(migrate_every) {
+                migrate_and_restart(&mut model, seed)?;
+            }
         }
         println!("{counts:?}");
         if (steps, seed) == (STEPS, SEED) {
             assert_eq!(counts.len(), WEIGHTS.len(), "the default sequence must use every verb");
-            return Ok(());
-        }
-        for verb in [Verb::Migrate, Verb::Stop, Verb::Start] {
-            if model.allows(verb) {
-                step(&mut model, verb, seed)?;
-            }
         }
         Ok(())
     })
+}
+
+/// Checks that the VM can still migrate and start, and then restores its power state.
+fn migrate_and_restart(model: &mut Model<'_>, seed: u64) -> Result<()> {
+    let verbs: &[Verb] = match model.power {
+        VmStatus::Stopped => &[Verb::Migrate, Verb::Start, Verb::Stop],
+        VmStatus::Paused => &[Verb::Migrate, Verb::Stop, Verb::Start, Verb::Pause],
+        _ => &[Verb::Migrate, Verb::Stop, Verb::Start],
+    };
+    verbs.iter().try_for_each(|&verb| step(model, verb, seed))
 }
 
 fn step(model: &mut Model<'_>, verb: Verb, seed: u64) -> Result<()> {
@@ -69,4 +84,11 @@ fn step(model: &mut Model<'_>, verb: Verb, seed: u64) -> Result<()> {
     model.apply(verb).and_then(|()| model.check()).with_context(|| title.clone())?;
     println!("{title}: {} ms", started.elapsed().as_millis());
     Ok(())
+}
+
+mod long {
+    #[test]
+    fn vm_migrates_and_starts_after_every_operation() -> anyhow::Result<()> {
+        super::run_sequence(16, 2, 1)
+    }
 }
