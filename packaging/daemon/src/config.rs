@@ -70,8 +70,7 @@ fn fragments(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     };
     let mut files = Vec::new();
     for entry in entries {
-        let entry =
-            entry.map_err(|error| ConfigError::Unreadable { path: dir.clone(), error })?;
+        let entry = entry.map_err(|error| ConfigError::Unreadable { path: dir.clone(), error })?;
         if entry.path().extension().is_some_and(|extension| extension == "toml") {
             files.push(entry.path());
         }
