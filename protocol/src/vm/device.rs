@@ -61,7 +61,7 @@ impl fmt::Display for LocalName {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Firmware {
-    /// UEFI for Windows, with Secure Boot and on ARM; otherwise BIOS.
+    /// UEFI for Windows or with Secure Boot; otherwise BIOS.
     #[default]
     Default,
     Uefi,
