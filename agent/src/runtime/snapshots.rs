@@ -29,7 +29,7 @@ pub(super) fn take(
         drift_check::record(vms, hypervisor, vm, LiveState::Settled);
     }
     // Save the firmware state first, so that a crash cannot leave a snapshot without it.
-    vms.save_snapshot_firmware(vm, name).map_err(failed("save"))?;
+    vms.save_snapshot_firmware(vm, name).map_err(failed("save", vms, vm))?;
     let taken = hypervisor.take_snapshot(vm, name);
     if matches!(taken, Err(HypervisorError::Refused(_))) {
         let _ = vms.remove_snapshot_firmware(vm, name);
@@ -48,13 +48,13 @@ pub(super) fn revert(
     vms.redefine_snapshots(vm, hypervisor)?;
     let spec = vms.domain_spec(desired, images)?;
     // Read the firmware state first, so that a corrupt copy leaves the VM unchanged.
-    let firmware = vms.snapshot_firmware(vm, name).map_err(failed("read"))?;
+    let firmware = vms.snapshot_firmware(vm, name).map_err(failed("read", vms, vm))?;
     let revision = hypervisor.revert(&spec, name)?;
     // If the snapshot has memory, the guest is active and QEMU has restored the firmware state.
     if let Some(firmware) = firmware
         && hypervisor.live_definition(vm)?.is_none()
     {
-        vms.set_firmware(vm, &firmware).map_err(failed("restore"))?;
+        vms.set_firmware(vm, &firmware).map_err(failed("restore", vms, vm))?;
     }
     // A revert keeps the spec, so repeat later changes such as attached and grown disks. Those that
     // fail take effect at the next start, and the old revision shows that a restart is needed.
@@ -72,11 +72,14 @@ pub(super) fn delete(
 ) -> HypervisorResult<()> {
     vms.redefine_snapshots(vm, hypervisor)?;
     hypervisor.delete_snapshot(vm, name)?;
-    vms.remove_snapshot_firmware(vm, name).map_err(failed("delete"))
+    vms.remove_snapshot_firmware(vm, name).map_err(failed("delete", vms, vm))
 }
 
-fn failed(verb: &'static str) -> impl Fn(io::Error) -> HypervisorError {
+fn failed(verb: &str, vms: &VmFiles, vm: VmId) -> impl Fn(io::Error) -> HypervisorError {
     move |error| {
-        HypervisorError::Refused(format!("cannot {verb} the snapshot's firmware state: {error}"))
+        HypervisorError::Refused(format!(
+            "cannot {verb} the snapshot's firmware state in {}: {error}",
+            vms.of(vm).display()
+        ))
     }
 }

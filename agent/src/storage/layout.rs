@@ -570,7 +570,7 @@ impl VmFiles {
         files::replace(&self.of(vm).join(CONSOLE_BEFORE), before, files::Fsync::No)
     }
 
-    fn of(&self, vm: VmId) -> PathBuf {
+    pub(crate) fn of(&self, vm: VmId) -> PathBuf {
         self.dirs.default_dir().join(vm.to_string())
     }
 
