@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod host;
+pub(crate) mod identity;
 pub(crate) mod image;
 pub(crate) mod member;
 pub(crate) mod metrics;

@@ -7,6 +7,7 @@
 pub mod api;
 pub mod encoding;
 pub mod host;
+pub mod identity;
 pub mod limits;
 pub mod migration;
 #[cfg(feature = "planted")]

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod host;
+mod identity;
 mod image;
 mod lifecycle;
 mod member;

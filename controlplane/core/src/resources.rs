@@ -4,6 +4,7 @@ pub mod actor;
 pub mod cluster;
 pub mod event;
 pub mod host;
+pub mod identity;
 pub mod image;
 pub mod member;
 pub mod operation;

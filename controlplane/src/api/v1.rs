@@ -5,6 +5,7 @@ mod blob;
 mod cluster;
 mod event;
 mod host;
+mod identity;
 mod image;
 mod member;
 mod metrics;

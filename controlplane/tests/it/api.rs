@@ -7,6 +7,7 @@ mod fixture;
 mod guests;
 mod hosts;
 mod http2;
+mod identity;
 mod images;
 mod input;
 mod metrics;

@@ -9,6 +9,7 @@ mod drain;
 mod failover;
 mod guests;
 mod hardware;
+mod identity;
 mod lab;
 mod lifecycle;
 mod migration;

@@ -1,0 +1,3 @@
+//! Commands for logins, projects, access control, auditing, secrets and certificates.
+
+pub(crate) mod access;

@@ -1,0 +1,3 @@
+//! Rules for logins, projects, access control, auditing, secrets and certificates.
+
+mod access;

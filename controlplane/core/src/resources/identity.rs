@@ -1,0 +1,3 @@
+//! Stored objects for logins, projects, access control and secrets.
+
+pub mod access;

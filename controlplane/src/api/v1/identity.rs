@@ -1,0 +1,3 @@
+//! Handlers for logins, projects, access control, auditing, secrets and certificates.
+
+pub(super) mod access;

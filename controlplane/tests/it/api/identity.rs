@@ -1,0 +1,3 @@
+//! Tests of logins, projects, access control, auditing, secrets and certificates.
+
+mod access;

@@ -1,0 +1,2 @@
+//! End-to-end tests of logins, projects, auditing, secrets and certificates.
+
