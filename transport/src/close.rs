@@ -27,6 +27,8 @@ pub enum CloseReason {
     /// The peer exceeded its session limit, and this session was its oldest.
     #[error("replaced by a newer session")]
     Replaced,
+    #[error("the certificate is from a CA that was retired by a rotation")]
+    RetiredCa,
     /// A close code that this release does not recognize.
     #[error("{text} (code {code})")]
     Other { code: u64, text: String },
@@ -47,6 +49,7 @@ impl CloseReason {
             Self::Expired => 6,
             Self::NoCertificate => 7,
             Self::Replaced => 8,
+            Self::RetiredCa => 9,
             Self::Other { code, .. } => u32::try_from(*code).unwrap_or(u32::MAX),
         }
     }
@@ -73,6 +76,7 @@ impl CloseReason {
             6 => Self::Expired,
             7 => Self::NoCertificate,
             8 => Self::Replaced,
+            9 => Self::RetiredCa,
             _ => Self::Other { code, text },
         }
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
+use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinRequest, JoinResponse};
 use novacron_protocol::wire::join_token::JoinToken;
@@ -28,22 +29,16 @@ use crate::session::writer::framed;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cluster and CA that a member's certificate and response must match.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PinnedCluster {
-    pub(crate) cluster: ClusterId,
-    pub(crate) ca_fingerprint: [u8; 32],
-}
-
 /// Sends the join request to each member listed in the token, in order, until one gives a response
 /// other than `Unavailable`.
 ///
 /// # Errors
 /// The last [`JoinError`] if no member responded.
 pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
-    let pinned = PinnedCluster { cluster: token.cluster, ca_fingerprint: token.ca_fingerprint };
+    let pinned =
+        ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
     let request = AdmissionRequest::Join(request.clone());
-    request_admission(&token.members, pinned, &request)
+    request_admission(&token.members, &pinned, &request)
         .await
         .expect("a token names at least one member")
 }
@@ -52,7 +47,7 @@ pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinRe
 /// `Unavailable`. Returns `None` if `members` is empty.
 pub(crate) async fn request_admission(
     members: &[DialAddress],
-    pinned: PinnedCluster,
+    pinned: &ExpectedServer,
     request: &AdmissionRequest,
 ) -> Option<Result<JoinResponse, JoinError>> {
     let (mut busy, mut failure) = (None, None);
@@ -84,7 +79,7 @@ pub(crate) async fn request_admission(
 
 async fn send_request(
     addr: SocketAddr,
-    pinned: PinnedCluster,
+    pinned: &ExpectedServer,
     request: &AdmissionRequest,
 ) -> Result<JoinResponse, JoinError> {
     let violation =
@@ -102,9 +97,11 @@ async fn send_request(
         })?;
     let response = codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
     connection.close(CloseReason::Finished);
+    let (expected, pin) = pinned.pin();
     match named_cluster(&response) {
-        Some((cluster, ca))
-            if cluster != pinned.cluster || fingerprint(ca) != pinned.ca_fingerprint =>
+        Some((cluster, trust))
+            if cluster != expected
+                || trust.authorities.iter().all(|ca| fingerprint(&ca.root) != pin) =>
         {
             Err(violation(&"the member's response and certificate are for different clusters"))
         }
@@ -115,7 +112,7 @@ async fn send_request(
 /// Connects from a temporary socket, because a joining node has no endpoint yet.
 async fn connect(
     addr: SocketAddr,
-    pinned: PinnedCluster,
+    pinned: &ExpectedServer,
 ) -> Result<Arc<PeerConnection>, JoinError> {
     let unreachable = |detail: String| JoinError::Unreachable { addr, detail };
     let local: SocketAddr = match addr {
@@ -127,9 +124,7 @@ async fn connect(
             driver::QuicEndpoint::new(quinn::EndpointConfig::default(), None, socket)
         })
         .map_err(|error| unreachable(error.to_string()))?;
-    let expected =
-        ExpectedServer::Pinned { cluster: pinned.cluster, fingerprint: pinned.ca_fingerprint };
-    let check = ServerVerifier::new(expected);
+    let check = ServerVerifier::new(pinned.clone());
     let tls = tls::join_client(Arc::clone(&check));
     let dial = DialConfig { tls, idle_timeout: IDLE_TIMEOUT, purpose: DialPurpose::General };
     match dial::connect(&endpoint, dial, addr, &check).await {
@@ -142,10 +137,10 @@ async fn connect(
     }
 }
 
-fn named_cluster(response: &JoinResponse) -> Option<(ClusterId, &[u8])> {
+fn named_cluster(response: &JoinResponse) -> Option<(ClusterId, &TrustBundle)> {
     match response {
-        JoinResponse::Host(welcome) => Some((welcome.cluster, &welcome.ca)),
-        JoinResponse::Member(welcome) => Some((welcome.cluster, &welcome.ca)),
+        JoinResponse::Host(welcome) => Some((welcome.cluster, &welcome.trust)),
+        JoinResponse::Member(welcome) => Some((welcome.cluster, &welcome.trust)),
         JoinResponse::Rejected(_) => None,
     }
 }

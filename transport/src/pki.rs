@@ -9,3 +9,4 @@ mod reenrol;
 pub mod revocation;
 pub(crate) mod signature;
 pub(crate) mod tls;
+pub mod trust;

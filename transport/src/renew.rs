@@ -1,4 +1,4 @@
-//! Certificate renewal, at two thirds of the validity period, and re-enrolment after expiry.
+//! Certificate renewal, at two thirds of the validity period or for a CA rotation, and re-enrolment.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +10,15 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinResponse};
 
 use crate::endpoint::JoinError;
-use crate::join::{PinnedCluster, request_admission};
-use crate::pki::authority::fingerprint;
+use crate::join::request_admission;
 use crate::pki::identity::{Identity, IdentityError, IdentityStore, KeyRequest};
+use crate::pki::tls::ExpectedServer;
 use crate::session::{Session, SessionError};
 use crate::{AuthorityError, clock};
+
+/// Bounds of the pause between attempts to get a certificate from a new CA.
+const REISSUE_PAUSE_MIN: Duration = Duration::from_millis(250);
+const REISSUE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Why a certificate renewal failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,17 +54,26 @@ where
     A: Fn(Vec<u8>) -> F,
     F: Future<Output = Result<Vec<u8>, RenewError>>,
 {
+    let mut pause = REISSUE_PAUSE_MIN;
     loop {
         wait_until_due(&store).await;
         match renew(&store, &sign).await {
             Ok(identity) => {
                 tracing::info!(serial = %identity.serial(), "renewed the certificate");
                 // If saving fails, retry only the save, because the new identity is already in use.
-                while let Err(error) = identity.save(dir) {
-                    retry_later(&store, &error.into()).await;
+                while let Err(error) = store.save(dir) {
+                    tracing::warn!(%error, "cannot save the renewed certificate");
+                    tokio::time::sleep(retry_delay(&store).min(REISSUE_PAUSE_MAX)).await;
                 }
             }
             Err(error) => retry_later(&store, &error).await,
+        }
+        // A successful renewal may need a retry too, because a lagging member uses the old CA.
+        if store.needs_reissue() {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(REISSUE_PAUSE_MAX);
+        } else {
+            pause = REISSUE_PAUSE_MIN;
         }
     }
 }
@@ -84,21 +97,25 @@ pub fn has_expired(identity: &Identity) -> bool {
 }
 
 /// Asks `members` to sign `csr` for a host that cannot open a session because its certificate has
-/// expired. Returns the new certificate (DER).
+/// expired or is from a retired CA. Installs the cluster's trust bundle in `store`, and returns the
+/// new certificate (DER).
 ///
 /// # Errors
 /// [`RenewError`] if no member responds or the cluster rejects the host.
 pub async fn reenrol(
-    expired: &Identity,
+    store: &IdentityStore,
     members: &[DialAddress],
     csr: Vec<u8>,
 ) -> Result<Vec<u8>, RenewError> {
-    let pinned =
-        PinnedCluster { cluster: expired.cluster(), ca_fingerprint: fingerprint(expired.ca()) };
-    let request = AdmissionRequest::Reenrol(expired.reenrol_request(csr)?);
-    let response = Box::pin(request_admission(members, pinned, &request)).await;
+    let old = store.current();
+    let request = AdmissionRequest::Reenrol(old.reenrol_request(csr)?);
+    let expected = ExpectedServer::AnyMember(old);
+    let response = Box::pin(request_admission(members, &expected, &request)).await;
     match response.ok_or(RenewError::NoSession)?? {
-        JoinResponse::Host(welcome) => Ok(welcome.certificate),
+        JoinResponse::Host(welcome) => {
+            store.set_trust(&welcome.trust)?;
+            Ok(welcome.certificate)
+        }
         JoinResponse::Rejected(rejection) => Err(rejection.into()),
         JoinResponse::Member(_) => Err(RenewError::UnexpectedResponse),
     }
@@ -115,16 +132,23 @@ where
 {
     let request = KeyRequest::generate()?;
     let certificate = sign(request.csr().to_vec()).await?;
-    let renewed = request.into_identity(&certificate, store.current().ca())?;
+    let renewed = request.into_identity_with(&certificate, store.current().trust().clone())?;
     Ok(store.replace(renewed)?)
 }
 
-/// Logs a failed certificate renewal and sleeps until the retry is due.
+/// Logs a failed certificate renewal and sleeps until the retry is due or a CA rotation makes it
+/// urgent.
 async fn retry_later(store: &IdentityStore, error: &RenewError) {
-    let (validity, now) = (store.current().info().validity(), clock::now());
-    let wait = validity.retry_in(now, rand::random());
-    tracing::warn!(remaining = ?validity.remaining(now), retry_in = ?wait, "cannot renew the certificate: {error}");
-    tokio::time::sleep(wait).await;
+    let remaining = store.current().info().validity().remaining(clock::now());
+    tracing::warn!(?remaining, "cannot renew the certificate: {error}");
+    let mut identity_rx = store.subscribe();
+    if !store.needs_reissue() {
+        let _ = tokio::time::timeout(retry_delay(store), identity_rx.changed()).await;
+    }
+}
+
+fn retry_delay(store: &IdentityStore) -> Duration {
+    store.current().info().validity().retry_in(clock::now(), rand::random())
 }
 
 /// Waits until the current certificate is due for renewal. Rechecks periodically, because the wall
@@ -135,7 +159,7 @@ async fn wait_until_due(store: &IdentityStore) {
     loop {
         let validity = identity_rx.borrow_and_update().info().validity();
         let wait = validity.renew_in(clock::now(), entropy);
-        if wait == Duration::ZERO {
+        if wait == Duration::ZERO || store.needs_reissue() {
             return;
         }
         tokio::select! {

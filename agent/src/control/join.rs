@@ -100,12 +100,15 @@ pub async fn join(
             return Err(HostJoinError::WrongResponse);
         }
     };
-    let HostWelcome { cluster, host, certificate, ca, members } = welcome;
+    let HostWelcome { cluster, host, certificate, trust, members } = welcome;
     let (ours, theirs) = (before.as_ref().map(Identity::peer), Peer::Host(host));
     if let Some(ours) = ours.filter(|ours| *ours != theirs) {
         return Err(HostJoinError::OtherHost { ours, theirs });
     }
-    let identity = key.into_identity(&certificate, &ca)?;
+    let mut identity = key.into_identity_with(&certificate, trust)?;
+    if let Some(before) = &before {
+        identity.inherit(before);
+    }
     // Save the identity last, because its presence marks the host as joined.
     MembersFile::create(dir, &members)?;
     identity.save(dir)?;

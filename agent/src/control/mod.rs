@@ -4,4 +4,5 @@ pub(crate) mod bandwidth_caps;
 pub mod join;
 pub mod members;
 pub mod rpc;
+mod trust;
 pub mod uplink;

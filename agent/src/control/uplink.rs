@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -32,6 +33,7 @@ use uuid::Uuid;
 use crate::blocking;
 use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
+use crate::control::trust::TrustHandler;
 use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::ReplicaStore;
@@ -42,6 +44,7 @@ use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
 pub struct Uplink {
     endpoint: Endpoint,
     links: Arc<Links>,
+    trust: TrustHandler,
     rpc_handler: RpcHandler,
     messages_tx: mpsc::Sender<ControlMessage>,
 }
@@ -73,6 +76,7 @@ impl Uplink {
     /// If no UDP port can be bound.
     pub fn start(
         identity: Arc<IdentityStore>,
+        data_dir: &Path,
         port: u16,
         members: &[MemberAddress],
         rpc_handler: RpcHandler,
@@ -92,7 +96,8 @@ impl Uplink {
         })?;
         let (links, links_rx) = Links::new(endpoint.clone());
         let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
-        let uplink = Self { endpoint, links: Arc::new(links), rpc_handler, messages_tx };
+        let trust = TrustHandler { identity, data_dir: data_dir.to_owned() };
+        let uplink = Self { endpoint, links: Arc::new(links), trust, rpc_handler, messages_tx };
         uplink.set_members(members);
         Ok((uplink, links_rx, messages_rx))
     }
@@ -124,7 +129,7 @@ impl Uplink {
     /// Serves a member's messages and RPCs until its session ends.
     pub(crate) fn serve(&self, member: MemberId, session: Session, outbound: MigrationSource) {
         tokio::spawn(receive_messages(member, session.clone(), self.messages_tx.clone()));
-        tokio::spawn(serve_member(session, self.rpc_handler.clone(), outbound));
+        tokio::spawn(serve_member(session, self.trust.clone(), self.rpc_handler.clone(), outbound));
     }
 
     /// Accepts sessions from other agents until the endpoint closes.
@@ -177,14 +182,15 @@ impl Uplink {
     }
 
     /// Requests a new certificate from any connected member, or re-enrols if the current one has
-    /// expired.
+    /// expired or this host missed a CA rotation.
     ///
     /// # Errors
     /// If no member is connected or all of them fail.
     pub async fn renew(&self, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
-        let identity = self.endpoint.identity().current();
-        if renew::has_expired(&identity) {
-            return renew::reenrol(&identity, &self.links.addresses(), csr).await;
+        let identity = self.endpoint.identity();
+        let missed_rotation = identity.needs_reissue() && self.links.sessions().is_empty();
+        if missed_rotation || renew::has_expired(&identity.current()) {
+            return renew::reenrol(identity, &self.links.addresses(), csr).await;
         }
         let mut failure = RenewError::NoSession;
         for (_, session) in self.links.sessions() {
@@ -401,13 +407,25 @@ async fn serve_host(
     inbound.close(id);
 }
 
-async fn serve_member(session: Session, rpc_handler: RpcHandler, outbound: MigrationSource) {
+async fn serve_member(
+    session: Session,
+    trust: TrustHandler,
+    rpc_handler: RpcHandler,
+    outbound: MigrationSource,
+) {
     let at_once = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
     while let Ok(call) = session.accept_call().await {
         let permit = Arc::clone(&at_once).acquire_owned().await;
+        let trust = trust.clone();
         let (rpc_handler, outbound) = (rpc_handler.clone(), outbound.clone());
         tokio::spawn(async move {
-            rpc_handler.handle(call, &outbound).await;
+            if let CallRequest::Trust { install } = call.request() {
+                let install = install.clone();
+                // The member repeats the request if the response is lost.
+                let _ = call.respond(&trust.handle(install).await).await;
+            } else {
+                rpc_handler.handle(call, &outbound).await;
+            }
             drop(permit);
         });
     }

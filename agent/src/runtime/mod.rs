@@ -99,9 +99,10 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     };
     let identity = IdentityStore::new(identity);
     let members = MembersFile::open(&data_dir)?;
-    let signatures = SignatureVerifier::new(host_id, identity.current());
-    let (journal, found) =
-        JournalStore::open(&data_dir.join(journal::DIR), |set| signatures.is_valid(set))?;
+    let signatures = SignatureVerifier::new(host_id, Arc::clone(&identity));
+    let (journal, found) = JournalStore::open(&data_dir.join(journal::DIR), |set| {
+        signatures.is_valid_in_journal(set)
+    })?;
     let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
     make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
@@ -120,7 +121,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx);
     let (uplink, links_rx, messages_rx) =
-        Uplink::start(Arc::clone(&identity), config.port, members.list(), rpc_handler)
+        Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
 
     let needs_images = hypervisor.needs_images();

@@ -39,7 +39,7 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let copier = DiskCopier::new(&hypervisor, vms, Arc::clone(&images));
     let rpc_handler = RpcHandler::new(copier, HypervisorWorkers::new(&hypervisor), queries_tx);
     let (uplink, mut links_rx, _messages_rx) =
-        Uplink::start(identity, 0, members.list(), rpc_handler).unwrap();
+        Uplink::start(identity, &config.data_dir, 0, members.list(), rpc_handler).unwrap();
     let waiting = images.ensure(&boot, &uplink.blobs()).await;
     assert!(matches!(waiting, Err(StorageError::Unavailable(_))), "{waiting:?}");
 
@@ -68,6 +68,7 @@ fn import(member: &Member, content: &[u8]) -> ImageBoot {
     let role = FileRole::Kernel;
     let file = ImageFile { role, digest: chunk.digest, size, virtual_size: ByteCount(0) };
     let manifest = ImageManifest {
+        project: None,
         files: vec![ManifestFile { file, chunks: vec![chunk] }],
         cmdline: "console=ttyS0".to_owned(),
     };

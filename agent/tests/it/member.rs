@@ -78,7 +78,7 @@ impl Member {
             cluster: self.cluster,
             host,
             certificate,
-            ca: self.authority.certificate().to_vec(),
+            trust: self.authority.trust().clone(),
             members: self.addresses(),
         };
         // Ignore send errors, because the joining agent may disconnect as soon as it has the

@@ -11,7 +11,7 @@ use crate::encoding::tagged;
 use crate::limits::FRAME_BYTES_MAX;
 use crate::{Digest, HostId, VmId};
 
-/// A host's desired state ([`DesiredSet`]), encoded and then signed by the cluster CA.
+/// A host's desired state ([`DesiredSet`]), encoded and then signed by the leader.
 ///
 /// The agent verifies and stores the exact bytes that the leader sent. Re-encoding could invalidate
 /// the signature, because NovaCron releases may encode the same value differently.
@@ -23,7 +23,8 @@ pub struct SignedDesiredSet {
     pub header: Vec<u8>,
     /// CBOR encoding of each [`DesiredVm`](super::DesiredVm).
     pub vms: BTreeMap<VmId, Vec<u8>>,
-    /// Signature over [`Self::signing_input`].
+    /// Signature over [`Self::signing_input`], together with the signer's public key and the
+    /// cluster CA's endorsement of that key.
     pub signature: Vec<u8>,
 }
 

@@ -9,6 +9,8 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::host::HostInventory;
+use crate::identity::pki::{TrustBundle, TrustStatus};
+use crate::identity::secret::SymmetricKey;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
 use crate::storage::export::ExportFile;
@@ -142,6 +144,17 @@ pub enum CallRequest {
     /// Asks an agent for a point-in-time copy of a VM's files, or of `only` one. The response comes
     /// when the copy is ready, followed by the [archive](crate::storage::export).
     Export { vm: VmId, only: Option<ExportFile> },
+    /// Asks a member for the keys that decrypt the cluster's secrets. Only members may ask.
+    Keys,
+    /// Asks a member to add root keys to its key file. Only members may ask.
+    StoreRootKeys(Vec<SymmetricKey>),
+    /// Asks a node for its progress in a CA rotation. An agent first saves `install`, unless it has
+    /// a newer bundle. Members take their bundle only from the Raft log.
+    Trust { install: Option<TrustBundle> },
+    /// Asks another member which audit records it has copied to its disk.
+    AuditProgress,
+    /// Fetches a block of archived audit records from another member.
+    AuditBlock { number: u64 },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -209,6 +222,14 @@ pub enum CallResponse {
     GuestAccess(GuestResponse),
     /// Hosts in the caller's site, with the addresses of their agents.
     SitePeers(Vec<(HostId, SocketAddr)>),
+    /// The root keys in use from the member's key file, and the data keys that Vault wraps.
+    Keys(Vec<SymmetricKey>),
+    /// The node's progress in a CA rotation.
+    Trust(TrustStatus),
+    /// Sequence number of the last audit record that the member has copied to its disk.
+    AuditProgress { through: u64 },
+    /// A block of audit records, encoded with bincode and compressed with zstd.
+    AuditBlock(Vec<u8>),
 }
 
 /// Result of a command that was forwarded to the leader.

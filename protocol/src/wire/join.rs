@@ -4,6 +4,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::identity::pki::TrustBundle;
 use crate::wire::join_token::{JoinRole, Secret};
 use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
 
@@ -14,10 +15,10 @@ pub enum AdmissionRequest {
     Reenrol(ReenrolRequest),
 }
 
-/// A host's request to replace its expired certificate.
+/// A host's request to replace a certificate that has expired or whose CA is retired.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ReenrolRequest {
-    /// The expired certificate (DER).
+    /// The old certificate (DER).
     pub certificate: Vec<u8>,
     /// Certificate signing request for the new key (PKCS #10 DER).
     pub csr: Vec<u8>,
@@ -62,8 +63,7 @@ pub struct HostWelcome {
     pub host: HostId,
     /// The new host's certificate (DER), issued for the public key in its join request.
     pub certificate: Vec<u8>,
-    /// The cluster CA's certificate (DER).
-    pub ca: Vec<u8>,
+    pub trust: TrustBundle,
     pub members: Vec<MemberAddress>,
 }
 
@@ -73,8 +73,8 @@ pub struct MemberWelcome {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub certificate: Vec<u8>,
-    pub ca: Vec<u8>,
-    /// The CA's private key (PKCS #8 DER): every member signs host certificates.
+    pub trust: TrustBundle,
+    /// The issuing CA's private key (PKCS #8 DER): every member signs host certificates.
     pub ca_key: Vec<u8>,
     pub members: Vec<MemberAddress>,
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
+use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile};
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
@@ -137,7 +138,8 @@ pub(crate) fn join_response() -> impl Strategy<Value = JoinResponse> {
     let ids = (id(ClusterId::from_uuid), id(HostId::from_uuid));
     let welcome = (ids, bytes(), bytes(), members()).prop_map(
         |((cluster, host), certificate, ca, members)| {
-            JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members })
+            let trust = TrustBundle::first(ca);
+            JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members })
         },
     );
     let rejected = text().prop_map(|why| JoinResponse::Rejected(JoinRejection::Rejected(why)));
@@ -165,8 +167,8 @@ fn capacity() -> impl Strategy<Value = HostCapacity> {
 }
 
 fn volume() -> impl Strategy<Value = Volume> {
-    (id(VolumeId::from_uuid), name(), number(ByteCount), option::of(name()))
-        .prop_map(|(id, name, size, pool)| Volume { id, name, size, pool })
+    (id(VolumeId::from_uuid), name(), number(ByteCount), option::of(name()), option::of(name()))
+        .prop_map(|(id, name, size, pool, project)| Volume { id, name, size, pool, project })
 }
 
 fn inventory() -> impl Strategy<Value = HostInventory> {
@@ -304,6 +306,7 @@ fn cloud_init() -> impl Strategy<Value = CloudInit> {
             ssh_keys,
             user_data,
             network_config,
+            ..CloudInit::default()
         },
     )
 }
@@ -393,6 +396,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
         ): (_, _, (TargetState, StopMode), _, _, _)| DesiredVm {
             id,
             name,
+            project: None,
             domain_name: None,
             pin: Some(samples::pin()),
             revision,

@@ -6,6 +6,8 @@
 mod values;
 
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
+use novacron_protocol::identity::pki::TrustBundle;
+use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
@@ -129,21 +131,21 @@ samples!(join_request: AdmissionRequest {
 
 samples!(join_response: JoinResponse {
     "host": JoinResponse::Host(HostWelcome {
-        cluster: _, host: _, certificate: _, ca: _, members: _
+        cluster: _, host: _, certificate: _, trust: _, members: _
     }) => JoinResponse::Host(HostWelcome {
         cluster: cluster(),
         host: host(),
         certificate: vec![1, 2],
-        ca: vec![3, 4],
+        trust: TrustBundle::first(vec![3, 4]),
         members: members(),
     }),
     "member": JoinResponse::Member(MemberWelcome {
-        cluster: _, member: _, certificate: _, ca: _, ca_key: _, members: _
+        cluster: _, member: _, certificate: _, trust: _, ca_key: _, members: _
     }) => JoinResponse::Member(MemberWelcome {
         cluster: cluster(),
         member: MemberId(2),
         certificate: vec![1, 2],
-        ca: vec![3, 4],
+        trust: TrustBundle::first(vec![3, 4]),
         ca_key: vec![5, 6],
         members: members(),
     }),
@@ -336,7 +338,7 @@ samples!(replication_side: ReplicationSide {
     "sender": ReplicationSide::Sender { to: _, address: _ } =>
         ReplicationSide::Sender { to: host(), address: address("192.0.2.7:7412") },
     "receiver": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
-    "retain": ReplicationSide::Retain => ReplicationSide::Retain,
+    "retain": ReplicationSide::Retain(_) => ReplicationSide::Retain(None),
 });
 
 samples!(replica_status: ReplicaStatus {
@@ -402,6 +404,9 @@ samples!(request: CallRequest {
     "domains": CallRequest::Domains { known: _ } => CallRequest::Domains { known: vec![vm()] },
     "adopt": CallRequest::Adopt { vm: _, name: _ } =>
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
+    "trust": CallRequest::Trust { install: _ } => CallRequest::Trust { install: Some(TrustBundle::first(vec![3, 4])) },
+    "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
+    "audit-block": CallRequest::AuditBlock { number: _ } => CallRequest::AuditBlock { number: 3 },
     "site-peers": CallRequest::SitePeers { image: _ } => CallRequest::SitePeers { image: ImageId(Digest([1; 32])) },
     "image-chunk": CallRequest::ImageChunk { file: _, index: _, ticket: _ } =>
         CallRequest::ImageChunk { file: Digest([1; 32]), index: 2, ticket: 3 },
@@ -415,6 +420,8 @@ samples!(request: CallRequest {
         CallRequest::ProbeMigration { vm: vm(), to: migration_target() },
     "bandwidth-probe": CallRequest::BandwidthProbe => CallRequest::BandwidthProbe,
     "await-transfer": CallRequest::AwaitTransfer { vm: _, attempt: _ } => CallRequest::AwaitTransfer { vm: vm(), attempt: 3 },
+    "keys": CallRequest::Keys => CallRequest::Keys,
+    "store-root-keys": CallRequest::StoreRootKeys(_) => CallRequest::StoreRootKeys(vec![SymmetricKey([7; 32])]),
     "snapshot-offset": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
     "memory-consumed": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
     "replica": CallRequest::Replica { vm: _ } => CallRequest::Replica { vm: vm() },
@@ -516,6 +523,10 @@ samples!(response: CallResponse {
         dropped: vec!["hostdev".to_owned()],
         adoption: Err(vec!["no disk to boot from".to_owned()]),
     }]),
+    "keys": CallResponse::Keys(_) => CallResponse::Keys(vec![SymmetricKey([7; 32])]),
+    "trust": CallResponse::Trust(_) => CallResponse::Trust(TrustBundle::first(vec![3, 4]).target_status()),
+    "audit-progress": CallResponse::AuditProgress { through: _ } => CallResponse::AuditProgress { through: 128 },
+    "audit-block": CallResponse::AuditBlock(_) => CallResponse::AuditBlock(vec![1, 2, 3]),
     "site-peers": CallResponse::SitePeers(_) => CallResponse::SitePeers(vec![(host(), address("192.0.2.7:7412"))]),
     "guest-access": CallResponse::GuestAccess(_) => CallResponse::GuestAccess(GuestResponse::Written),
     "guest": CallResponse::Guest(_) => CallResponse::Guest(GuestIdentity {
@@ -590,7 +601,8 @@ samples!(join_token: JoinToken {
 });
 
 samples!(manifest: ImageManifest {
-    "kernel-and-initrd": ImageManifest { files: _, cmdline: _ } => ImageManifest {
+    "kernel-and-initrd": ImageManifest { project: _, files: _, cmdline: _ } => ImageManifest {
+        project: None,
         files: vec![file_of(FileRole::Kernel, 0, 3), file_of(FileRole::Initrd, 0, 5)],
         cmdline: "console=ttyS0".to_owned(),
     },

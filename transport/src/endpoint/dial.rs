@@ -81,7 +81,15 @@ async fn attempt(
         connection.close(CloseReason::Revoked);
         return Err(ConnectError::Untrusted { addr, detail: "its identity was revoked".into() });
     }
-    let version = exchange_hello(core, &own, &connection, addr).await?;
+    let version = exchange_hello(core, &own, &connection, addr).await.inspect_err(|error| {
+        let is_refused = matches!(
+            (error, own.peer(), theirs.peer),
+            (ConnectError::NotAccepted { .. }, Peer::Host(_), Peer::Member(_))
+        );
+        if is_refused && own.has_older_ca_than(&theirs) {
+            core.identity.handle_refused(own.serial());
+        }
+    })?;
     Ok(core.start_session(SessionParams {
         connection,
         version,

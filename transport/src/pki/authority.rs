@@ -1,13 +1,14 @@
 //! The cluster's certificate authority (CA), which signs host and member certificates.
 //!
-//! It is created once by `init`. Every member holds its key, so any member can admit hosts. Only
-//! the public key of a certificate signing request (CSR) is used; the signer chooses the identity,
-//! validity and key usage.
+//! It is created by `init` and replaced by a rotation. Every member holds its key, so any member
+//! can admit hosts. Only the public key of a certificate signing request (CSR) is used; the signer
+//! chooses the identity, validity and key usage.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
+use novacron_protocol::identity::pki::{CaCertificates, TrustBundle};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, MemberId};
 use pem::Pem;
@@ -21,13 +22,16 @@ use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
 use crate::clock;
 use crate::pki::certificate::{authority_cluster, spiffe_authority_uri, spiffe_uri};
-use crate::pki::pem_file;
+use crate::pki::signature::DesiredStateKey;
+use crate::pki::{pem_file, trust};
 
 /// The cluster's certificate authority. Its key is never printed.
 pub struct ClusterAuthority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
+    trust: TrustBundle,
+    desired_state_key: DesiredStateKey,
 }
 
 /// Why the CA could not be loaded, saved or used for signing.
@@ -52,33 +56,44 @@ impl ClusterAuthority {
     /// [`AuthorityError::Signing`] if key generation or signing fails.
     pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
         let key = new_key().map_err(AuthorityError::Signing)?;
-        let mut params = CertificateParams::default();
-        set_validity(&mut params, BACKDATE, AUTHORITY_TTL);
-        params.serial_number = Some(new_serial());
-        params.distinguished_name = common_name(format!("NovaCron {cluster}"));
-        params.subject_alt_names = vec![uri(spiffe_authority_uri(cluster))];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(AuthorityError::Signing)?;
-        Self::from_parts(certificate.der(), key.serialized_der())
+        let root = authority_params(cluster).self_signed(&key).map_err(AuthorityError::Signing)?;
+        Self::from_parts(TrustBundle::first(root.der().to_vec()), key.serialized_der())
     }
 
-    /// Builds the CA from its certificate (DER) and private key (PKCS #8 DER).
+    /// Generates and cross-signs the CA that will replace this one. Returns its certificates and
+    /// its private key (PKCS #8 DER).
+    ///
+    /// # Errors
+    /// [`AuthorityError::Signing`] if key generation or signing fails.
+    pub fn successor(&self) -> Result<(CaCertificates, Vec<u8>), AuthorityError> {
+        let key = new_key().map_err(AuthorityError::Signing)?;
+        let mut params = authority_params(self.cluster);
+        let root = params.self_signed(&key).map_err(AuthorityError::Signing)?.der().to_vec();
+        params.use_authority_key_identifier_extension = true;
+        let cross = params.signed_by(&key, &self.issuer).map_err(AuthorityError::Signing)?;
+        Ok((CaCertificates { root, cross: Some(cross.der().to_vec()) }, key.serialize_der()))
+    }
+
+    /// Builds the issuing CA of `trust` from its private key (PKCS #8 DER).
     ///
     /// # Errors
     /// [`AuthorityError::Unusable`] if either is malformed or they do not match.
-    pub fn from_parts(certificate: &[u8], key: &[u8]) -> Result<Self, AuthorityError> {
+    pub fn from_parts(trust: TrustBundle, key: &[u8]) -> Result<Self, AuthorityError> {
         let unusable =
             |detail: &dyn std::fmt::Display| AuthorityError::Unusable(detail.to_string());
+        trust::validate(&trust).map_err(|error| unusable(&error))?;
+        let certificate = trust.root(trust.issuing_generation()).unwrap_or_default();
         let cluster = authority_cluster(certificate).map_err(|error| unusable(&error))?;
         let certificate = CertificateDer::from(certificate.to_vec());
         let key = KeyPair::try_from(key).map_err(|error| unusable(&error))?;
         if !matches_key(&certificate, &key) {
             return Err(unusable(&"the private key does not match the certificate"));
         }
+        let desired_state_key =
+            DesiredStateKey::endorsed_by(&key).map_err(AuthorityError::Signing)?;
         let issuer =
             Issuer::from_ca_cert_der(&certificate, key).map_err(|error| unusable(&error))?;
-        Ok(Self { cluster, certificate, issuer })
+        Ok(Self { cluster, certificate, issuer, trust, desired_state_key })
     }
 
     /// Loads the CA from `<dir>/authority.pem`.
@@ -103,11 +118,11 @@ impl ClusterAuthority {
     }
 
     fn from_sections(sections: &[Pem]) -> Result<Self, AuthorityError> {
-        let part = |label| {
-            pem_file::section(sections, label, 0)
-                .ok_or_else(|| AuthorityError::Unusable(format!("missing PEM section `{label}`")))
-        };
-        Self::from_parts(part("CERTIFICATE")?, part("PRIVATE KEY")?)
+        let key = pem_file::section(sections, "PRIVATE KEY", 0)
+            .ok_or_else(|| AuthorityError::Unusable("missing PEM section `PRIVATE KEY`".into()))?;
+        let trust = trust::from_sections(sections)
+            .map_err(|error| AuthorityError::Unusable(error.to_string()))?;
+        Self::from_parts(trust, key)
     }
 
     /// Returns the private key and certificate as PEM. Keep it secret: it can sign any identity in
@@ -116,8 +131,13 @@ impl ClusterAuthority {
         pem::encode_many(&self.sections())
     }
 
-    fn sections(&self) -> [Pem; 2] {
-        [Pem::new("PRIVATE KEY", self.key()), Pem::new("CERTIFICATE", self.certificate())]
+    fn sections(&self) -> [Pem; 3] {
+        // The certificate is also in the bundle. Its own section is for tools such as `openssl`.
+        [
+            Pem::new("PRIVATE KEY", self.key()),
+            Pem::new("CERTIFICATE", self.certificate()),
+            trust::to_section(&self.trust),
+        ]
     }
 
     /// Writes `<dir>/authority.pem`, mode 0600, atomically.
@@ -148,8 +168,18 @@ impl ClusterAuthority {
         self.issuer.key().serialized_der()
     }
 
-    pub(crate) fn signing_key(&self) -> &KeyPair {
-        self.issuer.key()
+    /// Returns the trust bundle in which this is the issuing CA.
+    pub fn trust(&self) -> &TrustBundle {
+        &self.trust
+    }
+
+    /// Signs `text`, which describes a host's desired state, with this process's desired-state key.
+    /// The result includes the CA's endorsement of that key.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Signing`] if signing fails.
+    pub fn sign_message(&self, text: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+        self.desired_state_key.sign(text).map_err(AuthorityError::Signing)
     }
 
     /// SHA-256 of the certificate.
@@ -208,6 +238,7 @@ impl ClusterAuthority {
         params.subject_alt_names = vec![uri(spiffe_uri(self.cluster, peer))];
         params.subject_alt_names.extend_from_slice(names);
         params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -264,6 +295,19 @@ fn public_key(csr: &[u8]) -> Result<rcgen::PublicKey, AuthorityError> {
         return Err(AuthorityError::BadRequest("its key is not ECDSA P-256".into()));
     }
     Ok(request.public_key)
+}
+
+fn authority_params(cluster: ClusterId) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    set_validity(&mut params, BACKDATE, AUTHORITY_TTL);
+    params.serial_number = Some(new_serial());
+    let unique: u64 = rand::random();
+    params.distinguished_name = common_name(format!("NovaCron {cluster} {unique:016x}"));
+    params.subject_alt_names = vec![uri(spiffe_authority_uri(cluster))];
+    // The path length is unlimited, because each rotation adds a cross-certificate below this CA.
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
 }
 
 fn new_serial() -> SerialNumber {

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ClusterId, Timestamp};
+use novacron_protocol::{ClusterId, Digest, Timestamp};
 use novacron_transport_core::certificate::ValidityPeriod;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
@@ -29,6 +29,8 @@ pub struct PeerCertificate {
     pub cluster: ClusterId,
     pub peer: Peer,
     pub serial: Serial,
+    /// Digest of the issuer's name. Every CA has a different name.
+    pub issuer: Digest,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
 }
@@ -52,6 +54,7 @@ impl PeerCertificate {
             cluster,
             peer,
             serial,
+            issuer: Digest::of(certificate.issuer().as_raw()),
             not_before: timestamp(certificate.validity().not_before.timestamp()),
             not_after: timestamp(certificate.validity().not_after.timestamp()),
         })
@@ -69,6 +72,8 @@ pub enum CertificateError {
     Malformed(String),
     #[error("the certificate is not signed by the cluster's CA")]
     NotSigned,
+    #[error("the certificate is from a CA that was retired by a rotation")]
+    Retired,
     #[error("the certificate expired")]
     Expired,
     #[error("the certificate is not valid yet; check for clock skew")]
@@ -86,23 +91,26 @@ pub(crate) enum TlsRole {
     Server,
 }
 
-/// Verifies that `der` was signed by `ca` for `cluster` and `role`, and is valid at `now`.
+/// Verifies that `der` is valid for `cluster` and `role` at `now`, and that `ca` (DER) signed it,
+/// directly or through `intermediates`.
 pub(crate) fn verify(
     der: &CertificateDer<'_>,
-    ca: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    ca: &[u8],
     cluster: ClusterId,
     role: TlsRole,
     now: Timestamp,
 ) -> Result<PeerCertificate, CertificateError> {
     let leaf = EndEntityCert::try_from(der).map_err(from_webpki)?;
-    let anchor = webpki::anchor_from_trusted_cert(ca).map_err(from_webpki)?;
+    let ca = CertificateDer::from(ca);
+    let anchor = webpki::anchor_from_trusted_cert(&ca).map_err(from_webpki)?;
     let usage = match role {
         TlsRole::Client => KeyUsage::client_auth(),
         TlsRole::Server => KeyUsage::server_auth(),
     };
     let time = UnixTime::since_unix_epoch(std::time::Duration::from_millis(now.0));
     let algorithms = [webpki::ring::ECDSA_P256_SHA256];
-    leaf.verify_for_usage(&algorithms, &[anchor], &[], time, usage, None, None)
+    leaf.verify_for_usage(&algorithms, &[anchor], intermediates, time, usage, None, None)
         .map_err(from_webpki)?;
     let certificate = PeerCertificate::from_der(der)?;
     if certificate.cluster != cluster {
@@ -145,7 +153,7 @@ fn parse_spiffe(uri: &str) -> Option<(ClusterId, Peer)> {
     parts.next().is_none().then_some((cluster, peer))
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
         Ok(_) => Err(malformed("trailing bytes")),

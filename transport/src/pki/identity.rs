@@ -1,4 +1,4 @@
-//! A node's identity: its private key, its certificate and the CA certificate.
+//! A node's identity: its private key, its certificate and the cluster's trust bundle.
 //!
 //! All are stored in one PEM file, so that they are replaced atomically. An [`Identity`] is
 //! immutable; renewal puts a new one into the [`IdentityStore`].
@@ -7,14 +7,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use novacron_protocol::ClusterId;
+use novacron_protocol::identity::pki::{AUTHORITIES_MAX, TrustBundle, TrustStatus};
 use novacron_protocol::wire::hello::Peer;
 use pem::Pem;
 use rcgen::{KeyPair, SigningKey as _};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
+use crate::clock;
 use crate::pki::authority::matches_key;
 use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, TlsRole};
+use crate::pki::{signature, trust};
 
 mod key_request;
 mod store;
@@ -26,7 +29,12 @@ pub use store::IdentityStore;
 pub struct Identity {
     key: PrivatePkcs8KeyDer<'static>,
     certificate: CertificateDer<'static>,
-    ca: CertificateDer<'static>,
+    trust: TrustBundle,
+    /// Generation of the CA that issued `certificate`.
+    issuer: u32,
+    /// Roots (DER) that this node once trusted and that `trust` no longer lists, newest first. A
+    /// host's journal may have been signed under one of them.
+    former_roots: Vec<Vec<u8>>,
     info: PeerCertificate,
     /// The certificate chain and parsed key, for rustls.
     certified: Arc<CertifiedKey>,
@@ -57,13 +65,13 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`] if a part is malformed or the parts do not match.
     pub fn new(key: &[u8], certificate: &[u8], ca: &[u8]) -> Result<Self, IdentityError> {
-        Self::with_secret(key, certificate, ca, rand::random())
+        Self::with_secret(key, certificate, TrustBundle::first(ca.to_vec()), rand::random())
     }
 
     fn with_secret(
         key: &[u8],
         certificate: &[u8],
-        ca: &[u8],
+        trust: TrustBundle,
         endpoint_secret: [u8; 32],
     ) -> Result<Self, IdentityError> {
         let pair = KeyPair::try_from(key).map_err(|error| IdentityError::Key(error.to_string()))?;
@@ -72,14 +80,24 @@ impl Identity {
         }
         let key = PrivatePkcs8KeyDer::from(key.to_vec());
         let certificate = CertificateDer::from(certificate.to_vec());
-        let ca = CertificateDer::from(ca.to_vec());
-        let info = verify_issuer(&certificate, &ca)?;
+        let (info, issuer) = trust::validate(&trust)
+            .and_then(|()| trust::verify_issuer(&trust, &certificate))
+            .map_err(|error| IdentityError::Unusable(error.to_string()))?;
         let signer =
             rustls::crypto::ring::sign::any_ecdsa_type(&PrivateKeyDer::from(key.clone_key()))
                 .map_err(|error| IdentityError::Key(error.to_string()))?;
-        let chain = vec![certificate.clone(), ca.clone()];
+        let chain = [vec![certificate.clone()], trust::chain(&trust, issuer)].concat();
         let certified = Arc::new(CertifiedKey::new(chain, signer));
-        Ok(Self { key, certificate, ca, info, certified, endpoint_secret })
+        Ok(Self {
+            key,
+            certificate,
+            trust,
+            issuer,
+            former_roots: Vec::new(),
+            info,
+            certified,
+            endpoint_secret,
+        })
     }
 
     /// Loads the identity from `<dir>/identity.pem`.
@@ -101,9 +119,12 @@ impl Identity {
         let secret = part(SECRET_LABEL, 0)?
             .try_into()
             .map_err(|_| damaged(&path, &"the endpoint secret is not 32 bytes long"))?;
-        let (key, leaf, ca) =
-            (part("PRIVATE KEY", 0)?, part("CERTIFICATE", 0)?, part("CERTIFICATE", 1)?);
-        Self::with_secret(key, leaf, ca, secret).map_err(|error| damaged(&path, &error))
+        let (key, leaf) = (part("PRIVATE KEY", 0)?, part("CERTIFICATE", 0)?);
+        let trust = trust::from_sections(&sections).map_err(|error| damaged(&path, &error))?;
+        let identity =
+            Self::with_secret(key, leaf, trust, secret).map_err(|error| damaged(&path, &error))?;
+        let former = sections.iter().filter(|section| section.tag() == FORMER_ROOT_LABEL);
+        Ok(Self { former_roots: former.map(|root| root.contents().to_vec()).collect(), ..identity })
     }
 
     /// Writes `<dir>/identity.pem`, mode 0600, atomically, and removes the key of an unfinished
@@ -113,12 +134,15 @@ impl Identity {
     /// [`IdentityError::File`] if the file cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE_NAME);
-        let sections = [
+        let mut sections = vec![
             Pem::new("PRIVATE KEY", self.key.secret_pkcs8_der()),
             Pem::new("CERTIFICATE", self.certificate.as_ref()),
-            Pem::new("CERTIFICATE", self.ca.as_ref()),
+            trust::to_section(&self.trust),
             Pem::new(SECRET_LABEL, self.endpoint_secret),
         ];
+        sections.extend(
+            self.former_roots.iter().map(|root| Pem::new(FORMER_ROOT_LABEL, root.as_slice())),
+        );
         crate::pki::pem_file::write(&path, &sections)
             .and_then(|()| KeyRequest::remove_pending(dir))
             .map_err(|source| IdentityError::File { path: path.display().to_string(), source })
@@ -146,13 +170,69 @@ impl Identity {
         &self.certificate
     }
 
-    /// Returns the CA certificate as DER.
+    /// Returns the certificate (DER) of the CA that issued this node's certificate.
     pub fn ca(&self) -> &[u8] {
-        &self.ca
+        self.trust.root(self.issuer).expect("the issuer is in the bundle")
     }
 
-    pub(crate) fn ca_certificate(&self) -> &CertificateDer<'static> {
-        &self.ca
+    pub fn trust(&self) -> &TrustBundle {
+        &self.trust
+    }
+
+    pub fn trust_status(&self) -> TrustStatus {
+        TrustStatus { issuer: self.issuer, ..self.trust.target_status() }
+    }
+
+    /// Returns whether a desired-state key of a trusted CA made `signature` over `text`.
+    pub fn verify_message(&self, text: &[u8], signature: &[u8]) -> bool {
+        signature::is_endorsed(self.trust.trusted_roots(), text, signature)
+    }
+
+    /// Like [`Self::verify_message`], but also accepts retired CAs. Use it only for data from this
+    /// node's own disk, which may predate a rotation.
+    pub fn verify_stored_message(&self, text: &[u8], signature: &[u8]) -> bool {
+        signature::is_endorsed(self.known_roots(), text, signature)
+    }
+
+    /// Takes over the endpoint secret of the identity that this one replaces, and remembers its
+    /// roots for [`Self::verify_stored_message`].
+    pub fn inherit(&mut self, old: &Self) {
+        let is_former = |root: &&[u8]| self.trust.authorities.iter().all(|ca| ca.root != *root);
+        let former = old.known_roots().filter(is_former).take(AUTHORITIES_MAX);
+        self.former_roots = former.map(<[u8]>::to_vec).collect();
+        self.endpoint_secret = old.endpoint_secret;
+    }
+
+    /// Verifies a peer's certificate against the trusted roots.
+    ///
+    /// `cross_certificates` are used only for an unknown issuer, which this node meets if it missed
+    /// a rotation. The key of an old CA therefore cannot stand in for a known newer CA.
+    pub(crate) fn verify_peer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        cross_certificates: &[CertificateDer<'_>],
+        role: TlsRole,
+    ) -> Result<PeerCertificate, CertificateError> {
+        let (cluster, now) = (self.cluster(), clock::now());
+        match trust::issuer_of(&self.trust, &PeerCertificate::from_der(leaf)?) {
+            Some((issuer, _)) if self.trust.is_retired(issuer) => Err(CertificateError::Retired),
+            Some((_, root)) => certificate::verify(leaf, &[], root, cluster, role, now),
+            None => {
+                let root = self.trust.root(self.trust.issuing_generation()).unwrap_or_default();
+                certificate::verify(leaf, cross_certificates, root, cluster, role, now)
+            }
+        }
+    }
+
+    /// Returns the generation of the CA that issued a verified certificate. `None` means that the
+    /// CA is not in this node's bundle.
+    pub(crate) fn generation_of(&self, certificate: &PeerCertificate) -> Option<u32> {
+        trust::issuer_of(&self.trust, certificate).map(|(generation, _)| generation)
+    }
+
+    /// Returns whether a verified certificate is from a newer CA than this node's certificate.
+    pub(crate) fn has_older_ca_than(&self, theirs: &PeerCertificate) -> bool {
+        self.generation_of(theirs).is_none_or(|generation| generation > self.issuer)
     }
 
     pub(crate) fn certified(&self) -> &Arc<CertifiedKey> {
@@ -171,8 +251,18 @@ impl Identity {
         signed.map_err(|error| IdentityError::Key(error.to_string()))
     }
 
-    fn adopt_secret(&mut self, of: &Self) {
-        self.endpoint_secret = of.endpoint_secret;
+    fn with_trust(&self, trust: TrustBundle) -> Result<Self, IdentityError> {
+        Self::with_secret(
+            self.key.secret_pkcs8_der(),
+            &self.certificate,
+            trust,
+            self.endpoint_secret,
+        )
+    }
+
+    fn known_roots(&self) -> impl Iterator<Item = &[u8]> {
+        let listed = self.trust.authorities.iter().map(|ca| &ca.root);
+        listed.chain(&self.former_roots).map(Vec::as_slice)
     }
 }
 
@@ -182,22 +272,10 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// Verifies that `ca` signed `certificate`. Uses the certificate's `not_before` as the current
-/// time, so that an expired certificate passes too.
-pub(super) fn verify_issuer(
-    certificate: &CertificateDer<'_>,
-    ca: &CertificateDer<'_>,
-) -> Result<PeerCertificate, IdentityError> {
-    let unusable = |error: CertificateError| IdentityError::Unusable(error.to_string());
-    let info = PeerCertificate::from_der(certificate).map_err(unusable)?;
-    let cluster = certificate::authority_cluster(ca).map_err(unusable)?;
-    certificate::verify(certificate, ca, cluster, TlsRole::Client, info.not_before)
-        .map_err(unusable)
-}
-
 fn damaged(path: &Path, detail: &dyn std::fmt::Display) -> IdentityError {
     IdentityError::Damaged { path: path.display().to_string(), detail: detail.to_string() }
 }
 
 const FILE_NAME: &str = "identity.pem";
+const FORMER_ROOT_LABEL: &str = "NOVACRON FORMER ROOT";
 const SECRET_LABEL: &str = "NOVACRON ENDPOINT SECRET";

@@ -7,7 +7,7 @@ use std::path::Path;
 use novacron_atomic_file::Fsync;
 use pem::Pem;
 
-/// Maximum size of a PEM file. Ours are under 4 KiB.
+/// Maximum size of a PEM file. Ours are under 32 KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Atomically and durably replaces `path` with `sections`, mode 0600.

@@ -1,4 +1,4 @@
-//! Proof that a node holds the key of an expired certificate.
+//! Proof that a node holds the key of a certificate that has expired or whose CA is retired.
 //!
 //! The node signs its new CSR with the old key. The proof needs no nonce, because a replay yields a
 //! certificate for a key that only the node has.
@@ -7,8 +7,9 @@ use novacron_protocol::wire::join::ReenrolRequest;
 
 use crate::pki::authority::{AuthorityError, ClusterAuthority};
 use crate::pki::certificate::PeerCertificate;
-use crate::pki::identity::{Identity, IdentityError, verify_issuer};
+use crate::pki::identity::{Identity, IdentityError};
 use crate::pki::signature::is_signed_by;
+use crate::pki::trust::verify_issuer;
 
 /// Prefix that distinguishes this signature from others made with the same key.
 const PURPOSE: &[u8] = b"novacron re-enrolment\0";
@@ -21,18 +22,18 @@ impl Identity {
 }
 
 impl ClusterAuthority {
-    /// Authenticates `request` and returns the sender's old certificate. The caller must check
-    /// when that certificate expired and whether it is revoked.
+    /// Authenticates `request` and returns the sender's old certificate and its CA's generation.
+    /// The caller must check the expiry, revocation, and whether that CA is retired.
     ///
     /// # Errors
-    /// [`AuthorityError::BadRequest`] if this CA did not issue the certificate, or if the
+    /// [`AuthorityError::BadRequest`] if no known CA issued the certificate, or if the
     /// certificate's key did not sign the CSR.
     pub fn authenticate(
         &self,
         request: &ReenrolRequest,
-    ) -> Result<PeerCertificate, AuthorityError> {
+    ) -> Result<(PeerCertificate, u32), AuthorityError> {
         let ReenrolRequest { certificate, csr, signature } = request;
-        let old = verify_issuer(&certificate.as_slice().into(), &self.certificate().into())
+        let old = verify_issuer(self.trust(), certificate)
             .map_err(|error| AuthorityError::BadRequest(error.to_string()))?;
         if !is_signed_by(certificate, &[PURPOSE, csr.as_slice()].concat(), signature) {
             return Err(AuthorityError::BadRequest("it is not signed with the old key".into()));

@@ -50,6 +50,7 @@ mod tests {
             cluster: CLUSTER.parse().unwrap(),
             peer,
             serial: Serial([1; 16]),
+            issuer: novacron_protocol::Digest([2; 32]),
             not_before: Timestamp(hour * HOUR_MS),
             not_after: Timestamp((hour + 168) * HOUR_MS),
         };

@@ -1,64 +1,57 @@
-//! Signs and verifies data with the cluster CA's key, for use outside a TLS session.
+//! Signs and verifies the desired state of hosts, independently of a TLS session.
 //!
-//! Every control-plane member has the CA's private key and can sign. Every host has the CA
-//! certificate. A host can thus verify data stored on its disk without a certificate chain or a
-//! correct clock.
-//!
-//! Each signed message starts with a string that states its purpose, so it cannot be mistaken for a
-//! certificate.
+//! Each member signs with a key of its own that exists only in memory and cannot issue
+//! certificates. The CA endorses that key, and every signature carries the endorsement. A host can
+//! thus verify its journal with only the CA certificate, and without a correct clock.
 
-use rcgen::SigningKey as _;
+use novacron_protocol::encoding::codec;
+use rcgen::{KeyPair, SigningKey as _};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::pki::authority::{AuthorityError, ClusterAuthority};
-use crate::pki::identity::Identity;
+use crate::pki::certificate;
 
-impl ClusterAuthority {
-    /// Signs `text` with the CA key (ECDSA P-256).
-    ///
-    /// # Errors
-    /// [`AuthorityError::Signing`] if signing fails.
-    pub fn sign_message(&self, text: &[u8]) -> Result<Vec<u8>, AuthorityError> {
-        self.signing_key().sign(text).map_err(AuthorityError::Signing)
+/// Prefix that distinguishes an endorsement from the certificates that the CA signs.
+const PURPOSE: &[u8] = b"novacron desired-state key\0";
+/// Maximum size of a public key, its endorsement and a signature. Ours are about 210 bytes.
+const ENCODED_BYTES_MAX: usize = 512;
+
+/// An ECDSA P-256 key that the CA has endorsed for signing desired state.
+pub(super) struct DesiredStateKey {
+    key: KeyPair,
+    endorsement: Vec<u8>,
+}
+
+impl DesiredStateKey {
+    pub(super) fn endorsed_by(ca: &KeyPair) -> Result<Self, rcgen::Error> {
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let endorsement = ca.sign(&[PURPOSE, key.public_key_raw()].concat())?;
+        Ok(Self { key, endorsement })
+    }
+
+    pub(super) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let parts = (self.key.public_key_raw(), &self.endorsement, self.key.sign(text)?);
+        Ok(codec::encode(&parts).expect("byte strings always encode"))
     }
 }
 
-impl Identity {
-    /// Returns whether `signature` is the cluster CA's signature of `text`.
-    pub fn verify_ca_signature(&self, text: &[u8], signature: &[u8]) -> bool {
-        is_signed_by(self.ca(), text, signature)
-    }
+/// Returns whether `encoded` is a signature of `text` by a key that one of `roots` (DER) endorsed.
+pub(super) fn is_endorsed<'a>(
+    mut roots: impl Iterator<Item = &'a [u8]>,
+    text: &[u8],
+    encoded: &[u8],
+) -> bool {
+    let parts = codec::decode::<(Vec<u8>, Vec<u8>, Vec<u8>)>(encoded, ENCODED_BYTES_MAX);
+    let Ok((key, endorsement, signature)) = parts else { return false };
+    let statement = [PURPOSE, key.as_slice()].concat();
+    roots.any(|root| is_signed_by(root, &statement, &endorsement)) && verify(&key, text, &signature)
 }
 
 /// Returns whether the key of `certificate` (DER) made `signature` over `text`.
 pub(super) fn is_signed_by(certificate: &[u8], text: &[u8], signature: &[u8]) -> bool {
-    let Ok((_, signer)) = X509Certificate::from_der(certificate) else { return false };
-    let key = &signer.public_key().subject_public_key.data;
-    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(text, signature).is_ok()
+    let Ok(signer) = certificate::parse(certificate) else { return false };
+    verify(&signer.public_key().subject_public_key.data, text, signature)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::pki::identity::KeyRequest;
-    use novacron_protocol::HostId;
-    use std::time::Duration;
-
-    #[test]
-    fn signature_is_bound_to_message_and_cluster() {
-        let id = "00000000-0000-4000-8000-000000000001";
-        let host: HostId = id.parse().unwrap();
-        let authority = || ClusterAuthority::create(id.parse().unwrap()).unwrap();
-        let (ours, theirs) = (authority(), authority());
-        let key = KeyRequest::generate().unwrap();
-        let ttl = Duration::from_secs(60);
-        let certificate = ours.sign_host(key.csr(), host, ttl).unwrap();
-        let host = key.into_identity(&certificate, ours.certificate()).unwrap();
-        let signature = ours.sign_message(b"run web1").unwrap();
-        assert!(host.verify_ca_signature(b"run web1", &signature));
-        assert!(!host.verify_ca_signature(b"run web2", &signature));
-        assert!(!host.verify_ca_signature(b"run web1", &theirs.sign_message(b"run web1").unwrap()));
-        assert!(!host.verify_ca_signature(b"run web1", b""));
-    }
+fn verify(key: &[u8], text: &[u8], signature: &[u8]) -> bool {
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(text, signature).is_ok()
 }

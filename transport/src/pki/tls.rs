@@ -39,21 +39,29 @@ pub(crate) enum ExpectedServer {
 }
 
 impl ExpectedServer {
+    /// Returns the expected cluster and the fingerprint of one of its CAs.
+    pub(crate) fn pin(&self) -> (ClusterId, [u8; 32]) {
+        match self {
+            Self::Peer(own, _) | Self::AnyMember(own) => (own.cluster(), fingerprint(own.ca())),
+            Self::Pinned { cluster, fingerprint } => (*cluster, *fingerprint),
+        }
+    }
+
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<PeerCertificate, CertificateError> {
-        let (ca, cluster) = match self {
+        let found = match self {
             Self::Peer(identity, _) | Self::AnyMember(identity) => {
-                (identity.ca_certificate(), identity.cluster())
+                identity.verify_peer(leaf, others, TlsRole::Server)?
             }
             Self::Pinned { cluster, fingerprint: pin } => {
                 let pinned = others.iter().find(|other| fingerprint(other) == *pin);
-                (pinned.ok_or(CertificateError::NotSigned)?, *cluster)
+                let ca = pinned.ok_or(CertificateError::NotSigned)?;
+                certificate::verify(leaf, others, ca, *cluster, TlsRole::Server, clock::now())?
             }
         };
-        let found = certificate::verify(leaf, ca, cluster, TlsRole::Server, clock::now())?;
         let expected = match (self, found.peer) {
             (Self::Peer(_, wanted), peer) if *wanted == peer => return Ok(found),
             (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Member(_)) => return Ok(found),
@@ -148,9 +156,7 @@ impl ClientCertVerifier for ClientVerifier {
         _others: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let own = self.identity.current();
-        let ca = own.ca_certificate();
-        match certificate::verify(leaf, ca, own.cluster(), TlsRole::Client, clock::now()) {
+        match self.identity.current().verify_peer(leaf, &[], TlsRole::Client) {
             Ok(_) => Ok(ClientCertVerified::assertion()),
             Err(problem) => Err(alert(&problem)),
         }
@@ -268,7 +274,9 @@ fn without_resumption(config: &mut ServerConfig) {
 fn alert(problem: &CertificateError) -> rustls::Error {
     rustls::Error::InvalidCertificate(match problem {
         CertificateError::Malformed(_) => rustls::CertificateError::BadEncoding,
-        CertificateError::NotSigned => rustls::CertificateError::UnknownIssuer,
+        CertificateError::NotSigned | CertificateError::Retired => {
+            rustls::CertificateError::UnknownIssuer
+        }
         CertificateError::Expired => rustls::CertificateError::Expired,
         CertificateError::NotYetValid => rustls::CertificateError::NotValidYet,
         CertificateError::WrongCluster(_) | CertificateError::WrongPeer { .. } => {

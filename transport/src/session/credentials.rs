@@ -14,9 +14,9 @@ use webpki::EndEntityCert;
 
 use super::connection::PeerConnection;
 use crate::pki::authority::fingerprint;
-use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, TlsRole};
+use crate::pki::certificate::{CertificateError, PeerCertificate, Serial, TlsRole};
 use crate::pki::revocation::RevokedSet;
-use crate::{Identity, IdentityStore, clock};
+use crate::{Identity, IdentityStore};
 
 /// The peer's latest certificate, which changes when the peer renews it. Also keeps the serial
 /// number of the certificate that the peer presented in the TLS handshake.
@@ -57,8 +57,8 @@ impl PeerCredentials {
         revoked.covers(&current) || revoked.serials.contains(&self.first)
     }
 
-    /// Verifies the peer's renewed certificate, and stores it if it expires later than the current
-    /// one.
+    /// Verifies the peer's renewed certificate, and stores it if it is from a newer CA or expires
+    /// later than the current one.
     pub(crate) fn apply_update(
         &self,
         connection: &PeerConnection,
@@ -68,8 +68,7 @@ impl PeerCredentials {
         let der = CertificateDer::from(update.certificate.as_slice());
         let theirs = !connection.quic.side();
         let role = if theirs == Side::Client { TlsRole::Client } else { TlsRole::Server };
-        let ca = own.ca_certificate();
-        let presented = certificate::verify(&der, ca, own.cluster(), role, clock::now())?;
+        let presented = own.verify_peer(&der, &[], role)?;
         if presented.peer != self.current.borrow().peer {
             return Err(UpdateError::OtherPeer);
         }
@@ -79,7 +78,8 @@ impl PeerCredentials {
             .map_err(|_| UpdateError::BadSignature)?;
         tracing::debug!(peer = %presented.peer, serial = %presented.serial, "peer renewed its certificate");
         self.current.send_if_modified(|current| {
-            let later = presented.not_after > current.not_after;
+            let order = |it: &PeerCertificate| (own.generation_of(it), it.not_after);
+            let later = order(&presented) > order(current);
             if later {
                 *current = presented;
             }

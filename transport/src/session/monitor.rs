@@ -1,5 +1,5 @@
-//! Monitors a session's certificates. Closes the session when the peer's certificate expires or is
-//! revoked, and sends the local certificate to the peer after each renewal.
+//! Monitors a session's certificates. Closes the session when the peer's certificate expires, is
+//! revoked or has a retired CA. Sends the local certificate to the peer after each renewal.
 
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ impl CertificateMonitor {
         let mut revoked_rx = self.revoked.subscribe();
         let mut identity_rx = self.identity.subscribe();
         let mut certificate_rx = self.credentials.subscribe();
+        let first_epoch = self.identity.current().trust().epoch;
         loop {
             if self.credentials.is_revoked(&revoked_rx.borrow_and_update()) {
                 return self.connection.close(CloseReason::Revoked);
@@ -42,6 +43,14 @@ impl CertificateMonitor {
                 return self.connection.close(CloseReason::Expired);
             }
             let own = Arc::clone(&identity_rx.borrow_and_update());
+            let is_retired = match own.generation_of(&self.credentials.current()) {
+                Some(generation) => own.trust().is_retired(generation),
+                // The handshake relied on a cross-certificate. The next bundle must list that CA.
+                None => own.trust().epoch != first_epoch,
+            };
+            if is_retired {
+                return self.connection.close(CloseReason::RetiredCa);
+            }
             if own.serial() != self.presented {
                 self.presented = own.serial();
                 tokio::spawn(send_update(Arc::clone(&self.connection), own));

@@ -46,7 +46,7 @@ fn welcome(cluster: &Cluster, csr: &[u8]) -> HostWelcome {
         cluster: cluster.authority.cluster(),
         host: host_id(1),
         certificate: cluster.authority.sign_host(csr, host_id(1), DAY).unwrap(),
-        ca: cluster.authority.certificate().to_vec(),
+        trust: cluster.authority.trust().clone(),
         members: Vec::new(),
     }
 }
@@ -68,7 +68,7 @@ async fn joined_host_can_open_a_session() {
     })
     .await;
     let Ok(JoinResponse::Host(welcome)) = response else { panic!("{response:?}") };
-    let identity = key.into_identity(&welcome.certificate, &welcome.ca).unwrap();
+    let identity = key.into_identity_with(&welcome.certificate, welcome.trust).unwrap();
     assert_eq!(identity.peer(), Peer::Host(host_id(1)));
     SessionPair::between(endpoint(identity), member).await;
 }

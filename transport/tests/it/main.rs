@@ -16,3 +16,4 @@ mod links;
 mod raw;
 mod renewal;
 mod revocation;
+mod rotation;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use novacron_protocol::identity::pki::TrustBundle;
 use pem::Pem;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
@@ -60,6 +61,18 @@ impl KeyRequest {
     /// As for [`Identity::new`].
     pub fn into_identity(self, certificate: &[u8], ca: &[u8]) -> Result<Identity, IdentityError> {
         Identity::new(self.key.serialized_der(), certificate, ca)
+    }
+
+    /// Like [`Self::into_identity`], for a cluster whose CA may have been rotated.
+    ///
+    /// # Errors
+    /// As for [`Identity::new`].
+    pub fn into_identity_with(
+        self,
+        certificate: &[u8],
+        trust: TrustBundle,
+    ) -> Result<Identity, IdentityError> {
+        Identity::with_secret(self.key.serialized_der(), certificate, trust, rand::random())
     }
 
     /// Deletes the private key of an unfinished cluster join from `dir`, if there is one.

@@ -1,34 +1,49 @@
-//! Holds the current identity and swaps it on renewal.
+//! Holds the current identity and swaps it on renewal or CA rotation.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use novacron_protocol::identity::pki::{TrustBundle, TrustStatus};
 use tokio::sync::watch;
 
 use super::{Identity, IdentityError};
+use crate::pki::certificate::Serial;
 
 /// The identity used for new handshakes. After a renewal, live sessions continue and present the
 /// new certificate to their peers.
 #[derive(Debug)]
 pub struct IdentityStore {
     current: watch::Sender<Arc<Identity>>,
+    /// Also serializes changes and saves, so that a renewal and a new bundle cannot undo each other.
+    progress: Mutex<RotationProgress>,
+}
+
+#[derive(Debug)]
+struct RotationProgress {
+    saved: TrustStatus,
+    /// A certificate of this node that a member with a newer CA has refused.
+    refused: Option<Serial>,
 }
 
 impl IdentityStore {
     pub fn new(identity: Identity) -> Arc<Self> {
-        Arc::new(Self { current: watch::Sender::new(Arc::new(identity)) })
+        let progress =
+            Mutex::new(RotationProgress { saved: identity.trust_status(), refused: None });
+        Arc::new(Self { current: watch::Sender::new(Arc::new(identity)), progress })
     }
 
     pub fn current(&self) -> Arc<Identity> {
         Arc::clone(&self.current.borrow())
     }
 
-    /// Installs a renewed identity.
+    /// Installs the key and certificate of a renewed identity. Keeps the current trust bundle.
     ///
     /// # Errors
-    /// [`IdentityError::Unusable`] if it is for a different peer or CA.
-    pub fn replace(&self, mut identity: Identity) -> Result<Arc<Identity>, IdentityError> {
+    /// [`IdentityError::Unusable`] if it is for a different peer or from an unknown CA.
+    pub fn replace(&self, identity: Identity) -> Result<Arc<Identity>, IdentityError> {
+        let _progress = self.progress();
         let old = self.current();
-        if identity.peer() != old.peer() || identity.ca() != old.ca() {
+        if identity.peer() != old.peer() || identity.cluster() != old.cluster() {
             return Err(IdentityError::Unusable(format!(
                 "it is for {} of cluster {}, not for {} of cluster {}",
                 identity.peer(),
@@ -37,13 +52,64 @@ impl IdentityStore {
                 old.cluster()
             )));
         }
-        identity.adopt_secret(&old);
+        let mut identity = identity.with_trust(old.trust.clone())?;
+        identity.inherit(&old);
         let identity = Arc::new(identity);
         self.current.send_replace(Arc::clone(&identity));
         Ok(identity)
     }
 
-    /// Watches the identity for renewals.
+    /// Installs a trust bundle without saving it. Ignores one that is older than the current one.
+    ///
+    /// # Errors
+    /// [`IdentityError::Unusable`] if the bundle is invalid or lacks this node's issuer.
+    pub fn set_trust(&self, trust: &TrustBundle) -> Result<(), IdentityError> {
+        let _progress = self.progress();
+        let old = self.current();
+        if trust.epoch >= old.trust.epoch && *trust != old.trust {
+            let mut identity = old.with_trust(trust.clone())?;
+            identity.inherit(&old);
+            self.current.send_replace(Arc::new(identity));
+        }
+        Ok(())
+    }
+
+    /// Saves the current identity in `dir`.
+    ///
+    /// # Errors
+    /// As for [`Identity::save`].
+    pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
+        let mut progress = self.progress();
+        let identity = self.current();
+        identity.save(dir)?;
+        progress.saved = identity.trust_status();
+        Ok(())
+    }
+
+    /// Returns the status of the identity that this node would load after a crash.
+    pub fn saved_status(&self) -> TrustStatus {
+        self.progress().saved
+    }
+
+    /// Returns whether this node needs a new certificate because of a CA rotation.
+    pub fn needs_reissue(&self) -> bool {
+        let own = self.current();
+        own.issuer < own.trust.issuing_generation() || self.progress().refused == Some(own.serial())
+    }
+
+    /// Records that a member with a newer CA refused the certificate `serial`, and wakes the
+    /// renewal task.
+    pub(crate) fn handle_refused(&self, serial: Serial) {
+        if self.progress().refused.replace(serial) != Some(serial) {
+            self.current.send_modify(|_| ());
+        }
+    }
+
+    fn progress(&self) -> MutexGuard<'_, RotationProgress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Watches the identity for renewals and new trust bundles.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Identity>> {
         self.current.subscribe()
     }
