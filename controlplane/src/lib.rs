@@ -8,16 +8,21 @@
 //! ```
 
 pub mod api;
+pub mod audit;
 pub mod backup;
 pub mod blobs;
 pub mod cluster;
 pub mod config;
 pub mod leader;
 pub mod node;
+pub mod outbound;
 pub mod peers;
+pub mod pki;
 pub mod raft;
 pub mod rpc;
+pub mod secrets;
 pub mod telemetry;
 mod threads;
+pub mod tls;
 
 pub use novacron_daemon::clock;

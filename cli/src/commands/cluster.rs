@@ -1,6 +1,7 @@
 //! Cluster-wide commands. `novacron cluster` shows the status and endpoints, and takes backups.
 
 mod backup;
+mod ca;
 pub(crate) mod doctor;
 pub(crate) mod dwcp;
 pub(crate) mod event;
@@ -13,6 +14,7 @@ use novacron_backup::ImageInclusion;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::{ClusterCounts, ClusterView};
 use novacron_protocol::api::member::{MemberRole, MemberView};
+use novacron_protocol::identity::pki::RotateCa;
 use serde_json::json;
 
 use crate::client::{Client, ClientError, JsonResponse};
@@ -54,6 +56,24 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Show the cluster CA and the progress of a rotation
+    Ca {
+        /// Replace the CA certificates in the CLI's context file with the current ones
+        #[arg(long)]
+        save: bool,
+    },
+    /// Replace the cluster CA and all certificates, without downtime
+    ///
+    /// All members must be running. Disconnected hosts catch up when they return. All join tokens
+    /// are deleted. If a rotation is in progress, the command waits for that one.
+    RotateCa {
+        /// Require a rejoin token from hosts that miss the rotation (use if the CA key was stolen)
+        #[arg(long)]
+        strict: bool,
+        /// Return without waiting for the rotation to finish
+        #[arg(long)]
+        detach: bool,
+    },
     /// Verify a backup file offline and summarize its contents
     Verify {
         #[command(flatten)]
@@ -72,6 +92,10 @@ pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> CliResult
             let images =
                 if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
             backup::take(invocation, &args, images)
+        }
+        ClusterCommand::Ca { save } => ca::show(invocation, save),
+        ClusterCommand::RotateCa { strict, detach } => {
+            ca::rotate(invocation, RotateCa { strict }, detach)
         }
         ClusterCommand::Verify { args } => backup::verify(invocation, &args),
     }

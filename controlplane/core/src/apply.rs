@@ -41,6 +41,14 @@ impl State {
     /// If entries arrive out of order, because continuing would make the members diverge.
     pub fn apply(&mut self, index: LogIndex, envelope: &Envelope) -> ApplyResult {
         self.advance(index);
+        match &envelope.origin {
+            Some(origin) => self.audited(envelope, origin, |state| state.execute_once(envelope)),
+            None => self.execute_once(envelope),
+        }
+    }
+
+    /// Executes a command, unless its idempotency key already has a result.
+    fn execute_once(&mut self, envelope: &Envelope) -> ApplyResult {
         if let Some(response) = envelope.request.and_then(|key| self.requests.replay(&key)) {
             return response;
         }
@@ -51,7 +59,9 @@ impl State {
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }
-        let applied = Transaction::new(self, &envelope.actor).execute(&envelope.command);
+        let applied = Transaction::new(self, &envelope.actor)
+            .in_project(envelope.project.clone())
+            .execute(&envelope.command);
         if let Some(key) = &envelope.request {
             self.requests.record(key, applied.clone());
         }
@@ -80,9 +90,13 @@ impl Transaction<'_> {
             Command::Create(manifest) => self.create_any(manifest),
             Command::Update { manifest, expected } => self.update_any(manifest, *expected),
             Command::Delete { id, expected } => self.delete_any(*id, *expected),
+            Command::Audit(command) => self.execute_audit(command),
             Command::Cluster(command) => self.execute_cluster(command),
             Command::Host(command) => self.execute_host(command),
+            Command::Login(command) => self.execute_login(command),
+            Command::Pki(command) => self.execute_pki(command),
             Command::Vm(command) => self.execute_vm(command),
+            Command::Key(command) => self.execute_key(command),
             Command::Image(ImageCommand::Import(image)) => self.import_image(image),
             Command::Image(ImageCommand::AddHolder { image, member }) => {
                 self.add_image_holder(*image, *member)
@@ -138,8 +152,8 @@ impl Transaction<'_> {
             C::FinishResync { host, generation, vms } => {
                 self.finish_resync(*host, *generation, vms)
             }
-            C::RecordVolume { host, description, deleted } => {
-                self.record_volume(*host, description, *deleted)
+            C::RecordVolume { host, description, deleted, reserved } => {
+                self.record_volume(*host, description, *deleted, *reserved)
             }
         }
     }

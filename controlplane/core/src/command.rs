@@ -7,21 +7,30 @@
 //! Commands are encoded as CBOR, including variant and field names. Renaming a variant or field
 //! therefore changes the log format.
 
+mod audit;
 mod cluster;
 mod envelope;
 mod host;
+mod key;
+mod login;
+mod pki;
 mod vm;
 
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
+use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, ImageId, Labels, LogIndex, MemberId, Name, OperationId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::{AnyManifest, Kind, ResourceId};
 
-pub use self::cluster::{ClusterCommand, NewMember, NewToken, NewUser, Redemption};
+pub use self::audit::AuditCommand;
+pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
 pub use self::host::{FailoverScope, HostCommand};
+pub use self::key::{KeyCommand, ResealedValue};
+pub use self::login::{FirstCredential, LoginCommand, LoginProof, NewLogin, NewUser};
+pub use self::pki::PkiCommand;
 pub use self::vm::{NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
 pub use crate::resources::vm::action::VmAction;
@@ -41,6 +50,10 @@ pub enum Command {
     Image(ImageCommand),
     Operation(OperationCommand),
     Vm(VmCommand),
+    Pki(PkiCommand),
+    Login(LoginCommand),
+    Key(KeyCommand),
+    Audit(AuditCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -61,6 +74,19 @@ impl Command {
         Self::Delete { id: S::resource_id(id), expected }
     }
 
+    /// Whether the command holds unencrypted user-data, which must not enter the Raft log.
+    pub fn has_plain_user_data(&self) -> bool {
+        let is_plain = |spec: &VmSpec| spec.cloud_init.user_data.is_some();
+        match self {
+            Self::Vm(VmCommand::Create(vm) | VmCommand::Adopt { vm, .. }) => is_plain(&vm.spec),
+            Self::Vm(VmCommand::SetSpec { spec, .. }) => is_plain(spec),
+            Self::Host(HostCommand::ResyncVms { held, .. }) => {
+                held.iter().any(|(vm, _)| is_plain(&vm.spec))
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the version that introduced this command. All control-plane members must support
     /// that version before the command may enter the Raft log.
     ///
@@ -70,9 +96,15 @@ impl Command {
         match self {
             Self::Create(manifest) | Self::Update { manifest, .. } => manifest.version(),
             Self::Delete { id, .. } => id.version(),
+            Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),
+            Self::Login(command) => command.version(),
+            Self::Pki(command) => command.version(),
             Self::Vm(command) => command.version(),
+            Self::Key(KeyCommand::Add(_) | KeyCommand::Reseal(_) | KeyCommand::Retire { .. }) => {
+                Version::FIRST
+            }
             Self::Image(ImageCommand::Import(_) | ImageCommand::AddHolder { .. })
             | Self::Operation(OperationCommand::Cancel { .. } | OperationCommand::Expire { .. }) => {
                 Version::FIRST
@@ -91,7 +123,8 @@ macro_rules! impl_from {
     )*};
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
-impl_from!(Image(ImageCommand), Operation(OperationCommand));
+impl_from!(Key(KeyCommand));
+impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 
 /// Raft commands that register VM boot images and track where their data is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

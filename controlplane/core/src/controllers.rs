@@ -2,6 +2,7 @@
 //! observations of hosts or members, and returns commands to propose.
 
 pub mod autopilot;
+pub mod ca_rotation;
 pub mod fleet;
 pub mod lease;
 pub mod liveness;

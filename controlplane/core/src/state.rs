@@ -2,7 +2,11 @@
 //!
 //! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
+mod access;
+pub mod credentials;
 mod idempotency;
+mod project;
+pub mod sealed;
 pub mod selection;
 mod site;
 pub mod snapshot;
@@ -24,11 +28,15 @@ use novacron_protocol::{
 use serde::{Deserialize, Serialize};
 
 use self::idempotency::RequestLog;
+use crate::audit::AuditLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
 use crate::resources::cluster::Disarmed;
 use crate::resources::event::EventLog;
 use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::identity::login::AccessTokenKeys;
+use crate::resources::identity::pki::PkiState;
+use crate::resources::identity::secret::DataKey;
 use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::operation::{Operation, OperationKey, OperationSubject};
@@ -54,12 +62,16 @@ pub struct State {
     pub(crate) last_member: MemberId,
     pub(crate) remove_dead_after: Option<Millis>,
     pub(crate) events: EventLog,
+    pub(crate) audit: AuditLog,
     pub(crate) requests: RequestLog,
     /// Revoked hosts and members, with the time of revocation.
     pub(crate) revoked: OrdMap<Peer, Timestamp>,
     pub(crate) rejoined: OrdMap<HostId, Timestamp>,
     pub(crate) last_restore: Option<RestoreInfo>,
     pub(crate) disarmed: Option<Disarmed>,
+    pub(crate) pki: PkiState,
+    pub(crate) access_token_keys: AccessTokenKeys,
+    pub(crate) data_keys: OrdMap<u32, DataKey>,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -143,11 +155,6 @@ impl State {
 
     pub fn image(&self, id: ImageId) -> Option<&Image> {
         self.resources.images.get(id)
-    }
-
-    /// Finds an image in the default project.
-    pub fn image_by_name(&self, name: &Name) -> Option<&Image> {
-        self.resources.images.by_name(DEFAULT_PROJECT, name)
     }
 
     pub fn members(&self) -> impl DoubleEndedIterator<Item = &Member> {
@@ -290,6 +297,15 @@ impl State {
         self.disarmed.as_ref()
     }
 
+    /// The state of CA rotation.
+    pub fn pki(&self) -> &PkiState {
+        &self.pki
+    }
+
+    pub fn audit(&self) -> &AuditLog {
+        &self.audit
+    }
+
     pub fn events(&self) -> &EventLog {
         &self.events
     }
@@ -342,10 +358,11 @@ impl State {
         let mut replicas: Vec<DesiredReplica> =
             involved.filter_map(|vm| vm.desired_replica(host.meta.id)).collect();
         let retained = &host.status.retained_replicas;
-        replicas.retain(|replica| !retained.contains(&replica.vm));
-        replicas.extend(
-            retained.iter().map(|&vm| DesiredReplica { vm, side: ReplicationSide::Retain }),
-        );
+        replicas.retain(|replica| !retained.contains_key(&replica.vm));
+        replicas.extend(retained.iter().map(|(&vm, project)| DesiredReplica {
+            vm,
+            side: ReplicationSide::Retain(project.clone()),
+        }));
         // Remove duplicates: a VM that is migrating to its replica's host is returned by both
         // `vms_on` and `replicas_on`.
         replicas.sort_unstable_by_key(|replica| replica.vm);
@@ -363,7 +380,7 @@ impl State {
 
     /// Whether `host` has yet to turn its disk replica of `vm` into volumes.
     pub(crate) fn is_retaining_replica(&self, host: HostId, vm: VmId) -> bool {
-        self.host(host).is_some_and(|host| host.status.retained_replicas.contains(&vm))
+        self.host(host).is_some_and(|host| host.status.retained_replicas.contains_key(&vm))
     }
 
     /// Whether a majority of the Raft voters store a full copy of `image`.

@@ -4,17 +4,20 @@ use std::sync::{Arc, LazyLock};
 
 use novacron_protocol::api::resource::KindInfo;
 use novacron_protocol::limits::CONSOLES_PER_MEMBER_MAX;
-use novacron_transport::ClusterAuthority;
 use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;
+use super::auth::limits::RateLimits;
 use super::http::counts::RequestCounts;
+use crate::audit::AuditArchive;
 use crate::backup::BackupSource;
 use crate::blobs::BlobStore;
 use crate::clock::Clock;
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
+use crate::config::LimitsConfig;
 use crate::peers::PeerSessions;
+use crate::pki::AuthorityStore;
 use crate::telemetry::MetricStore;
 
 /// Dependencies of the API, supplied by the member at startup.
@@ -25,8 +28,10 @@ pub struct ApiContext {
     pub blobs: BlobStore,
     pub metrics: MetricStore,
     pub auditor: Auditor,
+    pub audit: AuditArchive,
     pub clock: Clock,
-    pub authority: Arc<ClusterAuthority>,
+    pub limits: LimitsConfig,
+    pub authority: AuthorityStore,
 }
 
 /// State shared by all request handlers.
@@ -37,11 +42,12 @@ pub(crate) struct Api {
     pub(crate) blobs: BlobStore,
     pub(crate) metrics: MetricStore,
     pub(crate) auditor: Auditor,
+    pub(crate) audit: AuditArchive,
     pub(crate) clock: Clock,
-    /// Fingerprint of the CA certificate, embedded in join tokens.
-    pub(crate) ca_fingerprint: [u8; 32],
+    pub(crate) authority: AuthorityStore,
     pub(crate) backups: BackupSource,
     pub(crate) authenticator: Authenticator,
+    pub(crate) limits: RateLimits,
     pub(crate) kinds: Vec<KindInfo>,
     /// The OpenAPI document as JSON, generated on first use.
     pub(crate) openapi: LazyLock<String>,
@@ -55,14 +61,16 @@ pub(crate) type SharedApi = Arc<Api>;
 
 impl Api {
     pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
-        let ApiContext { cluster, peers, blobs, metrics, auditor, clock, authority } = context;
+        let ApiContext { cluster, peers, blobs, limits, metrics, auditor, audit, clock, authority } =
+            context;
         Self {
-            authenticator: Authenticator::new(cluster.clone(), auditor.clone(), clock),
+            authenticator: Authenticator::new(cluster.clone(), clock),
+            limits: RateLimits::new(limits),
             kinds,
             openapi: LazyLock::new(openapi),
             requests: RequestCounts::default(),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
-            ca_fingerprint: authority.fingerprint(),
+            authority: authority.clone(),
             backups: BackupSource {
                 cluster: cluster.clone(),
                 blobs: blobs.clone(),
@@ -74,6 +82,7 @@ impl Api {
             blobs,
             metrics,
             auditor,
+            audit,
             clock,
         }
     }

@@ -11,7 +11,6 @@ mod member;
 mod metrics;
 mod operation;
 mod token;
-mod user;
 mod view;
 mod vm;
 mod volume;
@@ -26,11 +25,21 @@ pub(super) fn routes() -> RouteTable {
     RouteTable(vec![
         about::health_group(),
         about::group(),
+        identity::oidc::group(),
         cluster::group(),
         cluster::ha::group(),
+        identity::pki::group(),
         event::group(),
+        identity::audit::group(),
         blob::group(),
-        user::group(),
+        identity::project::group(),
+        identity::access::group(),
+        identity::access::role::group(),
+        identity::user::group(),
+        identity::login::auth_group(),
+        identity::login::group(),
+        identity::api_token::group(),
+        identity::access::binding::group(),
         token::group(),
         member::group(),
         host::group(),

@@ -8,7 +8,6 @@
 mod schedule;
 
 use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_backup::{ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
@@ -17,14 +16,15 @@ use novacron_protocol::api::UtcTime;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record;
 use novacron_protocol::{ByteCount, Digest, ImageId, LogIndex, Name};
-use novacron_transport::ClusterAuthority;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 
 use crate::blobs::{BlobError, BlobStore, StoredBlob};
 use crate::clock::Clock;
 use crate::cluster::ClusterHandle;
+use crate::pki::AuthorityStore;
 use crate::raft::LogCopy;
+use crate::secrets::{Keyring, KeyringError};
 use crate::threads::run_blocking;
 
 pub use schedule::run_backup_schedule;
@@ -41,8 +41,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub struct BackupSource {
     pub cluster: ClusterHandle,
     pub blobs: BlobStore,
-    pub authority: Arc<ClusterAuthority>,
+    pub authority: AuthorityStore,
     pub clock: Clock,
+    pub keyring: Keyring,
 }
 
 /// Error from creating a backup on this member.
@@ -57,6 +58,8 @@ pub enum CreateBackupError {
     Blobs(#[from] BlobError),
     #[error("cannot encode the Raft log for the backup: {0}")]
     Log(#[from] CodecError),
+    #[error(transparent)]
+    Keys(#[from] KeyringError),
 }
 
 /// Writes a backup archive to an mpsc channel in chunks.
@@ -76,6 +79,7 @@ impl BackupSource {
     ) -> Result<mpsc::Receiver<io::Result<Bytes>>, CreateBackupError> {
         let LogCopy { snapshot, entries, state } =
             self.cluster.copy_log().await.ok_or(CreateBackupError::Busy)??;
+        let root_keys = self.keyring.export_roots(&state).await?;
         let blobs = match images {
             ImageInclusion::Included => self.blobs_of(&state).await?,
             ImageInclusion::LeftOut => Vec::new(),
@@ -85,16 +89,19 @@ impl BackupSource {
         let about = run_blocking(move || about(&state, first_index, images, &sizes, at)).await;
         let log = run_blocking(move || record::encode(LOG_FORMAT, &entries)).await?;
         let about = serde_json::to_vec_pretty(&about).expect("backup metadata serializes to JSON");
-        let small = [
+        let mut small: Vec<(ArchiveEntry, Bytes)> = vec![
             (ArchiveEntry::About, about.into()),
-            (ArchiveEntry::Authority, self.authority.to_pem().into()),
+            (ArchiveEntry::Authority, self.authority.current().to_pem().into()),
             (ArchiveEntry::State, snapshot.state),
             (ArchiveEntry::Log, log.into()),
         ];
+        if !root_keys.is_empty() {
+            small.push((ArchiveEntry::RootKeys, root_keys.into()));
+        }
         let (chunks_tx, chunks_rx) = mpsc::channel(CHUNKS_MAX);
         let (writer, store) = (ArchiveStream { chunks_tx, at }, self.blobs.clone());
         tokio::spawn(async move {
-            if let Err(error) = writer.write(small.into(), &store, blobs).await {
+            if let Err(error) = writer.write(small, &store, blobs).await {
                 // Pass the error on, so that the reader knows the archive is truncated.
                 let _ = writer.chunks_tx.send(Err(error)).await;
             }

@@ -6,7 +6,6 @@
 pub mod resync;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -33,6 +32,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::cluster::RaftStatus;
 use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
+use crate::pki::AuthorityStore;
 use crate::raft::RaftHandle;
 
 /// Capacity of the leader's queue of agent messages. A full queue applies backpressure to the
@@ -77,8 +77,8 @@ pub struct LeaderLoop {
     pub raft: RaftHandle,
     pub peers: PeerSessions,
     pub clock: Clock,
-    /// The cluster CA. It signs the desired state that is sent to each host's agent.
-    pub authority: Arc<ClusterAuthority>,
+    /// Provides the key that signs the desired state that is sent to each host's agent.
+    pub authority: AuthorityStore,
     /// Time without messages after which a host is disconnected or a member unreachable.
     pub unreachable_after: Duration,
 }
@@ -328,7 +328,7 @@ impl LeaderTerm<'_> {
             if self.last_sent.get(&id) == Some(&last_sent) {
                 continue;
             }
-            if send_desired_set(&session, &self.leader.authority, state, id) {
+            if send_desired_set(&session, &self.leader.authority.current(), state, id) {
                 self.last_sent.insert(id, last_sent);
             }
         }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use novacron_atomic_file::Fsync;
 use novacron_controlplane_core::command::{ClusterCommand, Manifest};
 use novacron_controlplane_core::resources::member::MemberSpec;
-use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::record::{self, RecordError};
@@ -18,13 +18,14 @@ use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::{JoinRejection, JoinRequest, JoinResponse, MemberAddress};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
-use novacron_protocol::{ClusterId, LogIndex, MemberId, Name, Term, UserId};
+use novacron_protocol::{ClusterId, DialAddress, LogIndex, MemberId, Name, Term, UserId};
 use novacron_transport::pki::authority::{AuthorityError, key_digest};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::{ClusterAuthority, Identity, JoinError, KeyRequest};
 use uuid::Uuid;
 
 use crate::api::auth::bearer::BearerToken;
+use crate::audit::AuditArchive;
 use crate::config::{Config, MemberConfigError};
 use crate::raft::{HardState, SegmentStore, StoreError, StoredSnapshot};
 
@@ -89,7 +90,7 @@ pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, Bo
 /// Credentials of the first member and the admin of a new or restored cluster.
 pub(crate) struct FirstMember {
     pub(crate) member: Manifest<MemberSpec>,
-    pub(crate) admin: Manifest<UserSpec>,
+    pub(crate) admin: NewUser,
     token: BearerToken,
     authority: ClusterAuthority,
     identity: Identity,
@@ -107,11 +108,9 @@ impl FirstMember {
         let names = [&addresses.cluster, &addresses.api];
         let signed = authority.sign_member(request.csr(), id, &names, config.certificate_ttl())?;
         let key = key_digest(request.csr())?;
-        let identity = request.into_identity(&signed, authority.certificate())?;
+        let identity = request.into_identity_with(&signed, authority.trust().clone())?;
         let member = Manifest::new(id, config.member_name()?, MemberSpec { addresses, key });
-        let token = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
-        let user = UserSpec { role: Role::Admin, secret: token.secret.digest() };
-        let admin = Manifest::new(token.user, admin.parse().map_err(unexpected)?, user);
+        let (admin, token) = BearerToken::for_new_admin(admin.parse().map_err(unexpected)?);
         Ok(Self { member, admin, token, authority, identity })
     }
 
@@ -127,17 +126,28 @@ impl FirstMember {
             StoredSnapshot::single_voter(state, self.member.id, term).map_err(unexpected)?;
         SegmentStore::create(&log_path(dir), &snapshot, hard_state)?;
         self.authority.save(dir)?;
-        let endpoint = format!("https://{}", self.member.spec.addresses.api);
-        let (admin, ca_pem) = (&self.token, self.authority.certificate_pem());
-        let text = format!(
-            "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
-             endpoints = [\"{endpoint}\"]\ntoken = \"{admin}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
-        );
-        let context = dir.join("admin.toml");
-        write_file(&context, text.as_bytes())?;
+        let api = &self.member.spec.addresses.api;
+        let context = save_admin_context(dir, api, &self.token, &self.authority)?;
         self.identity.save(dir)?;
         Ok(context)
     }
+}
+
+/// Writes the CLI context file `admin.toml` in `dir`, and returns its path.
+pub(super) fn save_admin_context(
+    dir: &Path,
+    api: &DialAddress,
+    token: &BearerToken,
+    authority: &ClusterAuthority,
+) -> Result<PathBuf, BootstrapError> {
+    let ca_pem = authority.certificate_pem();
+    let text = format!(
+        "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
+         endpoints = [\"https://{api}\"]\ntoken = \"{token}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
+    );
+    let context = dir.join("admin.toml");
+    write_file(&context, text.as_bytes())?;
+    Ok(context)
 }
 
 /// Joins the cluster of `token` as an additional member.
@@ -165,12 +175,12 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
             return Err(unexpected("the cluster sent a join response for a host, not a member"));
         }
     };
-    let identity = request.into_identity(&welcome.certificate, &welcome.ca)?;
+    let identity = request.into_identity_with(&welcome.certificate, welcome.trust.clone())?;
     if identity.peer() != Peer::Member(welcome.member) {
         return Err(unexpected("the cluster issued a certificate for a different member"));
     }
     SegmentStore::create(&log_path(&dir), &StoredSnapshot::default(), HardState::default())?;
-    ClusterAuthority::from_parts(&welcome.ca, &welcome.ca_key)?.save(&dir)?;
+    ClusterAuthority::from_parts(welcome.trust, &welcome.ca_key)?.save(&dir)?;
     save_contacts(&dir, &welcome.members)?;
     identity.save(&dir)?;
     Ok(welcome.member)
@@ -230,6 +240,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
         Err(IdentityError::Missing(_)) => {}
         _ => return Err(BootstrapError::Exists(dir.to_owned())),
     }
+    AuditArchive::set_aside(dir).map_err(file)?;
     match fs::remove_dir_all(log_path(dir)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file(error)),
         _ => Ok(dir.to_owned()),

@@ -28,6 +28,8 @@ use crate::blobs::{BlobError, BlobStore};
 use crate::config::Config;
 use crate::node::bootstrap::{self, BootstrapError};
 use crate::raft::replay_entry;
+use crate::secrets::KeyringError;
+use crate::secrets::key_file::KeyFile;
 
 /// Name of the admin user that a restore creates, replacing any user of that name. The user gets a
 /// new API token, because the operator may have lost all earlier tokens.
@@ -54,6 +56,10 @@ pub enum RestoreError {
     Blob(#[from] BlobError),
     #[error(transparent)]
     Member(#[from] BootstrapError),
+    #[error(transparent)]
+    Keys(#[from] KeyringError),
+    #[error("the secrets in the backup need Vault: set [secrets.vault] in the configuration")]
+    NeedsVault,
 }
 
 /// Result of [`restore`].
@@ -91,7 +97,17 @@ pub fn restore(
     }
     let dir = bootstrap::prepare(&config.data_dir)?;
     let content = BackupContent::read(&mut archive, &dir, index, runtime)?;
-    let (authority, state, blobs) = (content.authority, content.state, content.blobs);
+    let needs_vault = content.state.data_keys().any(|key| key.file_root().is_none());
+    if needs_vault && config.secrets.vault.is_none() {
+        return Err(RestoreError::NeedsVault);
+    }
+    KeyFile::of(config).import(&String::from_utf8_lossy(&content.root_keys))?;
+    let (mut state, blobs) = (content.state, content.blobs);
+    // Only the state has the key of a pending CA, so the state decides whether that rotation resumes.
+    let trust = content.authority.trust().clone().without_pending();
+    state.restore_trust(&trust);
+    let authority = ClusterAuthority::from_parts(trust, content.authority.key())
+        .map_err(BootstrapError::from)?;
 
     let at = clock.timestamp();
     let member = state.first_member_after(at);
@@ -117,6 +133,8 @@ struct BackupContent {
     authority: ClusterAuthority,
     state: State,
     blobs: BlobStore,
+    /// Content of the key file.
+    root_keys: Vec<u8>,
 }
 
 impl BackupContent {
@@ -130,6 +148,7 @@ impl BackupContent {
         let blobs = BlobStore::open(dir)?;
         let mut authority = None;
         let mut state = State::default();
+        let mut root_keys = Vec::new();
         while let Some(part) = archive.next_part()? {
             match part {
                 ArchiveEntry::About => {}
@@ -148,13 +167,14 @@ impl BackupContent {
                     let record = read_all(archive, RECORD_BYTES_MAX as u64)?;
                     replay(&mut state, record::decode(LOG_FORMAT, &record)?, to)?;
                 }
+                ArchiveEntry::RootKeys => root_keys = read_all(archive, RECORD_BYTES_MAX as u64)?,
                 ArchiveEntry::Blob(digest) => {
                     runtime.block_on(store_blob(&blobs, digest, archive))?;
                 }
             }
         }
         let authority = authority.expect("the archive reader requires a CA");
-        Ok(Self { authority, state, blobs })
+        Ok(Self { authority, state, blobs, root_keys })
     }
 }
 

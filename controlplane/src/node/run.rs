@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::api::{self, ApiContext};
+use crate::audit::{AuditArchive, AuditError, AuditMaintenance, forward_to_syslog};
 use crate::backup::{BackupSource, run_backup_schedule};
 use crate::blobs::{self, BlobError, BlobStore};
 use crate::cluster::ClusterHandle;
@@ -29,8 +30,10 @@ use crate::config::Config;
 use crate::leader::resync::resync;
 use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
 use crate::node::bootstrap::{self, BootstrapError};
+use crate::node::recover_admin::AdminRecovery;
 use crate::node::removal::{self, MemberRemoved};
 use crate::peers::PeerSessions;
+use crate::pki::{AuthorityStore, RotationTracker, TrustInstaller};
 use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, StoreError};
@@ -39,6 +42,7 @@ use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, SessionServer};
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
+use crate::tls::{self, CertificateError};
 
 /// Minimum interval between Raft snapshots, so that a burst of writes does not cause constant
 /// snapshotting. The value is hand-tuned.
@@ -67,12 +71,16 @@ pub enum MemberError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Driver(#[from] DriverError),
+    #[error(transparent)]
+    Audit(#[from] AuditError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
     #[error("cannot create the bandwidth profile directory: {0}")]
     BandwidthProfiles(std::io::Error),
     #[error("cannot listen on {addr}: {source}")]
     Listen { addr: std::net::SocketAddr, source: std::io::Error },
+    #[error("cannot load the API certificate: {0}")]
+    Certificate(#[from] CertificateError),
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
     #[error(transparent)]
@@ -92,7 +100,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     removal::check(&dir)?;
     let identity = Identity::load(&dir).map_err(MemberError::NoIdentity)?;
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
-    let authority = Arc::new(ClusterAuthority::load(&dir)?);
+    let authority = AuthorityStore::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
     // Open the Raft log before writing any file. If the log is locked or has an unsupported format,
     // startup then fails without changing the data directory.
@@ -101,6 +109,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     // message can then be handled without waking another thread.
     let raft_runtime = threads::start_runtime("raft", 1).map_err(MemberError::Thread)?;
     let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
+    let tls = tls::start(&config, &identity.https_server_config(), clock)?;
     let endpoint = bind(&config, &identity, &raft_runtime)?;
     let listener = TcpListener::bind(config.api_listen)
         .await
@@ -110,10 +119,11 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let mesh = RaftMesh::new(own, peers.clone());
     let (raft, mut driver_task) = start_driver(&config, own, store, &mesh, &raft_runtime)?;
     let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
+    let audit = start_audit(&config, &cluster, &peers, clock)?;
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission {
         cluster: cluster.clone(),
-        authority: Arc::clone(&authority),
+        authority: authority.clone(),
         certificate_ttl: config.certificate_ttl(),
         grace: Millis(config.certificates.grace_s.saturating_mul(1000)),
         auditor: auditor.clone(),
@@ -129,7 +139,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         raft: raft.clone(),
         peers: peers.clone(),
         clock,
-        authority: Arc::clone(&authority),
+        authority: authority.clone(),
         unreachable_after: Duration::from_millis(config.agents.disconnect_after_ms),
     };
     tokio::spawn(leader.run(agent_events));
@@ -138,7 +148,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         raft: raft.clone(),
         peers: peers.clone(),
         admission: admission.clone(),
+        identity: Arc::clone(&identity),
         auditor: auditor.clone(),
+        audit: audit.clone(),
         blobs: blobs.clone(),
         metrics: metrics.clone(),
         agent_events: agent_events_tx,
@@ -158,28 +170,60 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
     tokio::spawn(resync(cluster.clone(), peers.clone(), clock));
+    let installer = TrustInstaller {
+        authority: authority.clone(),
+        identity: Arc::clone(&identity),
+        keyring: keyring.clone(),
+        data_dir: dir.clone(),
+    };
+    tokio::spawn(installer.run(cluster.clone()));
+    let tracker = RotationTracker {
+        cluster: cluster.clone(),
+        peers: peers.clone(),
+        authority: authority.clone(),
+        identity: Arc::clone(&identity),
+        clock,
+    };
+    tokio::spawn(tracker.run());
     tokio::spawn(renew(Arc::clone(&identity), dir.clone(), admission, own));
     tokio::spawn(blobs::replicate(blobs.clone(), cluster.clone(), peers.clone(), clock));
+
+    let recovery = AdminRecovery {
+        config: config.clone(),
+        member: own,
+        cluster: cluster.clone(),
+        authority: authority.clone(),
+        clock,
+    };
+    recovery.start();
 
     if let Some(schedule) = &config.backup {
         let backups = BackupSource {
             cluster: cluster.clone(),
             blobs: blobs.clone(),
-            authority: Arc::clone(&authority),
+            authority: authority.clone(),
             clock,
         };
         tokio::spawn(run_backup_schedule(backups, schedule.clone()));
     }
 
-    let context =
-        ApiContext { cluster: cluster.clone(), peers, blobs, metrics, auditor, clock, authority };
+    let context = ApiContext {
+        cluster: cluster.clone(),
+        peers,
+        blobs,
+        limits: config.limits,
+        metrics,
+        auditor,
+        audit,
+        clock,
+        authority,
+    };
     let (stop_api, api_stopped) = oneshot::channel::<()>();
     let shutdown = async {
         let _ = api_stopped.await;
     };
-    let tls = move || identity.https_server_config();
     let router = api::router(context);
-    let api = api_runtime.spawn(api::serve(listener, tls, router, shutdown));
+    let api = api_runtime.spawn(api::serve(listener, tls, router, config.limits, shutdown));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
     tracing::info!(
@@ -220,6 +264,24 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
             Ok(())
         }
     }
+}
+
+/// Opens the audit archive and starts the tasks that maintain and forward it.
+fn start_audit(
+    config: &Config,
+    cluster: &ClusterHandle,
+    peers: &PeerSessions,
+    clock: Clock,
+) -> Result<AuditArchive, AuditError> {
+    let archive = AuditArchive::open(&config.data_dir)?;
+    if let Some(server) = config.audit.syslog.clone() {
+        tokio::spawn(forward_to_syslog(archive.clone(), cluster.clone(), clock, server));
+    }
+    let (cluster, peers, retention) = (cluster.clone(), peers.clone(), config.audit.retention());
+    let maintenance =
+        AuditMaintenance { archive: archive.clone(), cluster, peers, clock, retention };
+    tokio::spawn(maintenance.run());
+    Ok(archive)
 }
 
 fn bind(

@@ -1,6 +1,5 @@
 //! Admits hosts and members that present a join token, and renews their certificates.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{ClusterCommand, HostCommand, Redemption};
@@ -15,17 +14,18 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{HostId, MemberId, Millis};
 use novacron_transport::pki::authority::key_digest;
-use novacron_transport::{AuthorityError, ClusterAuthority, JoinExchange, Peer, RevokedSet};
+use novacron_transport::{AuthorityError, JoinExchange, Peer, RevokedSet};
 use uuid::Uuid;
 
 use crate::cluster::audit::Auditor;
 use crate::cluster::{ClusterError, ClusterHandle, Consistency};
+use crate::pki::AuthorityStore;
 
 /// Validates join requests and signs certificates with the cluster CA.
 #[derive(Debug, Clone)]
 pub struct Admission {
     pub cluster: ClusterHandle,
-    pub authority: Arc<ClusterAuthority>,
+    pub authority: AuthorityStore,
     pub certificate_ttl: Duration,
     /// How long after its certificate's expiry a host may re-enrol.
     pub grace: Millis,
@@ -71,7 +71,10 @@ impl Admission {
         if self.cluster.state().host(host).is_none() {
             return Err("this host was removed".to_owned());
         }
-        self.authority.sign_host(csr, host, self.certificate_ttl).map_err(|error| error.to_string())
+        self.authority
+            .current()
+            .sign_host(csr, host, self.certificate_ttl)
+            .map_err(|error| error.to_string())
     }
 
     /// Signs a DER certificate signing request for this member or a peer.
@@ -83,6 +86,7 @@ impl Admission {
         let known = state.member(member).ok_or("this member was removed")?;
         let names = [&known.spec.addresses.cluster, &known.spec.addresses.api];
         self.authority
+            .current()
             .sign_member(csr, member, &names, self.certificate_ttl)
             .map_err(|error| error.to_string())
     }
@@ -116,14 +120,14 @@ impl Admission {
             other => JoinRejection::Unavailable(other.to_string()),
         })?;
         let outcome = written.applied.map_err(|rejection| join_rejection(rejection, request))?;
-        let (authority, csr, ttl) = (&self.authority, &request.csr, self.certificate_ttl);
-        let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
+        let (authority, csr, ttl) = (self.authority.current(), &request.csr, self.certificate_ttl);
+        let (cluster, trust) = (authority.cluster(), authority.trust().clone());
         let mut members = addresses(&self.cluster.state());
         match (outcome, &request.member) {
             (Outcome::Host(host), _) => {
                 let certificate = authority.sign_host(csr, host, ttl).map_err(invalid)?;
                 tracing::info!(%host, "host joined");
-                Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members }))
+                Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members }))
             }
             (Outcome::Member(member), Some(listen)) => {
                 let names = [&listen.cluster, &listen.api];
@@ -132,14 +136,15 @@ impl Admission {
                 tracing::info!(%member, "member joined");
                 members.retain(|other| other.id != member);
                 let ca_key = authority.key().to_vec();
-                let welcome = MemberWelcome { cluster, member, certificate, ca, ca_key, members };
+                let welcome =
+                    MemberWelcome { cluster, member, certificate, trust, ca_key, members };
                 Ok(JoinResponse::Member(welcome))
             }
             (other, _) => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
         }
     }
 
-    /// Issues a certificate to a host that holds the key of an expired one.
+    /// Issues a certificate to a host that holds the key of one that expired or has a retired CA.
     async fn reenrol(
         &self,
         request: &ReenrolRequest,
@@ -147,8 +152,8 @@ impl Admission {
     ) -> Result<JoinResponse, JoinRejection> {
         let invalid = |error: AuthorityError| JoinRejection::Rejected(error.to_string());
         let unavailable = |error: ClusterError| JoinRejection::Unavailable(error.to_string());
-        let authority = &self.authority;
-        let old = authority.authenticate(request).map_err(invalid)?;
+        let authority = self.authority.current();
+        let (old, issuer) = authority.authenticate(request).map_err(invalid)?;
         let Peer::Host(host) = old.peer else {
             return Err(JoinRejection::Rejected("only hosts can re-enrol".to_owned()));
         };
@@ -158,6 +163,7 @@ impl Admission {
             let message = format!("the certificate of host {host} is revoked");
             return Err(JoinRejection::Rejected(message));
         }
+        state.check_reenrolment_issuer(host, issuer).map_err(rejection_to_wire)?;
         let now = self.clock.timestamp();
         state
             .check_reenrolment(host, now - old.not_after, self.grace)
@@ -169,9 +175,9 @@ impl Admission {
         let written = self.cluster.propose(envelope).await.map_err(unavailable)?;
         written.applied.map_err(rejection_to_wire)?;
         tracing::info!(%host, "host re-enrolled");
-        let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
+        let (cluster, trust) = (authority.cluster(), authority.trust().clone());
         let members = addresses(&state);
-        Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members }))
+        Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members }))
     }
 
     /// Validates a join token before the join is proposed to Raft, so that requests with invalid

@@ -16,21 +16,24 @@ use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{HostId, MemberId, Term};
 use novacron_transport::{
-    CloseReason, Endpoint, IncomingCall, IncomingPeer, Session, SessionError,
+    CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
 };
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use crate::audit::AuditArchive;
 use crate::blobs::BlobStore;
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
 use crate::leader::{AgentEvent, AgentMessage};
 use crate::peers::PeerSessions;
+use crate::pki::prepare_host;
 use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::secrets::Keyring;
 use crate::telemetry::MetricStore;
 
 /// Maximum number of requests to join the cluster that are handled concurrently. Each join writes a
@@ -45,8 +48,11 @@ pub struct SessionServer {
     pub cluster: ClusterHandle,
     pub raft: RaftHandle,
     pub peers: PeerSessions,
+    pub keyring: Keyring,
     pub admission: Admission,
+    pub identity: Arc<IdentityStore>,
     pub auditor: Auditor,
+    pub audit: AuditArchive,
     pub blobs: BlobStore,
     pub metrics: MetricStore,
     pub agent_events: mpsc::Sender<AgentEvent>,
@@ -147,6 +153,10 @@ impl SessionServer {
                 end
             }
             Peer::Host(id) => {
+                if let Err(error) = prepare_host(&session, self.cluster.state()).await {
+                    tracing::info!(%peer, %error, "cannot send the CA certificates");
+                    return session.close(CloseReason::Finished);
+                }
                 self.peers.insert(session.clone());
                 let mut profile = self.bandwidth_profiles.of(id);
                 let end = tokio::select! {
@@ -303,6 +313,9 @@ impl SessionServer {
         }
         let response = match (call.request().clone(), peer) {
             (CallRequest::RenewCertificate { csr }, _) => self.renew(peer, &csr),
+            (CallRequest::Trust { install: None }, Peer::Member(_)) => {
+                CallResponse::Trust(self.identity.saved_status())
+            }
             (CallRequest::Blob { digest }, _) => {
                 return self.blobs.serve(session, call, digest).await;
             }
@@ -328,9 +341,17 @@ impl SessionServer {
                     Err(reason) => reject(CallRejection::Unavailable(reason.to_owned())),
                 }
             }
+            (CallRequest::Keys, Peer::Member(_)) => self.keyring.serve_keys().await,
+            (CallRequest::StoreRootKeys(roots), Peer::Member(_)) => {
+                self.keyring.store_roots(roots).await
+            }
             (CallRequest::Metrics { host, since }, Peer::Member(_)) => {
                 CallResponse::Metrics(self.metrics.range(host, since))
             }
+            (CallRequest::AuditProgress, Peer::Member(_)) => {
+                CallResponse::AuditProgress { through: self.audit.stored() }
+            }
+            (CallRequest::AuditBlock { number }, Peer::Member(_)) => self.audit.serve(number).await,
             (CallRequest::SnapshotOffset { digest }, Peer::Member(_)) => {
                 CallResponse::SnapshotOffset { len: self.snapshot_receiver.len_of(digest) }
             }

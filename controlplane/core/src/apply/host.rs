@@ -43,6 +43,7 @@ impl Transaction<'_> {
             host.status.inventory = Some(inventory.clone());
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
+            self.observe_volumes(&inventory.volumes);
         }
         Ok(Outcome::Host(id))
     }
@@ -131,6 +132,7 @@ impl Transaction<'_> {
         let name = &host.meta.name;
         self.revoke(Peer::Host(id));
         self.rejoined.remove(&id);
+        self.pki.absent.remove(&id);
         self.resources.tokens.remove_where(|token| token.spec.host == Some(id));
         let message = format!("host {name} removed and its certificates revoked");
         self.emit(EventKind::HostRemoved, ResourceId::Host(id), message);

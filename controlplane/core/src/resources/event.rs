@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use novacron_protocol::limits::EVENTS_RETAINED;
-use novacron_protocol::{LogIndex, Timestamp};
+use novacron_protocol::{LogIndex, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
@@ -26,6 +26,8 @@ pub struct Event {
     pub kind: EventKind,
     /// The resource that the event concerns, or `None` for the cluster.
     pub object: Option<ResourceId>,
+    /// The project whose users may see the event, or `None` for an event of the cluster.
+    pub project: Option<Name>,
     pub actor: Actor,
     /// Human-readable description of the event.
     pub message: String,
@@ -52,12 +54,21 @@ pub enum EventKind {
     /// A control-plane backup was taken.
     #[strum(to_string = "cluster.backed-up")]
     ClusterBackedUp,
+    /// A rotation of the cluster CA started or entered its next phase.
+    #[strum(to_string = "cluster.ca-rotating")]
+    ClusterCaRotating,
+    /// A rotation of the cluster CA finished, and the old CA is retired.
+    #[strum(to_string = "cluster.ca-rotated")]
+    ClusterCaRotated,
     /// The cluster was restored from a backup.
     #[strum(to_string = "cluster.restored")]
     ClusterRestored,
     /// A single member formed a new cluster after the loss of quorum.
     #[strum(to_string = "cluster.recovered")]
     ClusterRecovered,
+    /// The key that signs access tokens was replaced.
+    #[strum(to_string = "login.key-rotated")]
+    LoginKeyRotated,
     /// The cluster version was raised, so members can no longer be downgraded.
     #[strum(to_string = "cluster.upgraded")]
     ClusterUpgraded,
@@ -73,13 +84,20 @@ pub enum EventKind {
     /// Automatic failover was resumed.
     #[strum(to_string = "ha.armed")]
     HaArmed,
+    /// A data key was created, for the first encrypted value or by a rotation.
+    #[strum(to_string = "key.added")]
+    KeyAdded,
+    /// An old data key was removed, because all its values were encrypted with a newer one.
+    #[strum(to_string = "key.retired")]
+    KeyRetired,
     /// A new host joined with a token.
     #[strum(to_string = "host.joined")]
     HostJoined,
     /// An existing host joined again with a new key.
     #[strum(to_string = "host.rejoined")]
     HostRejoined,
-    /// A host replaced its expired certificate by proving that it holds the key.
+    /// A host replaced an expired certificate, or one from a retired CA, by proving that it holds
+    /// the key.
     #[strum(to_string = "host.reenrolled")]
     HostReenrolled,
     /// A host's agent connected to the leader.
@@ -243,8 +261,24 @@ impl EventLog {
     /// That read may yield more than `count` events, because events with the same log index are
     /// always returned together. It yields fewer if the event log holds fewer.
     pub fn before_newest(&self, scope: EventScope, count: usize) -> LogIndex {
+        self.before_newest_matching(scope, count, |_| true)
+    }
+
+    /// Like [`Self::before_newest`], but counts only the events for which `matches` is true.
+    pub fn before_newest_matching(
+        &self,
+        scope: EventScope,
+        count: usize,
+        matches: impl Fn(&Event) -> bool,
+    ) -> LogIndex {
         let indexes = |ring: &EventRing| -> Vec<LogIndex> {
-            ring.events.iter().rev().take(count).map(|event| event.index).collect()
+            ring.events
+                .iter()
+                .rev()
+                .filter(|event| matches(event))
+                .take(count)
+                .map(|event| event.index)
+                .collect()
         };
         let mut newest: Vec<LogIndex> = self.rings(scope).iter().flat_map(indexes).collect();
         newest.sort_unstable_by_key(|index| Reverse(*index));
@@ -254,9 +288,21 @@ impl EventLog {
             .max(self.evicted(scope))
     }
 
+    /// Returns the Raft log index of the newest event, or 0 if there is none.
+    pub fn newest(&self, scope: EventScope) -> LogIndex {
+        let last = self.rings(scope).iter().filter_map(|ring| ring.events.iter().next_back());
+        last.map(|event| event.index).max().unwrap_or_default()
+    }
+
     /// Returns how many events of `kind` have occurred since the cluster was created.
     pub fn total(&self, kind: EventKind) -> u64 {
         self.totals.iter().find(|(known, _)| *known == kind).map_or(0, |(_, total)| *total)
+    }
+
+    /// The events of the last applied Raft log entry, which has `index`, in no particular order.
+    pub(crate) fn of_latest_entry(&self, index: LogIndex) -> impl Iterator<Item = &Event> {
+        let newest_first = self.rings.iter().map(|ring| ring.events.iter().rev());
+        newest_first.flat_map(move |events| events.take_while(move |event| event.index == index))
     }
 
     /// All kept events, oldest first.
@@ -334,7 +380,7 @@ mod tests {
 
     fn event(index: u64, kind: EventKind, actor: Actor) -> Event {
         let (index, at, object) = (LogIndex(index), Timestamp(index), None);
-        Event { index, ordinal: 0, at, kind, object, actor, message: String::new() }
+        Event { index, ordinal: 0, at, kind, object, project: None, actor, message: String::new() }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Scenario tests of the state machine's commands.
 
+pub(crate) mod ca_rotation;
 mod mixed_hosts;
 mod names;
 mod sites;

@@ -5,15 +5,18 @@
 
 use std::fmt::Write as _;
 
+use novacron_controlplane_core::audit::AuditEntry;
+use novacron_controlplane_core::command::{AuditCommand, KeyCommand, ResealedValue};
 use novacron_controlplane_core::command::{
-    ClusterCommand, FailoverScope, HostCommand, ImageCommand, NewClone, NewToken, NewUser,
-    OperationCommand, Redemption, RequestKey, StartPolicy, VmAction, VmCommand,
+    ClusterCommand, FailoverScope, HostCommand, ImageCommand, LoginCommand, NewClone, NewToken, NewUser,
+    OperationCommand, PkiCommand, Redemption, RequestKey, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
 };
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
 use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::resources::operation::{
     OperationKind, OperationStatus, OperationSubject,
@@ -25,6 +28,7 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
+use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
@@ -72,9 +76,16 @@ samples!(commands: Command {
         admin: new_user(),
     }),
     "create": Command::Create(_) => Command::create(new_token()),
-    "update": Command::Update { .. } => Command::update(new_user(), Some(LogIndex(7))),
+    "update": Command::Update { .. } => Command::update(
+        Manifest::new(user(), name("admin"), UserSpec::local(Some(Role::Admin))),
+        Some(LogIndex(7)),
+    ),
+    "login": Command::Login(_) => Command::Login(LoginCommand::RecoverAdmin(new_user())),
     "delete": Command::Delete { .. } => Command::delete::<UserSpec>(user(), None),
     "redeem": Command::Cluster(ClusterCommand::Redeem(_)) => Command::Cluster(ClusterCommand::Redeem(redemption())),
+    "audit": Command::Audit(_) => Command::Audit(AuditCommand::Append(vec![
+        AuditEntry::system(Timestamp(1), "restore cluster", "detail".to_owned()),
+    ])),
     "record-rejection": Command::Cluster(ClusterCommand::RecordRejection { .. }) => Command::Cluster(ClusterCommand::RecordRejection {
         request: "join of h1".to_owned(),
         reason: "no such token".to_owned(),
@@ -90,6 +101,11 @@ samples!(commands: Command {
         host: host(1),
         reason: "new disks".to_owned(),
     }),
+    "begin-ca-rotation": Command::Pki(PkiCommand::Begin { .. }) => Command::Pki(crate::apply::ca_rotation::begin(1, true)),
+    "advance-ca-rotation": Command::Pki(PkiCommand::Advance { .. }) =>
+        Command::Pki(PkiCommand::Advance { from: TrustBundle::first(vec![1]).epoch, absent: vec![host(1)] }),
+    "hosts-returned": Command::Pki(PkiCommand::Returned { .. }) =>
+        Command::Pki(PkiCommand::Returned { epoch: TrustBundle::first(vec![1]).epoch, hosts: vec![host(1)] }),
     "record-reenrolment": Command::Host(HostCommand::RecordReenrolment { .. }) =>
         Command::Host(HostCommand::RecordReenrolment { host: host(1) }),
     "uncordon": Command::Host(HostCommand::Uncordon { .. }) => Command::Host(HostCommand::Uncordon { host: host(1) }),
@@ -114,6 +130,18 @@ samples!(commands: Command {
             ..ObservedVm::new(vm(1), Generation(2), VmState::Running)
         }],
     }),
+    "add-key": Command::Key(KeyCommand::Add(_)) => Command::Key(KeyCommand::Add(DataKey {
+        id: 1,
+        fingerprint: Digest([1; 32]),
+        wrapped: WrappedKey::File { root: Digest([2; 32]), ciphertext: vec![3] },
+        created_at: Timestamp(4),
+    })),
+    "reseal": Command::Key(KeyCommand::Reseal(_)) => Command::Key(KeyCommand::Reseal(vec![ResealedValue {
+        holder: None,
+        old: Digest([1; 32]),
+        new: novacron_protocol::identity::secret::Sealed { key: 2, bytes: vec![3] },
+    }])),
+    "retire-key": Command::Key(KeyCommand::Retire { .. }) => Command::Key(KeyCommand::Retire { key: 1 }),
     "cancel-operation": Command::Operation(OperationCommand::Cancel { .. }) => Command::Operation(OperationCommand::Cancel {
         operation: operation(2),
     }),
@@ -212,6 +240,7 @@ samples!(commands: Command {
         host: host(1),
         description: "volume web-data is to be deleted".to_owned(),
         deleted: Some(VolumeId::from_uuid(id(60))),
+        reserved: None,
     }),
     "adopt-vm": Command::Vm(VmCommand::Adopt { .. }) => Command::Vm(VmCommand::Adopt {
         host: host(1),
@@ -291,6 +320,7 @@ samples!(rejection_codes: RejectionCode {
     "conflict": RejectionCode::Conflict => RejectionCode::Conflict,
     "precondition-failed": RejectionCode::PreconditionFailed => RejectionCode::PreconditionFailed,
     "key-reused": RejectionCode::KeyReused => RejectionCode::KeyReused,
+    "quota-exceeded": RejectionCode::QuotaExceeded => RejectionCode::QuotaExceeded,
     "limit-reached": RejectionCode::LimitReached => RejectionCode::LimitReached,
     "infeasible": RejectionCode::Infeasible => RejectionCode::Infeasible,
     "token-unknown": RejectionCode::TokenUnknown => RejectionCode::TokenUnknown,
@@ -362,10 +392,13 @@ samples!(event_kinds: EventKind {
     "member.reachable": EventKind::MemberReachable => EventKind::MemberReachable,
     "cluster.leadership-transfer": EventKind::LeadershipTransfer => EventKind::LeadershipTransfer,
     "cluster.autopilot-changed": EventKind::AutopilotChanged => EventKind::AutopilotChanged,
+    "login.key-rotated": EventKind::LoginKeyRotated => EventKind::LoginKeyRotated,
     "cluster.recovered": EventKind::ClusterRecovered => EventKind::ClusterRecovered,
     "vm.migrating": EventKind::VmMigrating => EventKind::VmMigrating,
     "vm.migrated": EventKind::VmMigrated => EventKind::VmMigrated,
     "cluster.backed-up": EventKind::ClusterBackedUp => EventKind::ClusterBackedUp,
+    "cluster.ca-rotating": EventKind::ClusterCaRotating => EventKind::ClusterCaRotating,
+    "cluster.ca-rotated": EventKind::ClusterCaRotated => EventKind::ClusterCaRotated,
     "cluster.restored": EventKind::ClusterRestored => EventKind::ClusterRestored,
     "host.resynced": EventKind::HostResynced => EventKind::HostResynced,
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
@@ -374,6 +407,8 @@ samples!(event_kinds: EventKind {
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
+    "key.added": EventKind::KeyAdded => EventKind::KeyAdded,
+    "key.retired": EventKind::KeyRetired => EventKind::KeyRetired,
     "ha.armed": EventKind::HaArmed => EventKind::HaArmed,
     "host.drained": EventKind::HostDrained => EventKind::HostDrained,
     "host.drain-stopped": EventKind::HostDrainStopped => EventKind::HostDrainStopped,
@@ -539,7 +574,7 @@ fn user() -> UserId {
 }
 
 fn new_user() -> NewUser {
-    Manifest::new(user(), name("admin"), UserSpec { role: Role::Admin, secret: Digest([12; 32]) })
+    NewUser { id: user(), name: name("admin"), secret: Digest([12; 32]) }
 }
 
 fn new_token() -> NewToken {

@@ -10,11 +10,11 @@ use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
+use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::{DialAddress, TokenId};
 
 use super::view;
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::secret_already_returned;
@@ -32,7 +32,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for TokenSpec {
     const PLURAL: &'static str = "tokens";
-    const POLICY: KindPolicy = KindPolicy::CREDENTIALS;
+    const ACCESS: AccessKind = AccessKind::JoinTokens;
     type View = TokenView;
 
     fn view(api: &Api, _: &State, token: &Token) -> TokenView {
@@ -72,7 +72,7 @@ async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiRes
         role,
         id,
         secret,
-        ca_fingerprint: ctx.api.ca_fingerprint,
+        ca_fingerprint: ctx.api.authority.current().fingerprint(),
         members: addresses(state),
     };
     let body =

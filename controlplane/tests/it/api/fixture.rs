@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::api::{self, ApiContext};
+use novacron_controlplane::audit::AuditArchive;
 use novacron_controlplane::blobs::{self, BlobStore};
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::cluster::ClusterHandle;
@@ -14,6 +15,7 @@ use novacron_controlplane::cluster::audit::Auditor;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::node::bootstrap;
 use novacron_controlplane::peers::PeerSessions;
+use novacron_controlplane::pki::AuthorityStore;
 use novacron_controlplane::raft::{
     Driver, DriverOptions, Outbound, RaftHandle, SegmentStore, SnapshotDelivery,
 };
@@ -49,6 +51,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct TestMember {
     pub(crate) cluster: ClusterHandle,
     pub(crate) metrics: MetricStore,
+    pub(crate) audit: AuditArchive,
     pub(crate) admin: String,
     pub(crate) authority: ClusterAuthority,
     pub(crate) address: SocketAddr,
@@ -112,20 +115,23 @@ impl TestMember {
         let peers = PeerSessions::default();
         let cluster = ClusterHandle::new(handle.clone(), peers.clone(), clock);
         let blobs = BlobStore::open(&config.data_dir).unwrap();
+        let audit = AuditArchive::open(&config.data_dir).unwrap();
         let metrics = MetricStore::new(clock);
         let router = api::router(ApiContext {
+            limits: config.limits,
             cluster: cluster.clone(),
             peers,
             blobs: blobs.clone(),
             metrics: metrics.clone(),
+            audit: audit.clone(),
             auditor: Auditor::new(cluster.clone(), clock),
             clock,
-            authority: Arc::new(ClusterAuthority::load(&config.data_dir).unwrap()),
+            authority: AuthorityStore::new(ClusterAuthority::load(&config.data_dir).unwrap()),
         });
         let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
         let (stop_tx, stop_rx) = oneshot::channel();
-        let tls = move || identity.https_server_config();
-        let serving = api::serve(listener, tls, router.clone(), async {
+        let tls = identity.https_server_config();
+        let serving = api::serve(listener, tls, router.clone(), config.limits, async {
             let _ = stop_rx.await;
         });
         let server = runtime.spawn(serving);
@@ -133,6 +139,7 @@ impl TestMember {
             agent: agent(&authority),
             cluster,
             metrics,
+            audit,
             admin: created.admin.to_string(),
             authority,
             address,
@@ -273,7 +280,13 @@ impl TestMember {
     pub(crate) fn volume(&self, name: &str, host: HostId) -> VolumeId {
         let (id, name) = (VolumeId::from_uuid(Uuid::now_v7()), name.parse().unwrap());
         let mut inventory = self.state().host(host).unwrap().status.inventory.clone().unwrap();
-        inventory.volumes.push(Volume { id, name, size: ByteCount::gib(2), pool: None });
+        inventory.volumes.push(Volume {
+            id,
+            name,
+            size: ByteCount::gib(2),
+            pool: None,
+            project: None,
+        });
         self.propose(HostCommand::SetInventory { host, inventory }.into());
         id
     }
@@ -442,8 +455,11 @@ pub(crate) fn kernel_manifest(content: &[u8]) -> (ImageId, Vec<u8>) {
     let digest = Digest::of(content);
     let file = ImageFile { role: FileRole::Kernel, digest, size, virtual_size: ByteCount(0) };
     let chunks = vec![ImageChunk { digest, len: u32::try_from(content.len()).unwrap() }];
-    let manifest =
-        ImageManifest { files: vec![ManifestFile { file, chunks }], cmdline: "quiet".to_owned() };
+    let manifest = ImageManifest {
+        project: None,
+        files: vec![ManifestFile { file, chunks }],
+        cmdline: "quiet".to_owned(),
+    };
     manifest.to_blob().unwrap()
 }
 

@@ -100,7 +100,7 @@ impl Transaction<'_> {
 
     pub(crate) fn record_reenrolment(&mut self, id: HostId) -> ApplyResult {
         let message =
-            format!("{} re-enrolled after its certificate expired", self.require_host(id)?);
+            format!("{} re-enrolled and received a new certificate", self.require_host(id)?);
         self.emit(EventKind::HostReenrolled, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }
@@ -178,6 +178,7 @@ impl Transaction<'_> {
         self.update_host(id, |status| status.key = Some(join.key));
         // The entry stays until the host is removed, because expired certificates can re-enrol.
         self.rejoined.insert(id, clock);
+        self.pki.absent.remove(&id);
         self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }

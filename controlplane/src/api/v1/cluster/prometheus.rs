@@ -51,6 +51,7 @@ impl Collector for MemberCollector {
         raft_metrics(&mut out, &self.0)?;
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
+        audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
         transport_metrics(&mut out, &self.0)
     }
@@ -92,6 +93,10 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.family("novacron_hosts", "Number of hosts, by `connectivity`", hosts)?;
     let vms = state.vms().map(|vm| vm.display_status(&state.observed(vm)));
     out.family("novacron_vms", "Number of VMs, by `state`", count_by("state", VmStatus::ALL, vms))?;
+    let generation = u64::from(api.authority.current().trust().epoch.generation);
+    out.gauge("novacron_ca_generation", "Number of the newest cluster CA", generation)?;
+    let help = "Nodes that have not completed the current phase of a CA rotation";
+    out.gauge("novacron_ca_rotation_waiting", help, api.authority.waiting_for(&state).len())?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
     out.gauge("novacron_telemetry_bytes", "Memory used by telemetry samples", api.metrics.bytes())?;
@@ -99,6 +104,8 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let sample = |(class, count)| ([("status", format!("{class}xx"))], ConstCounter::new(count));
     let requests = api.requests.iter().map(sample);
     out.family("novacron_api_requests", "API responses, by HTTP `status` class", requests)?;
+    let help = "Requests refused by a rate or concurrency limit";
+    out.single("novacron_api_throttled", help, &ConstCounter::new(api.limits.refusals()))?;
     let help = "Requests denied by authentication or authorization";
     out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
 }
@@ -115,6 +122,21 @@ fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     total("novacron_vm_disks_kept", EventKind::VmDisksKept, subject)?;
     let subject = "Expired host certificates that were replaced";
     total("novacron_host_reenrolments", EventKind::HostReenrolled, subject)
+}
+
+fn audit_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let log = state.audit();
+    let help = "Audit records since the cluster was created";
+    out.single("novacron_audit_records", help, &ConstCounter::new(log.head().sequence))?;
+    let help = "Sequence number of the last audit record sent to syslog";
+    out.gauge("novacron_audit_forwarded_sequence", help, log.forwarded())?;
+    let help = "Audit records in the Raft state; API writes are refused at 250,000";
+    out.gauge("novacron_audit_records_unarchived", help, log.tail_len())?;
+    let help = "Blocks of audit records that this member has yet to fetch from the others";
+    out.gauge("novacron_audit_blocks_missing", help, api.audit.missing_blocks())?;
+    let help = "Requests in a flood that the audit log only counted";
+    out.single("novacron_audit_omitted", help, &ConstCounter::new(api.auditor.omitted()))
 }
 
 fn storage_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
