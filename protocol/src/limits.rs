@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 784;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 864;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
 /// Maximum frame size before a peer is authenticated.
@@ -35,12 +35,46 @@ pub const HOSTS_MAX: usize = 10_000;
 pub const VMS_MAX: usize = 50_000;
 /// Maximum number of VMs on one host. At the limit, placement treats the host as full.
 pub const VMS_PER_HOST_MAX: usize = 1_000;
+/// Maximum number of projects in a cluster.
+pub const PROJECTS_MAX: usize = 1_000;
+/// Largest rate limit of a project, in API requests per second.
+pub const PROJECT_RATE_MAX: u32 = 1_000_000;
+/// Largest quota of VMs or vCPUs.
+pub const QUOTA_COUNT_MAX: u32 = 1_000_000_000;
+/// Maximum number of a project's volume changes that hosts have not confirmed yet.
+pub const VOLUME_RESERVATIONS_MAX: usize = 256;
+/// Number of recent blob uploads whose project a member remembers, at least. Covers 1 TiB.
+pub const BLOB_UPLOADS_RETAINED: usize = CHUNKS_MAX + 1;
 /// Maximum number of images in a cluster.
 pub const IMAGES_MAX: usize = 10_000;
 /// Maximum number of valid join tokens.
 pub const TOKENS_MAX: usize = 1_000;
 /// Maximum number of API users.
 pub const USERS_MAX: usize = 1_000;
+/// Maximum number of groups in a user's spec.
+pub const USER_GROUPS_MAX: usize = 32;
+/// Maximum total size in bytes of the group names of an OIDC login.
+pub const OIDC_GROUPS_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of logins of one user. A further login ends the least recently refreshed one.
+pub const LOGINS_PER_USER_MAX: usize = 32;
+/// Maximum number of API tokens of one user.
+pub const API_TOKENS_PER_USER_MAX: usize = 32;
+/// Minimum number of characters in a password.
+pub const PASSWORD_LEN_MIN: usize = 12;
+/// Maximum number of characters in a password.
+pub const PASSWORD_LEN_MAX: usize = 256;
+/// Maximum size of the body of an unauthenticated API request, such as a login.
+pub const PUBLIC_BODY_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of custom roles.
+pub const ROLES_MAX: usize = 1_000;
+/// Maximum number of rules in a role, and of verbs or kinds in a rule.
+pub const ROLE_RULES_MAX: usize = 32;
+/// Maximum number of role bindings in a cluster.
+pub const BINDINGS_MAX: usize = 50_000;
+/// Maximum number of role bindings in one project, and of cluster-wide ones.
+pub const BINDINGS_PER_SCOPE_MAX: usize = 2_000;
+/// Maximum number of characters in the group name of a role binding.
+pub const BINDING_GROUP_CHARS_MAX: usize = 256;
 
 /// Number of events retained in each of two categories: user-initiated events and all others. The
 /// oldest are evicted first, and a client that resumes from an evicted event gets an error.
@@ -88,6 +122,12 @@ pub const CDROMS_MAX: usize = 4;
 /// Highest `pci_slot` of a device. Slots start at 1. There are enough for the maximum number of
 /// NICs and disks.
 pub const PCI_SLOT_MAX: u8 = 25;
+/// Four SATA controllers have six ports each. Other buses share the limit for simplicity.
+pub const DRIVE_SLOT_MAX: u8 = 23;
+/// Lowest throughput limit of a disk, per second.
+pub const IO_RATE_MIN: ByteCount = ByteCount(64 << 10);
+/// Highest throughput limit of a disk, per second.
+pub const IO_RATE_MAX: ByteCount = ByteCount::tib(1);
 /// Maximum number of vCPUs that an x86 guest can address without an IOMMU.
 pub const VCPUS_WITHOUT_IOMMU_MAX: u32 = 255;
 /// Maximum time in seconds for which a VM may delay the next VMs after a host boot.
@@ -104,6 +144,12 @@ pub const PRIORITY_MAX: u8 = 100;
 /// Maximum total size of a VM's cloud-init data, as in public clouds. Guests can download larger
 /// scripts.
 pub const CLOUD_INIT_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a secret's value.
+pub const SECRET_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of secrets in a cluster.
+pub const SECRETS_MAX: usize = 2_000;
+/// Maximum number of data keys: the current one and those that still encrypt values.
+pub const DATA_KEYS_MAX: usize = 64;
 /// Maximum number of SSH keys per VM.
 pub const SSH_KEYS_MAX: usize = 32;
 /// Maximum length of an SSH public key line, enough for a 16,384-bit RSA key with a comment.
@@ -145,6 +191,8 @@ pub const BLOB_BYTES_MAX: usize = 64 << 20;
 pub const PAGE_LIMIT_DEFAULT: u32 = 100;
 /// Maximum page size of list responses.
 pub const PAGE_LIMIT_MAX: u32 = 1_000;
+/// Maximum length of the action or detail in an audit record. Longer text is truncated.
+pub const AUDIT_TEXT_BYTES_MAX: usize = 256;
 /// Maximum amount of serial console output per request. Older output is omitted.
 pub const CONSOLE_TAIL_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a VM's UEFI NVRAM, equal to the flash size of an ARM machine.

@@ -161,6 +161,9 @@ pub enum OneShotKind {
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
+    /// The VM's project; `None` for the default project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
     /// Name of the libvirt domain, if it differs from `name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain_name: Option<Name>,

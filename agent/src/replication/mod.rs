@@ -33,7 +33,7 @@ pub(crate) fn observed(
             ReplicationSide::Sender { .. } => {
                 ReplicaStatus::Sender(last_errors.get(&replica.vm).cloned().unwrap_or_default())
             }
-            ReplicationSide::Receiver { .. } | ReplicationSide::Retain => {
+            ReplicationSide::Receiver { .. } | ReplicationSide::Retain(_) => {
                 ReplicaStatus::Receiver(*stored.get(&replica.vm)?)
             }
         };

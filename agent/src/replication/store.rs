@@ -32,7 +32,7 @@ use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationSide};
 use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId};
+use novacron_protocol::{Name, ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -69,8 +69,8 @@ struct StoreState {
     /// VMs that are failing over to this host. Their disk replicas must be kept, because the VMs
     /// will start from them.
     promoting: BTreeSet<VmId>,
-    /// The VMs in `wanted` whose disk replicas must be turned into volumes.
-    retaining: BTreeSet<VmId>,
+    /// The VMs in `wanted` whose disk replicas must be turned into volumes, with their projects.
+    retaining: BTreeMap<VmId, Option<Name>>,
     /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
     /// VMs for which this host has checked its storage for a disk replica. Any other VM may still
@@ -157,7 +157,7 @@ impl ReplicaStore {
         }
         let wanted = set.replicas.iter().filter_map(|replica| match replica.side {
             ReplicationSide::Receiver { from } => Some((replica.vm, from)),
-            ReplicationSide::Retain => Some((replica.vm, None)),
+            ReplicationSide::Retain(_) => Some((replica.vm, None)),
             ReplicationSide::Sender { .. } => None,
         });
         let wanted: BTreeMap<VmId, Option<HostId>> = wanted.collect();
@@ -166,8 +166,8 @@ impl ReplicaStore {
         let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
         let mut state = self.state.lock();
         (state.wanted, state.promoting) = (wanted, promoting);
-        let retaining = set.replicas.iter().filter(|it| it.side == ReplicationSide::Retain);
-        state.retaining = retaining.map(|it| it.vm).collect();
+        let retaining = set.replicas.iter().filter_map(|it| match &it.side { ReplicationSide::Retain(project) => Some((it.vm, project.clone())), _ => None });
+        state.retaining = retaining.collect();
         state.forget_gone();
         self.notify(&state);
         drop(state);
@@ -237,23 +237,23 @@ impl ReplicaStore {
     /// which its VM is about to start.
     fn retain_pending(&self) {
         let retaining = self.state.lock().retaining.clone();
-        for vm in retaining {
+        for (vm, project) in retaining {
             let is_due = |state: &StoreState| {
-                state.retaining.contains(&vm) && !state.promoting.contains(&vm)
+                state.retaining.contains_key(&vm) && !state.promoting.contains(&vm)
             };
             let Some(lock) = self.try_lock(vm, is_due) else { continue };
-            if let Err(error) = self.retain_and_remove(&lock) {
+            if let Err(error) = self.retain_and_remove(&lock, project.as_ref()) {
                 tracing::warn!(%vm, %error, "cannot turn replica into volumes");
             }
         }
     }
 
     /// Moves the remaining committed files out of a disk replica, then removes the replica.
-    fn retain_and_remove(&self, lock: &ReplicaLock) -> StorageResult<()> {
+    fn retain_and_remove(&self, lock: &ReplicaLock, project: Option<&Name>) -> StorageResult<()> {
         let committed = self.manifest(lock.vm)?.map(|it| it.files).unwrap_or_default();
         for (file, number) in &committed {
             let dir = self.files.replica_dir(lock.vm, file.pool.as_ref())?;
-            self.files.retain_replica_file(lock.vm, file, &dir.join(numbered(*number, file)))?;
+            self.files.retain_replica_file(lock.vm, project, file, &dir.join(numbered(*number, file)))?;
         }
         self.remove(lock).map_err(disk)
     }
@@ -545,7 +545,7 @@ impl ReplicaStore {
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
-        self.retain_and_remove(&lock)
+        self.retain_and_remove(&lock, vm.project.as_ref())
     }
 }
 
@@ -556,7 +556,7 @@ impl StoreState {
         let at = |vm| {
             self.manifests
                 .get(vm)
-                .filter(|_| !self.incomplete.contains(vm) || self.retaining.contains(vm))
+                .filter(|_| !self.incomplete.contains(vm) || self.retaining.contains_key(vm))
                 .map(|manifest| manifest.at)
         };
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()

@@ -52,11 +52,11 @@ pub(super) fn handle(
                     hypervisor.reset(vm)
                 });
             }
-            None => unknown(&vm),
+            None => unknown(core, &vm),
         },
         LocalRequest::Console { vm, bytes_max } => match find(core, &vm) {
             Some(vm) => return tail(files.clone(), vm.id, bytes_max, response_tx),
-            None => unknown(&vm),
+            None => unknown(core, &vm),
         },
     };
     // The client may have disconnected.
@@ -70,7 +70,7 @@ fn apply_override(
     target: TargetState,
     mode: StopMode,
 ) -> LocalResponse {
-    let Some(mut vm) = find(core, text) else { return unknown(text) };
+    let Some(mut vm) = find(core, text) else { return unknown(core, text) };
     match core.handle_override(now, vm.id, target, mode) {
         Ok(()) => {
             tracing::info!(vm = %vm.id, %target, "applied local override");
@@ -141,11 +141,20 @@ fn vms(core: &HostReconciler) -> impl Iterator<Item = LocalVm> {
     })
 }
 
+/// Finds a VM by id, or by name unless VMs of several projects have that name.
 fn find(core: &HostReconciler, text: &str) -> Option<LocalVm> {
-    vms(core).find(|vm| vm.name.as_str() == text || vm.id.to_string() == text)
+    vms(core).find(|vm| vm.id.to_string() == text).or_else(|| {
+        let mut named = vms(core).filter(|vm| vm.name.as_str() == text);
+        named.next().filter(|_| named.next().is_none())
+    })
 }
 
-fn unknown(text: &str) -> LocalResponse {
+fn unknown(core: &HostReconciler, text: &str) -> LocalResponse {
+    let named = vms(core).filter(|vm| vm.name.as_str() == text);
+    let ids = named.map(|vm| vm.id.to_string()).collect::<Vec<_>>().join(", ");
+    if !ids.is_empty() {
+        return LocalResponse::Rejected(format!("several VMs are called {text}; use an ID: {ids}"));
+    }
     LocalResponse::Rejected(format!("this host has no VM {text:?}"))
 }
 

@@ -1,5 +1,5 @@
 //! Volumes: disks that belong to no VM, stored as `volumes/<id>.<name>.qcow2` in each storage
-//! directory.
+//! directory. Outside the default project, the file is `<id>.<name>.<project>.qcow2`.
 //!
 //! A disk becomes a volume when it is detached, or kept after its VM is deleted. A VM can later
 //! attach the volume by its id. Detaching and attaching are atomic renames within one file system.
@@ -59,11 +59,12 @@ impl VolumeStore {
         &self,
         path: &Path,
         pool: Option<&Name>,
+        project: Option<&Name>,
         (vm, disk): (&Name, &str),
     ) -> StorageResult<()> {
         let _changing = self.changing.lock();
         let id = VolumeId::from_uuid(Uuid::now_v7());
-        let volume_path = self.path(id, &name_of(vm, disk), pool)?;
+        let volume_path = self.path(&file_name(id, &name_of(vm, disk), project), pool)?;
         files::rename_durably(path, &volume_path).map_err(disk_error)?;
         self.handle_change();
         Ok(())
@@ -93,7 +94,8 @@ impl VolumeStore {
             VolumeRequest::Create(volume) if self.find(volume.id).is_some() => {}
             VolumeRequest::Create(volume) => {
                 self.check_limit()?;
-                let path = self.path(volume.id, &volume.name, volume.pool.as_ref())?;
+                let file = file_name(volume.id, &volume.name, volume.project.as_ref());
+                let path = self.path(&file, volume.pool.as_ref())?;
                 qemu_img::ensure_empty(&path, volume.size)?;
             }
             VolumeRequest::Grow { id, size } => {
@@ -118,16 +120,16 @@ impl VolumeStore {
     }
 
     /// Returns the path for a new volume, creating its directory.
-    fn path(&self, id: VolumeId, name: &Name, pool: Option<&Name>) -> StorageResult<PathBuf> {
+    fn path(&self, file: &str, pool: Option<&Name>) -> StorageResult<PathBuf> {
         let dir = self.dirs.require_mounted(pool)?.join(DIR);
         make_dir(&dir).map_err(disk_error)?;
-        Ok(dir.join(format!("{id}.{name}{ENDING}")))
+        Ok(dir.join(file))
     }
 
     fn find(&self, id: VolumeId) -> Option<(Volume, PathBuf)> {
         let volume = self.listed.borrow().iter().find(|volume| volume.id == id).cloned()?;
         let dir = self.dirs.of(volume.pool.as_ref()).ok()?;
-        let path = dir.join(DIR).join(format!("{id}.{}{ENDING}", volume.name));
+        let path = dir.join(DIR).join(file_name(id, &volume.name, volume.project.as_ref()));
         Some((volume, path))
     }
 
@@ -168,7 +170,7 @@ impl VolumeStore {
                 }
             };
             for entry in entries.flatten() {
-                let Some((id, name)) = entry.file_name().to_str().and_then(parse) else { continue };
+                let Some((id, name, project)) = entry.file_name().to_str().and_then(parse) else { continue };
                 let path = entry.path();
                 let size = match path.is_symlink() {
                     // Read the size with a timeout: a symlinked disk can be on any file system,
@@ -177,7 +179,7 @@ impl VolumeStore {
                     false => qemu_img::size_of(&path).ok(),
                 };
                 let size = size.unwrap_or(ByteCount::ZERO);
-                volumes.push(Volume { id, name, size, pool: pool.cloned() });
+                volumes.push(Volume { id, name, size, pool: pool.cloned(), project });
             }
         }
         volumes.sort_unstable_by_key(|volume| volume.id);
@@ -194,10 +196,21 @@ impl VolumeStore {
     }
 }
 
-/// Parses a volume's id and name from its file name.
-fn parse(file: &str) -> Option<(VolumeId, Name)> {
+fn file_name(id: VolumeId, name: &Name, project: Option<&Name>) -> String {
+    match project {
+        Some(project) => format!("{id}.{name}.{project}{ENDING}"),
+        None => format!("{id}.{name}{ENDING}"),
+    }
+}
+
+/// Parses a volume's id, name and project from its file name.
+fn parse(file: &str) -> Option<(VolumeId, Name, Option<Name>)> {
     let (id, name) = file.strip_suffix(ENDING)?.split_once('.')?;
-    Some((id.parse().ok()?, name.parse().ok()?))
+    let (name, project) = match name.split_once('.') {
+        Some((name, project)) => (name, Some(project.parse().ok()?)),
+        None => (name, None),
+    };
+    Some((id.parse().ok()?, name.parse().ok()?, project))
 }
 
 /// Builds a volume name from the VM and disk names, such as `web-1-data`, truncated to
@@ -237,7 +250,7 @@ mod tests {
     fn only_volume_file_names_parse() {
         let id = "0191e7a0-0000-7000-8000-000000000001";
         let found = parse(&format!("{id}.web-1-data.qcow2"));
-        assert_eq!(found, Some((id.parse().unwrap(), name("web-1-data"))));
+        assert_eq!(found, Some((id.parse().unwrap(), name("web-1-data"), None)));
         for other in ["lost+found", "a.b.qcow2", &format!("{id}.draft"), &format!("{id}.A.qcow2")] {
             assert_eq!(parse(other), None, "{other}");
         }
@@ -253,7 +266,7 @@ mod tests {
                     let (path, volumes) = (dir.path().join(format!("{round}-{n}")), &volumes);
                     fs::write(&path, "").unwrap();
                     scope.spawn(move || {
-                        volumes.detach(&path, None, (&name("web"), "data")).unwrap();
+                        volumes.detach(&path, None, None, (&name("web"), "data")).unwrap();
                     });
                 }
             });
@@ -268,7 +281,7 @@ mod tests {
         let detach = || {
             let path = dir.path().join("disk");
             fs::write(&path, "").unwrap();
-            volumes.detach(&path, None, (&name("web"), "data")).unwrap();
+            volumes.detach(&path, None, None, (&name("web"), "data")).unwrap();
         };
         detach();
         let (first, path) = volumes.find(volumes.watch().borrow()[0].id).unwrap();
@@ -296,7 +309,7 @@ mod tests {
         let all = volumes.watch();
         let id = VolumeId::from_uuid(Uuid::now_v7());
         let (size, pool) = (ByteCount::mib(1), Some(name("fast")));
-        let volume = Volume { id, name: name("data"), size, pool: pool.clone() };
+        let volume = Volume { id, name: name("data"), size, pool: pool.clone(), project: Some(name("shop")) };
         for _ in 0..2 {
             volumes
                 .apply_request(&VolumeRequest::Create(volume.clone()))
@@ -313,9 +326,10 @@ mod tests {
         let gone = volumes.apply_request(&VolumeRequest::Delete { id }).unwrap_err();
         assert!(gone.to_string().contains("there is no volume"), "{gone}");
 
-        volumes.detach(&path, pool.as_ref(), (&name("web"), "data")).unwrap();
+        volumes.detach(&path, pool.as_ref(), volume.project.as_ref(), (&name("web"), "data")).unwrap();
         let detached = all.borrow()[0].clone();
         assert_eq!((detached.name.as_str(), detached.size), ("web-data", ByteCount::mib(2)));
+        assert_eq!(detached.project, volume.project);
         assert_ne!(detached.id, id, "a detached disk gets a new id");
         let again = open(dir.path(), pools.clone());
         assert_eq!(again.watch().borrow().as_slice(), std::slice::from_ref(&detached));

@@ -68,6 +68,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
     DesiredVm {
         id: format!("00000000-0000-4000-8000-{id:012x}").parse().unwrap(),
         name: format!("vm{id}").parse().unwrap(),
+        project: None,
         domain_name: None,
         pin: None,
         revision: Generation(1),

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// The reason why the state machine rejected a command. A rejection leaves the cluster state
-/// unchanged, except that it may log an event.
+/// unchanged, except that it may log an event, and that a reused refresh token ends its login.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, thiserror::Error)]
 #[error("{message}")]
 pub struct Rejection {
@@ -39,6 +39,8 @@ pub enum RejectionCode {
     /// The command would initialise the cluster a second time, or arrived before initialisation.
     WrongPhase,
     Invalid,
+    /// The command would take a project's usage above its quota.
+    QuotaExceeded,
 }
 
 impl Rejection {

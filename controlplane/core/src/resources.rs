@@ -16,6 +16,8 @@ pub mod vm;
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use novacron_protocol::Name;
+use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::version::Version;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +37,12 @@ macro_rules! registry {
             Image(images: image::ImageSpec),
             Vm(vms: novacron_protocol::vm::VmSpec),
             Operation(operations: operation::OperationSpec),
+            Project(projects: identity::project::ProjectSpec),
+            Role(roles: identity::access::RoleSpec),
+            Binding(bindings: identity::access::BindingSpec),
+            Login(logins: identity::login::LoginSpec),
+            ApiToken(api_tokens: identity::api_token::ApiTokenSpec),
+            Secret(secrets: identity::secret::SecretSpec),
         }
     };
 }
@@ -81,6 +89,21 @@ macro_rules! define_kinds {
             }
         }
 
+        impl Resources {
+            /// Returns the project of a resource. `None` if it is missing or the cluster owns it.
+            pub(crate) fn project_of(&self, id: ResourceId) -> Option<&Name> {
+                match id {
+                    $(ResourceId::$kind(id) => <$spec as Spec>::project(self.$field.get(id)?),)*
+                }
+            }
+
+            /// Returns the kinds of which `project` owns at least one resource.
+            pub(crate) fn kinds_in(&self, project: &Name) -> Vec<ResourceKind> {
+                let kinds = [$(self.$field.has_any_in(project).then_some(ResourceKind::$kind),)*];
+                kinds.into_iter().flatten().collect()
+            }
+        }
+
         impl fmt::Display for ResourceId {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 match self { $(Self::$kind(id) => id.fmt(f),)* }
@@ -88,6 +111,10 @@ macro_rules! define_kinds {
         }
 
         impl AnyManifest {
+            pub(crate) fn id(&self) -> ResourceId {
+                match self { $(Self::$kind(manifest) => ResourceId::$kind(manifest.id),)* }
+            }
+
             /// Returns the minimum protocol version that the cluster needs to store this resource.
             pub(crate) fn version(&self) -> Version {
                 match self { $(Self::$kind(manifest) => manifest.spec.version(),)* }
@@ -104,3 +131,22 @@ macro_rules! define_kinds {
     };
 }
 registry!(define_kinds);
+
+impl ResourceKind {
+    /// The kind of permission that governs objects of this kind.
+    pub const fn access(self) -> AccessKind {
+        match self {
+            Self::Member => AccessKind::Members,
+            Self::Host => AccessKind::Hosts,
+            Self::Image => AccessKind::Images,
+            Self::Vm => AccessKind::Vms,
+            Self::Operation => AccessKind::Operations,
+            Self::Project => AccessKind::Projects,
+            Self::Role => AccessKind::Roles,
+            Self::Binding => AccessKind::Bindings,
+            Self::Secret => AccessKind::Secrets,
+            Self::Token => AccessKind::JoinTokens,
+            Self::User | Self::Login | Self::ApiToken => AccessKind::Users,
+        }
+    }
+}

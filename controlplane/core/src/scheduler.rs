@@ -20,6 +20,7 @@ use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
 
 use self::platform::PlatformMismatch;
+use crate::store::DEFAULT_PROJECT;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::state::State;
@@ -89,6 +90,31 @@ pub enum FilterReason {
     ReplicaLimit,
     #[error(transparent)]
     Platform(PlatformMismatch),
+}
+
+impl FilterReason {
+    /// Describes the reason without the host's free capacity or an operator's notes, which can
+    /// reveal what other projects run.
+    pub fn without_host_details(&self) -> String {
+        match self {
+            Self::Cordoned(_) => "it is cordoned".to_owned(),
+            Self::Cpus { .. } => "it has too few free CPUs".to_owned(),
+            Self::Memory { .. } => "it has too little free memory".to_owned(),
+            Self::Disk { pool, .. } => format!("it has too little free disk{}", in_pool(pool)),
+            Self::VmLimit | Self::ReplicaLimit | Self::DesiredSetFull { .. } => "it is full".to_owned(),
+            other => other.to_string(),
+        }
+    }
+}
+
+/// Joins `reasons` for a message that all users of the project of `vm` can read. Only the default
+/// project gets details of the host.
+pub(crate) fn describe(vm: &Vm, reasons: &[FilterReason]) -> String {
+    let text = |reason: &FilterReason| match vm.meta.project.as_str() {
+        DEFAULT_PROJECT => reason.to_string(),
+        _ => reason.without_host_details(),
+    };
+    reasons.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
 /// One component of a host's placement score: a rating from 0 to 1000 (`permille`) and its
@@ -294,8 +320,7 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
     let rejection = |host: &Host| {
         let reasons = reasons(host);
         let is_other = !reasons.is_empty() && vm.status.host != Some(host.meta.id);
-        let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-        is_other.then(|| format!("{host}: {}", reasons.join("; ")))
+        is_other.then(|| format!("{host}: {}", describe(vm, &reasons)))
     };
     let rejections: Vec<String> =
         state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();

@@ -80,6 +80,11 @@ impl<S: Spec> Store<S> {
             .find(|object| object.meta.project.as_str() == project)
     }
 
+    /// Whether `project` owns any of the objects.
+    pub(crate) fn has_any_in(&self, project: &Name) -> bool {
+        S::IN_PROJECT && self.iter().any(|object| S::project(object) == Some(project))
+    }
+
     /// All objects, in id order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Object<S>> {
         self.objects.values().map(Arc::as_ref)
@@ -140,13 +145,14 @@ impl<S: Spec> Store<S> {
         names.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, id)| *id)
     }
 
-    /// Checks that a resource can be created: its kind is below the count limit, its project
-    /// exists, and its name and id are unused.
+    /// Checks that a resource can be created: its kind is below the count limit, and its name and
+    /// id are unused.
     pub(crate) fn check_new(&self, manifest: &Manifest<S>) -> Result<(), Rejection> {
         let Manifest { id, project, name, .. } = manifest;
         check_limit(self.len(), S::LIMIT, format_args!("{}s", S::NOUN))?;
-        if project.as_str() != DEFAULT_PROJECT {
-            return Err(Rejection::not_found(format!("project {project}")).on("project"));
+        if !S::IN_PROJECT && project.as_str() != DEFAULT_PROJECT {
+            let message = format!("{}s do not belong to projects", S::NOUN);
+            return Err(Rejection::invalid("project", message));
         }
         if self.by_name(project.as_str(), name).is_some() {
             let message = format!("{} {name} already exists", S::NOUN);

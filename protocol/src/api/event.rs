@@ -1,4 +1,4 @@
-//! Cluster events, which also serve as the audit log.
+//! Cluster events.
 //!
 //! `GET /events` returns a JSON page or, with `Accept: text/event-stream`, server-sent events: `id`
 //! is [`EventView::index`], `event` is [`EventView::kind`] and `data` is an [`EventView`]. Only the
@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::LogIndex;
+use crate::{Name, LogIndex};
 use crate::api::common::time::UtcTime;
 
 /// A page of events, oldest first. Events of one log entry are never split, so a page can exceed
@@ -33,6 +33,9 @@ pub struct EventView {
     /// Stable event name of the form `object.verb`, such as `vm.created`.
     pub kind: String,
     pub object: ObjectView,
+    /// The project of the object; absent for an event of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
     /// Initiator of the event, such as `system`, `user NAME` or `host ID`.
     pub actor: String,
     /// Human-readable description.

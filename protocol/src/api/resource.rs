@@ -14,7 +14,7 @@ use crate::{Labels, LogIndex, Name};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResourceMeta<Id> {
     pub id: Id,
-    /// The object's project. `default` is the only project.
+    /// The object's project. Cluster objects, such as hosts, have `default`.
     pub project: Name,
     /// Name of the object, unique per resource kind and project. Tokens and operations use their id
     /// as their name.

@@ -285,7 +285,8 @@ pub struct PlacementExplanation {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostEvaluation {
     pub host: HostRef,
-    /// Placement score from 0 to 1000; `null` if the host cannot run the VM.
+    /// Placement score from 0 to 1000; `null` if the host cannot run the VM or the caller may not
+    /// read hosts.
     pub score: Option<u32>,
     /// One sentence that gives the host's placement score or explains why it cannot run the VM.
     pub summary: String,

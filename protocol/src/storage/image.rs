@@ -70,6 +70,9 @@ pub struct ManifestFile {
 /// Lists the content of an image. The encoded manifest is a blob whose digest is the image id.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ImageManifest {
+    /// The image's project; `None` for the default project. It gives the same files a different
+    /// image id in each project.
+    pub project: Option<Name>,
     pub files: Vec<ManifestFile>,
     pub cmdline: String,
 }

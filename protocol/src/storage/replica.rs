@@ -33,8 +33,9 @@ pub enum ReplicationSide {
     /// This host stores the replica and accepts updates from host `from`.
     Receiver { from: Option<HostId> },
     /// The replica on this host is no longer used, but may be the only copy of the VM's data. The
-    /// host turns it into volumes, and then reports that it has no replica.
-    Retain,
+    /// host turns it into volumes, and then reports that it has no replica. The volumes belong to
+    /// the given project; `None` is the default project.
+    Retain(Option<Name>),
 }
 
 /// An agent's report on a disk replica that its host sends or stores.

@@ -3,6 +3,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::identity::project::DEFAULT_PROJECT;
 use crate::{ByteCount, Name, VolumeId};
 
 /// A detached disk in a host's inventory.
@@ -16,6 +17,16 @@ pub struct Volume {
     pub size: ByteCount,
     /// Storage pool; `None` for the host's default location.
     pub pool: Option<Name>,
+    /// The volume's project; `None` for the default project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
+}
+
+impl Volume {
+    /// Whether the volume belongs to `project`.
+    pub fn is_in(&self, project: &Name) -> bool {
+        self.project.as_ref().map_or(DEFAULT_PROJECT, Name::as_str) == project.as_str()
+    }
 }
 
 /// An idempotent request to a host to change a volume.

@@ -20,6 +20,7 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
     DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
+        project: None,
         domain_name: None,
         pin: None,
         revision: Generation(1),

@@ -289,7 +289,7 @@ fn retained_replica_is_reported_until_its_last_disk_is_a_volume() {
     // Simulate a crash after the first disk was moved out of the replica.
     fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("a")))).unwrap();
     let store = fixture.store();
-    store.state.lock().retaining.insert(vm);
+    store.state.lock().retaining.insert(vm, None);
     assert_eq!(store.state.lock().timestamps()[&vm], Some(Timestamp(1)));
     store.retain_pending();
     assert_eq!(volumes(&fixture), ["b"]);

@@ -53,7 +53,7 @@ impl FakeMembers {
             ManifestFile { file, chunks }
         });
         let manifest =
-            ImageManifest { files: files.collect(), cmdline: "console=ttyS0".to_owned() };
+            ImageManifest { project: None, files: files.collect(), cmdline: "console=ttyS0".to_owned() };
         let (image, bytes) = manifest.to_blob().unwrap();
         self.put(&bytes);
         manifest.boot(image)
@@ -177,6 +177,7 @@ async fn a_manifest_that_contradicts_itself_or_the_boot_is_refused() {
         virtual_size: ByteCount(0),
     };
     let manifest = ImageManifest {
+        project: None,
         files: vec![ManifestFile { file, chunks: vec![chunk] }],
         cmdline: String::new(),
     };

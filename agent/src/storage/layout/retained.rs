@@ -46,7 +46,7 @@ impl VmFiles {
                 disk.name == name && disk.pool == pool && is_deleted_with_vm(vm, disk)
             };
             if keeps_all || !vm.spec.disks.iter().any(is_deleted) {
-                self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+                self.volumes.detach(&path, pool.as_ref(), vm.project.as_ref(), (&vm.name, name.as_str()))?;
             }
         }
         // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.
@@ -63,7 +63,7 @@ impl VmFiles {
         if root.try_exists().map_err(keep_error)? {
             self.retain_snapshot_base(&root, &vm.name)?;
             qemu_img::flatten(&root)?;
-            self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
+            self.volumes.detach(&root, pool, vm.project.as_ref(), (&vm.name, ROOT))?;
         }
         self.retain_snapshot_firmware(vm)?;
         self.retain_firmware(vm, FIRMWARE_STATE)
@@ -118,6 +118,7 @@ impl VmFiles {
     pub(crate) fn retain_replica_file(
         &self,
         vm: VmId,
+        project: Option<&Name>,
         file: &ReplicaFile,
         path: &Path,
     ) -> StorageResult<()> {
@@ -128,7 +129,7 @@ impl VmFiles {
         files::restrict_access(path);
         match &file.role {
             ReplicaFileRole::Data(name) => {
-                self.volumes.detach(path, file.pool.as_ref(), (&owner, name.as_str()))
+                self.volumes.detach(path, file.pool.as_ref(), project, (&owner, name.as_str()))
             }
             role => self.retain_file(path, file.pool.as_ref(), &owner, &file_name(role)),
         }

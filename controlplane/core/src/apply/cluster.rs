@@ -8,12 +8,10 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ClusterId, Name, Timestamp};
 
 use super::CERTIFICATE_TTL_MAX;
-use crate::apply::lifecycle::Lifecycle as _;
 use crate::apply::transaction::Transaction;
 use crate::command::{NewMember, NewUser};
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::event::EventKind;
-use crate::resources::user::UserSpec;
 use crate::state::ClusterIdentity;
 
 pub use restore::RestoreParams;
@@ -28,10 +26,11 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         self.cluster =
             Some(ClusterIdentity { id: cluster, name: name.clone(), created_at: self.clock });
+        self.create_default_project();
         self.set_only_member(member);
         let message = format!("cluster {name} initialised with member {}", self.last_member);
         self.emit(EventKind::ClusterInitialised, None, message);
-        UserSpec::create(self, admin)
+        self.replace_admin(admin)
     }
 
     /// Revokes all certificates of a host or control-plane member.

@@ -55,11 +55,14 @@ impl Transaction<'_> {
     pub(crate) fn import_image(&mut self, new: &NewImage) -> ApplyResult {
         let (id, operation) = (new.boot.image, new.operation);
         let spec = ImageSpec { boot: new.boot.clone(), size: new.size };
+        let project = self.target_project();
+        self.require_project(&project)?;
+        let is_name_free = self.resources.images.by_name(project.as_str(), &new.name).is_none();
         let manifest =
-            Manifest { labels: new.labels.clone(), ..Manifest::new(id, new.name.clone(), spec) };
-        match self.image(id) {
+            Manifest { project, labels: new.labels.clone(), ..Manifest::new(id, new.name.clone(), spec) };
+        match self.image(id).filter(|image| image.meta.project == manifest.project) {
             Some(image) if image.meta.name == new.name => {}
-            Some(image) if self.image_by_name(&new.name).is_none() => {
+            Some(image) if is_name_free => {
                 return Err(conflict!("the same content is already imported as {image}"));
             }
             _ => self.resources.images.check_new(&manifest)?,

@@ -35,6 +35,7 @@ impl Transaction<'_> {
     /// Stores a new object if its name and id are free, and emits `<kind>.created`.
     pub(crate) fn create<S: Kind>(&mut self, new: &Manifest<S>, message: String) -> ApplyResult {
         self.store().check_new(new)?;
+        self.require_project(&new.project)?;
         self.put(self.new_object(new.clone()));
         self.emit(EventKind::Created(S::KIND), S::resource_id(new.id), message);
         Ok(Outcome::Stored(S::resource_id(new.id)))
@@ -68,9 +69,9 @@ impl Transaction<'_> {
 
     /// Removes an object and emits `<kind>.deleted`.
     pub(crate) fn delete<S: Kind>(&mut self, object: &Object<S>) -> Outcome {
-        S::store_mut(&mut self.resources).remove(object.meta.id);
         let message = format!("{object} deleted");
         self.emit(EventKind::Deleted(S::KIND), S::resource_id(object.meta.id), message);
+        S::store_mut(&mut self.resources).remove(object.meta.id);
         Outcome::Done
     }
 

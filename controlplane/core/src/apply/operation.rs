@@ -18,7 +18,7 @@ use crate::resources::operation::{
 use crate::resources::vm::{ObservedState, Vm};
 use crate::scheduler::{self, drain};
 use crate::state::State;
-use crate::store::Manifest;
+use crate::store::{default_project, Manifest};
 
 impl Lifecycle for OperationSpec {
     const UNSUPPORTED: Option<&str> =
@@ -48,7 +48,14 @@ impl Transaction<'_> {
         };
         let (actor, deadline) = (self.actor.clone(), self.clock + kind.timeout());
         let spec = OperationSpec { kind, subject, previous_target, actor, deadline };
-        self.put(self.new_object(Manifest::unnamed(id, spec)));
+        let project = match subject {
+            OperationSubject::Vm(vm) => self.project_of(ResourceId::Vm(vm)).cloned(),
+            OperationSubject::Image(image) => self.project_of(ResourceId::Image(image)).cloned(),
+            OperationSubject::Host(_) => Some(default_project()),
+        };
+        // A VM or image that is being created is not stored yet.
+        let project = project.unwrap_or_else(|| self.target_project());
+        self.put(self.new_object(Manifest { project, ..Manifest::unnamed(id, spec) }));
         Ok(())
     }
 

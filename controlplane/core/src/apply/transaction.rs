@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{Name, HostId, VmId};
 
 use crate::outcome::Rejection;
 use crate::resources::actor::Actor;
@@ -12,7 +12,7 @@ use crate::resources::host::{Host, HostSpec, HostStatus};
 use crate::resources::vm::StoredVmStatus;
 use crate::resources::{Kind, ResourceId};
 use crate::state::State;
-use crate::store::{Manifest, Metadata, Object};
+use crate::store::{default_project, Manifest, Metadata, Object};
 
 /// Mutable access to the cluster state while one Raft log entry is applied. `actor` is the user or
 /// node that issued the entry's command.
@@ -22,18 +22,44 @@ use crate::store::{Manifest, Metadata, Object};
 pub(crate) struct Transaction<'a> {
     state: &'a mut State,
     pub(crate) actor: &'a Actor,
+    /// The project of new VMs, images and volumes. `None` is the default project.
+    pub(crate) target_project: Option<Name>,
     /// Number of events emitted so far by the Raft log entry being applied.
     ordinal: u32,
 }
 
 impl<'a> Transaction<'a> {
     pub(crate) fn new(state: &'a mut State, actor: &'a Actor) -> Self {
-        Self { state, actor, ordinal: 0 }
+        Self { state, actor, target_project: None, ordinal: 0 }
     }
 
-    /// Appends an event about `object`, or about the cluster if that is `None`.
+    #[must_use]
+    pub(crate) fn in_project(self, target_project: Option<Name>) -> Self {
+        Self { target_project, ..self }
+    }
+
+    /// Returns the project of new VMs, images and volumes.
+    pub(crate) fn target_project(&self) -> Name {
+        self.target_project.clone().unwrap_or_else(default_project)
+    }
+
+    /// Appends an event about `object`, or about the cluster if that is `None`. The event belongs
+    /// to the project of `object`, so emit it while the object is stored.
     pub(crate) fn emit(
         &mut self,
+        kind: EventKind,
+        object: impl Into<Option<ResourceId>>,
+        message: impl Into<String>,
+    ) {
+        let object: Option<ResourceId> = object.into();
+        let project = object.and_then(|id| self.project_of(id)).cloned();
+        self.emit_in(project, kind, object, message);
+    }
+
+    /// Appends an event that belongs to `project`, or to the cluster if that is `None`.
+    pub(crate) fn emit_in(
+        &mut self,
+        project: Option<Name>,
         kind: EventKind,
         object: impl Into<Option<ResourceId>>,
         message: impl Into<String>,
@@ -44,7 +70,7 @@ impl<'a> Transaction<'a> {
         message.shrink_to_fit();
         let (index, ordinal, at) = (self.applied, self.ordinal, self.clock);
         let (object, actor) = (object.into(), self.actor.clone());
-        self.events.push(Event { index, ordinal, at, kind, object, actor, message });
+        self.events.push(Event { index, ordinal, at, kind, object, project, actor, message });
         self.ordinal += 1;
     }
 

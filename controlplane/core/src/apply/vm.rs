@@ -12,7 +12,7 @@ mod spec;
 mod volume;
 
 #[cfg(feature = "planted")]
-use novacron_protocol::planted;
+use novacron_protocol::{ByteCount, planted};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::{
     ConsoleKind, DiskOrigin, LocalOverride, StopMode, TargetState, VmSpec,
@@ -54,23 +54,25 @@ impl Vm {
 
 impl Transaction<'_> {
     pub(crate) fn create_vm(&mut self, new: &NewVm) -> ApplyResult {
-        let boot_media = self.check_spec(&new.spec)?;
+        let project = self.target_project();
+        let boot_media = self.check_spec(&project, &new.spec)?;
         if new.spec.image.is_none() {
             return Err(Rejection::invalid("image", "a new VM requires an image"));
         }
         let vm = self.new_vm(new, boot_media)?;
-        self.check_volumes(new.id, &new.spec, &[], None)?;
-        self.check_mac_addresses(new.id, &new.spec, &[])?;
+        self.check_volumes(&vm, &new.spec, &[], None)?;
+        self.check_mac_addresses(&vm, &new.spec, &[])?;
         self.begin_operation(new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
         self.insert_vm(vm);
         Ok(Outcome::Vm { vm: new.id, operation: new.operation })
     }
 
     /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
-    /// use.
+    /// use, or if it exceeds the project's quota.
     fn new_vm(&self, new: &NewVm, (boot, media): BootMedia) -> Result<Vm, Rejection> {
         let spec = normalize(&new.spec, None, boot.as_ref())?;
-        let manifest = vm_manifest(new.id, &new.name, &spec);
+        let manifest = vm_manifest(new.id, self.target_project(), &new.name, &spec);
+        self.require_project(&manifest.project)?;
         self.resources.vms.check_new(&manifest)?;
         let target = match new.start {
             StartPolicy::Start => TargetState::Running,
@@ -79,7 +81,9 @@ impl Transaction<'_> {
         let domain_name = self.substitute_domain_name(new.id, &new.name);
         let status =
             StoredVmStatus { domain_name, boot, media, target, ..StoredVmStatus::default() };
-        Ok(Vm { status, ..self.new_object(manifest) }.measured())
+        let vm = Vm { status, ..self.new_object(manifest) }.measured();
+        self.check_vm_quota(&vm, ByteCount::ZERO)?;
+        Ok(vm)
     }
 
     /// Adds a new VM to the cluster state, without assigning it to a host.
@@ -161,7 +165,7 @@ impl Transaction<'_> {
             true => Vec::new(),
             false => reasons,
         };
-        check_feasible(host, &reasons)?;
+        check_feasible(vm, host, &reasons)?;
         let mut message = format!("{vm} placed on {host}");
         if let Some(replica_time) = self.assign_host(id, host_id) {
             message = format!("{message} from its replica of {replica_time}");
@@ -261,7 +265,8 @@ impl Transaction<'_> {
         }
         self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Done);
         let message = format!("{vm} deleted");
-        self.emit(EventKind::Deleted(ResourceKind::Vm), ResourceId::Vm(id), message);
+        let project = Some(vm.meta.project.clone());
+        self.emit_in(project, EventKind::Deleted(ResourceKind::Vm), ResourceId::Vm(id), message);
     }
 }
 
@@ -277,11 +282,10 @@ fn normalize(
 }
 
 /// Rejects placing a VM on `host` if the scheduler found any `reasons` why the host is unsuitable.
-fn check_feasible(host: &Host, reasons: &[FilterReason]) -> Result<(), Rejection> {
+fn check_feasible(vm: &Vm, host: &Host, reasons: &[FilterReason]) -> Result<(), Rejection> {
     if reasons.is_empty() {
         return Ok(());
     }
-    let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-    let message = format!("{host} cannot take the VM: {}", reasons.join("; "));
+    let message = format!("{host} cannot take the VM: {}", scheduler::describe(vm, reasons));
     Err(Rejection::new(RejectionCode::Infeasible, message))
 }

@@ -1,10 +1,11 @@
 //! The content of a Raft log entry: a bincode header followed by the command in CBOR.
 
 use bincode::{Decode, Encode};
+use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::{Digest, RequestId, Timestamp};
+use novacron_protocol::{Name, Digest, RequestId, Timestamp};
 
 use super::Command;
 use crate::resources::actor::Actor;
@@ -20,6 +21,11 @@ pub struct Envelope {
     pub actor: Actor,
     /// The idempotency key. `None` for commands that are safe to repeat.
     pub request: Option<RequestKey>,
+    /// The project in which the command creates VMs, images and volumes. `None` is the default
+    /// project.
+    pub project: Option<Name>,
+    /// The API request that caused the command. A command with an origin is audited.
+    pub origin: Option<RequestOrigin>,
     pub command: Command,
 }
 
@@ -49,7 +55,7 @@ impl Envelope {
 
     /// Builds the Raft log entry content for a command that `actor` issued at time `at`.
     pub fn from_actor(at: Timestamp, actor: Actor, command: Command) -> Self {
-        Self { version: command.version(), at, actor, request: None, command }
+        Self { version: command.version(), at, actor, request: None, project: None, origin: None, command }
     }
 
     /// Adds an idempotency key, so that the command is executed at most once.

@@ -4,7 +4,7 @@ use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
-use novacron_protocol::{Generation, HostId, OperationId, VmId, VolumeId};
+use novacron_protocol::{ByteCount, Generation, HostId, OperationId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::Spec as _;
@@ -50,8 +50,9 @@ pub enum HostCommand {
     /// that state.
     FinishResync { host: HostId, generation: Generation, vms: Vec<VmId> },
     /// Adds an audit event for a request to create, grow or delete a volume. For a deletion,
-    /// `deleted` is the volume's id, and VMs can no longer attach the volume.
-    RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
+    /// `deleted` is the volume's id, and VMs can no longer attach the volume. Otherwise,
+    /// `reserved` is its id and new size, which are charged to the project's quota.
+    RecordVolume { host: HostId, description: String, deleted: Option<VolumeId>, reserved: Option<(VolumeId, ByteCount)> },
     /// Records that a host replaced its expired certificate.
     RecordReenrolment { host: HostId },
 }

@@ -1,6 +1,6 @@
 //! Hypervisor hosts and their resource accounting.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use novacron_protocol::host::{
     Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
@@ -58,8 +58,9 @@ pub struct HostStatus {
     /// VMs that failed over from this host to another. Their outdated copies are still on this
     /// host, and its agent must stop or remove them.
     pub leftovers: Vec<DesiredVm>,
-    /// VMs whose unused disk replicas this host has yet to turn into volumes.
-    pub retained_replicas: BTreeSet<VmId>,
+    /// VMs whose unused disk replicas this host has yet to turn into volumes, each with the project
+    /// of those volumes. `None` is the default project.
+    pub retained_replicas: BTreeMap<VmId, Option<Name>>,
     /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
     /// from a backup that predates the join.
     pub key: Option<Digest>,
@@ -85,7 +86,7 @@ impl Default for HostStatus {
             fence: Generation(0),
             given_up: false,
             leftovers: Vec::new(),
-            retained_replicas: BTreeSet::new(),
+            retained_replicas: BTreeMap::new(),
             key: None,
             allocated: ResourceUsage::default(),
             needs_resync: false,

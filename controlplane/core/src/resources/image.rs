@@ -33,4 +33,5 @@ impl Spec for ImageSpec {
     const NOUN: &str = "image";
     const LIMIT: usize = IMAGES_MAX;
     const SINCE: Version = Version::FIRST;
+    const IN_PROJECT: bool = true;
 }

@@ -3,7 +3,7 @@
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::{HostId, ImageId, LogIndex, Millis, OperationId, Timestamp, VmId};
+use novacron_protocol::{Name, HostId, ImageId, LogIndex, Millis, OperationId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
@@ -42,7 +42,13 @@ impl Spec for OperationSpec {
     const NOUN: &str = "operation";
     const LIMIT: usize = OPERATIONS_OPEN_MAX + OPERATIONS_RETAINED;
     const SINCE: Version = Version::FIRST;
+    const IN_PROJECT: bool = true;
     const IS_NAMED: bool = false;
+
+    fn project(operation: &Operation) -> Option<&Name> {
+        let is_on_host = matches!(operation.spec.subject, OperationSubject::Host(_));
+        (!is_on_host).then_some(&operation.meta.project)
+    }
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
         match operation.is_open() {

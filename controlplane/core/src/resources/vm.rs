@@ -6,6 +6,7 @@ pub mod replica;
 
 use std::sync::Arc;
 
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
@@ -34,10 +35,11 @@ impl Spec for VmSpec {
     const NOUN: &str = "VM";
     const LIMIT: usize = VMS_MAX;
     const SINCE: Version = Version::FIRST;
+    const IN_PROJECT: bool = true;
 
     fn keys(vm: &Vm) -> Vec<VmKey> {
         let nics = vm.spec.networks.iter().enumerate();
-        [VmKey::State(vm.indexed_state()), vm.sibling_key()]
+        [VmKey::State(vm.indexed_state()), vm.sibling_key(), VmKey::Project(vm.meta.project.clone())]
             .into_iter()
             .chain(vm.hosts().map(VmKey::Host))
             .chain(vm.status.domain_name.clone().map(VmKey::DomainName))
@@ -62,23 +64,24 @@ pub enum VmKey {
     /// Indexes VMs by configured or generated MAC address. Not unique, because adopted libvirt
     /// domains may share an address.
     MacAddress(MacAddress),
-    /// Indexes VMs by name without the trailing number, so that `web-12` and `web-13` are grouped
-    /// under `web`.
-    NameStem(Arc<str>),
-    /// Indexes VMs by libvirt domain name, if it differs from their own name.
+    /// Indexes VMs by project and name without the trailing number, so that `web-12` and `web-13`
+    /// are grouped under `web`.
+    NameStem(Name, Arc<str>),
+    Project(Name),
+    /// Indexes VMs by [`StoredVmStatus::domain_name`].
     DomainName(Name),
 }
 
 /// Builds a VM's manifest, copying the labels from the spec into the resource metadata.
-pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSpec> {
-    Manifest { labels: spec.labels.clone(), ..Manifest::new(id, name.clone(), spec.clone()) }
+pub(crate) fn vm_manifest(id: VmId, project: Name, name: &Name, spec: &VmSpec) -> Manifest<VmSpec> {
+    Manifest { project, labels: spec.labels.clone(), ..Manifest::new(id, name.clone(), spec.clone()) }
 }
 
 /// The control plane's record of a VM: its placement, pending requests and latest report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredVmStatus {
-    /// Name of the libvirt domain, if it differs from the VM's name.
+    /// Name of the libvirt domain. `None` in the default project if it equals the VM's name.
     pub domain_name: Option<Name>,
     /// The machine version and CPU with which the VM starts. Set at its first placement.
     pub pin: Option<PlatformPin>,
@@ -140,6 +143,8 @@ pub struct StoredVmStatus {
     /// Disks that were removed from the spec but that the host has not detached yet. Each is paired
     /// with the VM's `revision` at the removal.
     pub detached: Vec<(Name, Generation)>,
+    /// Upper bound on the total size of the `detached` disks. Valid only while there are any.
+    pub detached_size: ByteCount,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
 }
@@ -171,6 +176,7 @@ impl Default for StoredVmStatus {
             origin: DiskOrigin::Image,
             keeps_disks: false,
             detached: Vec::new(),
+            detached_size: ByteCount::ZERO,
             replicas: ReplicaSet::default(),
         }
     }
@@ -398,6 +404,11 @@ impl Vm {
         usage
     }
 
+    /// Size of the disks that have left the spec but are not volumes yet.
+    pub(crate) fn detaching_size(&self) -> ByteCount {
+        if self.status.detached.is_empty() { ByteCount::ZERO } else { self.status.detached_size }
+    }
+
     /// Size of the root disk. Zero for a VM that boots from a kernel alone.
     pub fn root_disk(&self) -> ByteCount {
         let image = self.status.boot.as_ref().and_then(ImageBoot::disk);
@@ -415,7 +426,7 @@ impl Vm {
     /// `web-1` and `web-2`.
     pub(crate) fn sibling_key(&self) -> VmKey {
         let stem = self.meta.name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
-        VmKey::NameStem(stem.trim_end_matches('-').into())
+        VmKey::NameStem(self.meta.project.clone(), stem.trim_end_matches('-').into())
     }
 
     /// Returns the ids of the volumes that the VM uses as data disks.
@@ -429,6 +440,7 @@ impl Vm {
         DesiredVm {
             id: self.meta.id,
             name: self.meta.name.clone(),
+            project: unless_default(&self.meta.project),
             domain_name: self.status.domain_name.clone(),
             revision: self.status.revision,
             target: self.status.target,

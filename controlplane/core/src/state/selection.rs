@@ -3,7 +3,7 @@
 use imbl::OrdSet;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::VmState;
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{Name, HostId, VmId};
 
 use super::State;
 use crate::resources::host::Host;
@@ -12,6 +12,7 @@ use crate::resources::vm::{Vm, VmKey};
 /// A VM list filter that can be evaluated with an index.
 #[derive(Debug, Clone, Copy)]
 pub enum VmFilter<'a> {
+    Project(&'a Name),
     Host(HostId),
     Label(&'a str, &'a str),
     /// Selects VMs by their last reported state, as given by [`Vm::indexed_state`].
@@ -46,6 +47,7 @@ impl State {
     fn candidates(&self, filter: &VmFilter<'_>) -> Option<OrdSet<VmId>> {
         let vms = &self.resources.vms;
         match *filter {
+            VmFilter::Project(name) => Some(vms.ids_with_key(&VmKey::Project(name.clone()))),
             VmFilter::Host(host) => Some(vms.ids_with_key(&VmKey::Host(host))),
             VmFilter::Label(key, value) => Some(vms.ids_with_label(key, value)),
             // Once an operator confirms that a host is off, its VMs count as stopped. The index may

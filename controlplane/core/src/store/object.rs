@@ -8,8 +8,7 @@ use novacron_protocol::{Labels, LogIndex, Name, Timestamp};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Name of the only project (resource namespace). All resources belong to it.
-pub const DEFAULT_PROJECT: &str = "default";
+pub use novacron_protocol::identity::project::DEFAULT_PROJECT;
 
 /// Returns the name of the default project, [`DEFAULT_PROJECT`].
 pub fn default_project() -> Name {
@@ -45,6 +44,14 @@ pub trait Spec: StoredData {
     /// Whether users name resources of this kind. If not, each resource uses its id as its name,
     /// and names are not indexed.
     const IS_NAMED: bool = true;
+    /// Whether resources of this kind belong to projects. If not, they belong to the cluster and
+    /// are stored under [`DEFAULT_PROJECT`].
+    const IN_PROJECT: bool = false;
+
+    /// Returns the project that owns a resource, or `None` if the cluster owns it.
+    fn project(object: &Object<Self>) -> Option<&Name> {
+        Self::IN_PROJECT.then_some(&object.meta.project)
+    }
 
     /// Returns a resource's secondary index keys, such as a VM's host.
     fn keys(_object: &Object<Self>) -> Vec<Self::Key> {

@@ -1,8 +1,10 @@
 //! Scenario tests of the state machine's commands.
 
 pub(crate) mod ca_rotation;
+mod keys;
 mod mixed_hosts;
 mod names;
+mod projects;
 mod sites;
 
 use novacron_controlplane_core::apply::RaftConfiguration;

@@ -29,7 +29,7 @@ fn report_volumes(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
 
 fn volume() -> Volume {
     let (id, size) = (VolumeId::from_uuid(fixture::id(60)), ByteCount::gib(2));
-    Volume { id, name: name("old-data"), size, pool: None }
+    Volume { id, name: name("old-data"), size, pool: None, project: None }
 }
 
 /// Returns a data disk spec that attaches the test volume from [`volume`].
@@ -275,7 +275,7 @@ fn deleting_and_claiming_a_volume_exclude_each_other() {
     let delete = |lab: &mut Fixture| {
         let (description, deleted) =
             ("volume old-data is to be deleted".to_owned(), Some(volume().id));
-        lab.apply(HostCommand::RecordVolume { host: host(1), description, deleted })
+        lab.apply(HostCommand::RecordVolume { host: host(1), description, deleted, reserved: None })
     };
     let create = |lab: &mut Fixture, n: u128| {
         let mut new = new_vm(n, &format!("web-{n}"));

@@ -388,7 +388,7 @@ fn last_replica_is_retained_when_replication_ends() {
             lab.edit(1, spec(None), 80).unwrap();
         }
         report_replica(&mut lab, host(2), Some(NOON));
-        assert_eq!(parts(&lab, 2), [ReplicationSide::Retain]);
+        assert_eq!(parts(&lab, 2), [ReplicationSide::Retain(None)]);
         let done = ObservedReplica { vm: vm(1), status: ReplicaStatus::Receiver(None) };
         fleet.handle_replicas(at(1), host(2), vec![done]);
         settle(&mut lab, &mut fleet, at(1));
@@ -407,7 +407,7 @@ fn replica_is_retained_if_its_host_fails_before_promoting_it() {
     assert_eq!(db(&lab.state).status.host, Some(host(2)), "the VM waits for its replica's host");
     lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
     settle(&mut lab, &mut fleet, at(2));
-    assert_eq!(parts(&lab, 2), [ReplicationSide::Retain]);
+    assert_eq!(parts(&lab, 2), [ReplicationSide::Retain(None)]);
     let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
     assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
     assert_eq!(left.spec.errors(), [], "a host must be able to report it after a restore");

@@ -6,7 +6,7 @@ use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::{ClusterCommand, HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
-use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
@@ -36,11 +36,11 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
         name("m1"),
         MemberSpec { addresses: fixture::addresses(1), key: Digest([21; 32]) },
     );
-    let admin = Manifest::new(
-        UserId::from_uuid(id(77)),
-        name("restorer"),
-        UserSpec { role: Role::Admin, secret: SECRET },
-    );
+    let admin = NewUser {
+        id: UserId::from_uuid(id(77)),
+        name: name("restorer"),
+        secret: SECRET,
+    };
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
@@ -62,6 +62,22 @@ fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
     let vms = held.vms.iter().map(|vm| vm.id).collect();
     lab.apply(HostCommand::FinishResync { host: host(n), generation: held.generation, vms })
         .unwrap();
+}
+
+#[test]
+fn resync_recreates_a_project_that_is_newer_than_the_backup() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let mut after = restored(&lab.state);
+    lab.run_vm(1, "web", 1);
+    lab.run_vm(2, "db", 1);
+    let mut held = lab.state.desired_set(host(1)).unwrap();
+    let in_shop = &mut held.vms[1];
+    (in_shop.name, in_shop.project) = (name("web"), Some(name("shop")));
+    resync(&mut after, 1, &held);
+    let vms = after.state.vms().map(|it| format!("{}/{}", it.meta.project, it.meta.name));
+    assert_eq!(vms.collect::<Vec<_>>(), ["default/web", "shop/web"]);
+    assert!(after.state.project("shop").is_some());
 }
 
 #[test]
@@ -306,7 +322,7 @@ fn replica_of_a_vm_that_the_backup_lacks_is_retained() {
     let mut lab = restored(&lab.state);
     lab.apply(HostCommand::ResyncReplicas { host: host(1), vms: vec![vm(1)] }).unwrap();
     resync(&mut lab, 1, &held);
-    assert_eq!(lab.state.desired_set(host(1)).unwrap().replicas[0].side, ReplicationSide::Retain);
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().replicas[0].side, ReplicationSide::Retain(None));
 }
 
 #[test]

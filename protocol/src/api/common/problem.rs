@@ -91,6 +91,8 @@ codes! {
     InvalidHeader = "invalid-header", 400, "A header is invalid";
     InvalidBlob = "invalid-blob", 422, "The blob does not match its digest";
     Unauthenticated = "unauthenticated", 401, "A valid bearer token is needed";
+    /// The password is correct, and the login must be repeated with a TOTP code.
+    TotpRequired = "totp-required", 401, "A TOTP code is needed";
     Forbidden = "forbidden", 403, "The user's role does not allow this";
     NotFound = "not-found", 404, "The resource does not exist";
     NoSuchRoute = "no-such-route", 404, "The API has no such path";
@@ -118,6 +120,7 @@ codes! {
     NotLeader = "not-leader", 503, "This member is not the leader";
     NotReady = "not-ready", 503, "This member is not ready";
     LimitReached = "limit-reached", 409, "A system limit has been reached";
+    QuotaExceeded = "quota-exceeded", 409, "The request exceeds the project's quota";
     StorageFull = "storage-full", 507, "This member's disk is full";
 }
 

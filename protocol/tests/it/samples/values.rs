@@ -126,6 +126,7 @@ pub(crate) fn inventory() -> HostInventory {
 
 pub(super) fn volume() -> Volume {
     Volume {
+        project: None,
         id: VolumeId::from_uuid(Uuid::from_u128(0xF0)),
         name: name("web1-data"),
         size: ByteCount::gib(1),
@@ -188,6 +189,8 @@ pub(super) fn spec() -> VmSpec {
             hostname: Some("www.example.org".parse().unwrap()),
             ssh_keys: vec!["ssh-ed25519 AAAA ann".to_owned()],
             user_data: Some("#cloud-config".to_owned()),
+            user_data_secret: None,
+            sealed_user_data: None,
             network_config: Some("version: 2".to_owned()),
         },
         cdroms: vec![CdDrive { image: Some(ImageId(digest())), slot: Some(2) }],
@@ -213,6 +216,7 @@ pub(super) fn desired_set() -> DesiredSet {
     let vm = DesiredVm {
         id: vm(),
         name: name("web1"),
+        project: None,
         domain_name: None,
         pin: Some(pin()),
         revision: Generation(5),

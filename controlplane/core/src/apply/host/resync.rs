@@ -22,7 +22,7 @@ use crate::resources::host::{HostSpec, HostStatus};
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
-use crate::store::{Manifest, name_with_id_suffix};
+use crate::store::{default_project, Manifest, name_with_id_suffix};
 
 impl Transaction<'_> {
     /// Re-registers a host that joined after the restored backup was taken. The host needs no join
@@ -63,6 +63,7 @@ impl Transaction<'_> {
         held: &[(DesiredVm, VmState)],
     ) -> ApplyResult {
         self.check_needs_resync(host)?;
+        held.iter().try_for_each(|(vm, _)| self.check_user_data(&vm.spec))?;
         for (vm, state) in held {
             if self.is_newer_on_host(host, vm, *state) {
                 self.import_vm(host, vm);
@@ -231,8 +232,10 @@ impl Transaction<'_> {
         // agent stores the result. Skip all numbers that may have been used after the backup.
         // Otherwise the agent could answer a new request with an old result.
         let unused = self.last_restore.map_or(0, |restore| restore.attempts());
-        let name = self.claim_vm_name(&held.name, held.id);
-        let mut vm = self.new_object(vm_manifest(held.id, &name, &held.spec));
+        let project = held.project.clone().unwrap_or_else(default_project);
+        self.recreate_project(&project);
+        let name = self.claim_vm_name(&project, &held.name, held.id);
+        let mut vm = self.new_object(vm_manifest(held.id, project, &name, &held.spec));
         vm.status = StoredVmStatus {
             domain_name: held.domain_name.clone(),
             pin: held.pin.clone(),
@@ -291,8 +294,9 @@ impl Transaction<'_> {
     /// If an existing VM already has `name`, one of the two gets a suffix. Normally the reported VM
     /// gets the suffix. If the existing VM is known only from the backup, it gets the suffix
     /// instead, because it has probably been deleted since.
-    fn claim_vm_name(&mut self, name: &Name, id: VmId) -> Name {
-        let Some(mut holder) = self.vm_by_name(name).cloned() else { return name.clone() };
+    fn claim_vm_name(&mut self, project: &Name, name: &Name, id: VmId) -> Name {
+        let holder = self.resources.vms.by_name(project.as_str(), name);
+        let Some(mut holder) = holder.cloned() else { return name.clone() };
         let other = |id: &VmId| name_with_id_suffix(name, id.as_bytes());
         let restored_at = self.last_restore.map(|restore| restore.at);
         let has_resynced = |host| self.host(host).is_some_and(|host| !host.status.needs_resync);

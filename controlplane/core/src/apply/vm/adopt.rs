@@ -17,19 +17,21 @@ use crate::scheduler;
 
 impl Transaction<'_> {
     pub(crate) fn adopt_vm(&mut self, host: HostId, new: &NewVm) -> ApplyResult {
-        let boot_media = self.check_spec(&new.spec)?;
-        let vm = self.new_vm(new, boot_media)?;
-        if vm.status.domain_name.is_some() {
+        let boot_media = self.check_spec(&self.target_project(), &new.spec)?;
+        let mut vm = self.new_vm(new, boot_media)?;
+        if self.is_domain_name_taken(&new.name) {
             return Err(conflict!(
-                "cannot adopt {vm}: the domain of a renamed VM has this name; choose another"
+                "cannot adopt {vm}: the domain of another VM has this name; choose another"
             ));
         }
+        // The domain's name gets no suffix, because libvirt cannot rename a running domain.
+        vm.status.domain_name = vm.status.domain_name.is_some().then(|| new.name.clone());
         let host = self.require_host(host)?;
         // The libvirt domain already exists on this host and only comes under NovaCron's
         // management. Check the host's capacity, but accept a host that is cordoned (closed to new
         // VMs).
         let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
-        check_feasible(host, &reasons)?;
+        check_feasible(&vm, host, &reasons)?;
         let message = format!("{vm} adopted on {host}");
         let (id, host, operation) = (new.id, host.meta.id, new.operation);
         self.begin_operation(operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;

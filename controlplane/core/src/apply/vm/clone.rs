@@ -23,6 +23,7 @@ impl Transaction<'_> {
         new: &NewClone,
         expected: Option<LogIndex>,
     ) -> ApplyResult {
+        self.target_project = self.project_of(ResourceId::Vm(source)).cloned();
         let source = self.resources.vms.require_unchanged(source, expected)?;
         let status = source.display_status(&self.observed(source));
         if let Some(why) = action::copy_rejection(source.status.target, status) {
@@ -49,7 +50,7 @@ impl Transaction<'_> {
         vm.status.has_secure_boot_keys = source.status.has_secure_boot_keys;
         vm.status.origin = DiskOrigin::Vm(source.meta.id);
         if let Err(mut rejection) =
-            check_feasible(host, &scheduler::reasons_against(self, &vm, host))
+            check_feasible(&vm, host, &scheduler::reasons_against(self, &vm, host))
         {
             rejection.message.push_str("; a clone must be on the same host as its source");
             return Err(rejection);

@@ -111,8 +111,7 @@ impl Transaction<'_> {
             if reasons.is_empty() {
                 return Ok(id);
             }
-            let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-            let reasons = reasons.join("; ");
+            let reasons = scheduler::describe(vm, &reasons);
             let message = format!("{host} cannot take {vm}: {reasons}");
             return Err(infeasible(message));
         }

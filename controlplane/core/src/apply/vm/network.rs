@@ -1,18 +1,17 @@
 //! Validation of MAC addresses.
 
-use novacron_protocol::VmId;
 use novacron_protocol::vm::{MacAddress, Nic, VmSpec};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::Rejection;
-use crate::resources::vm::VmKey;
+use crate::resources::vm::{Vm, VmKey};
 
 impl Transaction<'_> {
-    /// Checks that no other VM uses a MAC address that `spec` adds to VM `id`. The other VM's
+    /// Checks that no other VM uses a MAC address that `spec` adds to `vm`. The other VM's
     /// address may be a generated one, as when an exported VM is imported next to its original.
     pub(crate) fn check_mac_addresses(
         &self,
-        id: VmId,
+        vm: &Vm,
         spec: &VmSpec,
         before: &[Nic],
     ) -> Result<(), Rejection> {
@@ -20,7 +19,11 @@ impl Transaction<'_> {
             let is_new = |address: &MacAddress| !before.iter().any(|it| it.mac == Some(*address));
             let Some(address) = nic.mac.filter(is_new) else { continue };
             let mut users = self.resources.vms.with_key(&VmKey::MacAddress(address));
-            if let Some(other) = users.find(|vm| vm.meta.id != id) {
+            if let Some(other) = users.find(|other| other.meta.id != vm.meta.id) {
+                let other = match other.meta.project == vm.meta.project {
+                    true => other.to_string(),
+                    false => "another VM".to_owned(),
+                };
                 let message = format!("{other} already has a NIC with address {address}");
                 return Err(Rejection::invalid(&format!("networks/{at}/mac"), message));
             }

@@ -60,7 +60,7 @@ impl Transaction<'_> {
             let known = platform::spec_mismatches(&before.spec, host);
             let all = platform::spec_mismatches(&edited.spec, host).into_iter();
             let added = all.filter(|it| !known.contains(it)).map(FilterReason::Platform);
-            check_feasible(host, &added.collect::<Vec<_>>())?;
+            check_feasible(before, host, &added.collect::<Vec<_>>())?;
         }
         let same_machine = before.spec.machine == edited.spec.machine;
         let same_cpu = before.spec.cpu_model == edited.spec.cpu_model;

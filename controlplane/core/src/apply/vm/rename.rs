@@ -10,7 +10,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::vm::{VmKey, action};
-use crate::store::name_with_id_suffix;
+use crate::store::{DEFAULT_PROJECT, name_with_id_suffix};
 
 impl Transaction<'_> {
     pub(crate) fn rename_vm(
@@ -35,7 +35,8 @@ impl Transaction<'_> {
         let message = format!("{vm} renamed to {name}");
         let domain_name = vm.status.domain_name.as_ref().unwrap_or(&vm.meta.name);
         let mut renamed = vm.clone();
-        renamed.status.domain_name = (domain_name != name).then(|| domain_name.clone());
+        let is_implied = domain_name == name && vm.meta.project.as_str() == DEFAULT_PROJECT;
+        renamed.status.domain_name = (!is_implied).then(|| domain_name.clone());
         renamed.meta.name = name.clone();
         self.put(renamed);
         self.touch(id);
@@ -43,9 +44,16 @@ impl Transaction<'_> {
         Ok(outcome)
     }
 
-    /// Returns a domain name for a new VM if the domain of a renamed VM still uses `name`.
+    /// Returns a domain name for a new VM if it cannot use `name`. Outside the default project it
+    /// never can, so the result reveals nothing about the names in other projects.
     pub(super) fn substitute_domain_name(&self, id: VmId, name: &Name) -> Option<Name> {
-        let mut holders = self.resources.vms.with_key(&VmKey::DomainName(name.clone()));
-        holders.next().map(|_| name_with_id_suffix(name, id.as_bytes()))
+        let is_default = self.target_project().as_str() == DEFAULT_PROJECT;
+        (!is_default || self.is_domain_name_taken(name)).then(|| name_with_id_suffix(name, id.as_bytes()))
+    }
+
+    /// Whether the libvirt domain of a VM in any project is called `name`.
+    pub(super) fn is_domain_name_taken(&self, name: &Name) -> bool {
+        self.resources.vms.with_key(&VmKey::DomainName(name.clone())).next().is_some()
+            || self.vm_by_name(name).is_some_and(|vm| vm.status.domain_name.is_none())
     }
 }

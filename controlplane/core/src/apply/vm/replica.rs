@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus};
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::{HostId, VmId};
@@ -27,7 +28,7 @@ impl Transaction<'_> {
             ));
         }
         let host = self.require_host(host_id)?;
-        check_feasible(host, &scheduler::reasons_against_replica(self, vm, host))?;
+        check_feasible(vm, host, &scheduler::reasons_against_replica(self, vm, host))?;
         let address = host.address();
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
@@ -71,7 +72,13 @@ impl Transaction<'_> {
 
     /// Tells `host` to turn its disk replica of a VM into volumes instead of deleting it.
     pub(crate) fn retain_replica(&mut self, host: HostId, id: VmId) {
-        self.update_host(host, |status| status.retained_replicas.insert(id));
+        let project = match self.vm(id) {
+            Some(vm) => unless_default(&vm.meta.project),
+            None => self.project_for_unknown_owner(),
+        };
+        self.update_host(host, |status| {
+            status.retained_replicas.entry(id).or_insert(project);
+        });
         self.protect_replica_image(id);
         self.touch_host(host);
     }

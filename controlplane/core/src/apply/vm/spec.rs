@@ -16,18 +16,19 @@ use crate::resources::vm::{Vm, action};
 use crate::scheduler;
 
 impl Transaction<'_> {
-    /// Validates a VM spec against the cluster's images and storage pools. Returns the VM's boot
-    /// and CD-ROM images.
-    pub(crate) fn check_spec(&self, spec: &VmSpec) -> Result<BootMedia, Rejection> {
+    /// Validates a VM spec against the images of `project` and the storage pools. Returns the VM's
+    /// boot and CD-ROM images.
+    pub(crate) fn check_spec(&self, project: &Name, spec: &VmSpec) -> Result<BootMedia, Rejection> {
         if let Some(error) = spec.errors().first() {
             return Err(Rejection::invalid(
                 &error.field,
                 format!("{} {}", error.field, error.message),
             ));
         }
+        self.check_user_data(spec)?;
         let image = |id: ImageId, field: &str| {
             let missing = || Rejection::not_found(format!("image {id}")).on(field);
-            self.image(id).ok_or_else(missing)
+            self.image(id).filter(|image| image.meta.project == *project).ok_or_else(missing)
         };
         let boot = spec.image.map(|id| image(id, "image")).transpose()?.map(|it| &it.spec.boot);
         let boot_disk = boot.and_then(ImageBoot::disk);
@@ -88,14 +89,14 @@ impl Transaction<'_> {
             return Err(conflict!("{vm} {reason}"));
         }
         self.check_not_migrating(vm)?;
-        let (boot, media) = self.check_spec(spec)?;
+        let (boot, media) = self.check_spec(&vm.meta.project, spec)?;
         if spec.image != vm.spec.image {
             let message = "the image of a VM cannot be changed; create a new VM instead";
             return Err(Rejection::invalid("image", message.to_owned()));
         }
         let spec = &normalize(spec, Some(&vm.spec), boot.as_ref())?;
-        self.check_volumes(id, spec, &vm.spec.disks, vm.status.host)?;
-        self.check_mac_addresses(id, spec, &vm.spec.networks)?;
+        self.check_volumes(vm, spec, &vm.spec.disks, vm.status.host)?;
+        self.check_mac_addresses(vm, spec, &vm.spec.networks)?;
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
         self.check_disk_changes(vm, &disk_names_not_in(&spec.disks, &vm.spec.disks), &detached)?;
         let effect = spec.effect_since(&vm.spec);
@@ -112,11 +113,14 @@ impl Transaction<'_> {
         let before = vm.usage();
         let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
         if let Some(host) = self.host_of(vm) {
-            check_feasible(host, &scheduler::reasons_against_resize(&changed, host, &before))?;
+            check_feasible(vm, host, &scheduler::reasons_against_resize(&changed, host, &before))?;
             if changed.spec.memory_limit() < before.memory {
                 changed.status.held_memory = before.memory;
             }
         }
+        let detaching = self.size_as_new_volumes(vm, &detached);
+        self.check_vm_quota(&changed, detaching)?;
+        changed.status.detached_size = vm.detaching_size() + detaching;
         self.begin_operation(operation, OperationKind::EditVm, OperationSubject::Vm(id))?;
         let message = format!("{changed}: {} accepted", OperationKind::EditVm);
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);

@@ -4,8 +4,9 @@
 //! its spec.
 
 use novacron_protocol::vm::{DataDisk, VmSpec};
-use novacron_protocol::{HostId, VmId, VolumeId};
+use novacron_protocol::{ByteCount, Name, HostId, VolumeId};
 
+use crate::resources::vm::Vm;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
@@ -16,7 +17,7 @@ impl Transaction<'_> {
     /// claimed by another VM.
     pub(crate) fn check_volumes(
         &self,
-        id: VmId,
+        vm: &Vm,
         spec: &VmSpec,
         before: &[DataDisk],
         host: Option<HostId>,
@@ -26,14 +27,14 @@ impl Transaction<'_> {
             let Some(wanted) = disk.volume.filter(|_| is_new) else { continue };
             let reject =
                 |field, message| Err(Rejection::invalid(&format!("disks/{at}/{field}"), message));
-            let Some((volume_host, volume)) = self.volume(wanted) else {
+            let Some((volume_host, volume)) = self.volume_in(&vm.meta.project, wanted) else {
                 return reject("volume", format!("there is no volume {wanted}"));
             };
             let name = &volume.name;
             if volume_host.status.deleted.contains(&wanted) {
                 return reject("volume", format!("volume {name} is being deleted"));
             }
-            if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != id) {
+            if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != vm.meta.id) {
                 return reject("volume", format!("{user} has claimed volume {name}"));
             }
             if host.is_some_and(|host| host != volume_host.meta.id) {
@@ -57,12 +58,26 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Returns the total size of the volumes that detaching the disks `names` from `vm` creates.
+    pub(crate) fn size_as_new_volumes(&self, vm: &Vm, names: &[Name]) -> ByteCount {
+        let Some(host) = self.host_of(vm) else { return ByteCount::ZERO };
+        let is_volume = |disk: &DataDisk| disk.volume.is_some_and(|id| host.volume(id).is_some());
+        let disks = vm.spec.disks.iter().filter(|disk| names.contains(&disk.name) && !is_volume(disk));
+        disks.map(|disk| disk.size).sum()
+    }
+
     pub(crate) fn record_volume(
         &mut self,
         id: HostId,
         description: &str,
         deleted: Option<VolumeId>,
+        reserved: Option<(VolumeId, ByteCount)>,
     ) -> ApplyResult {
+        let project = self.target_project();
+        self.require_host(id)?;
+        if let Some((volume, size)) = reserved {
+            self.reserve_volume(&project, volume, size)?;
+        }
         if let Some(volume) = deleted {
             if let Some(user) = self.volume_user(volume) {
                 let name = self.volume(volume).map_or("", |(_, volume)| volume.name.as_str());
@@ -74,8 +89,7 @@ impl Transaction<'_> {
                 self.update_host(id, |status| status.deleted.push(volume));
             }
         }
-        self.require_host(id)?;
-        self.emit(EventKind::VolumeChanged, ResourceId::Host(id), description);
+        self.emit_in(Some(project), EventKind::VolumeChanged, ResourceId::Host(id), description);
         Ok(Outcome::Done)
     }
 }

@@ -1,0 +1,164 @@
+//! Tests of project namespaces and quotas.
+
+use novacron_controlplane_core::command::{
+    HostCommand, ImageCommand, NewClone, NewVm, StartPolicy, VmCommand,
+};
+use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::identity::project::RESERVATION_TIMEOUT;
+use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Command, Envelope, RejectionCode};
+use novacron_protocol::identity::project::{ProjectSpec, Quota};
+use novacron_protocol::storage::volume::Volume;
+use novacron_protocol::vm::{DataDisk, VmState};
+use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount, VolumeId};
+
+use crate::fixture::{self, Fixture, code, host, id, name, operation, vm};
+
+const IMAGE: ImageId = ImageId(Digest([7; 32]));
+
+fn shop(quota: Quota) -> Manifest<ProjectSpec> {
+    let spec = ProjectSpec { quota, ..ProjectSpec::default() };
+    Manifest::new(ObjectId::from_uuid(id(70)), name("shop"), spec)
+}
+
+fn in_shop(lab: &mut Fixture, command: impl Into<Command>) -> ApplyResult {
+    let envelope = Envelope::system(lab.clock(), command.into());
+    lab.apply_envelope(Envelope { project: Some(name("shop")), ..envelope })
+}
+
+/// A VM with 2 vCPUs, 1 GiB of memory and a 1 GiB data disk.
+fn shop_vm(n: u128, vm_name: &str) -> NewVm {
+    let mut new = fixture::new_vm(n, vm_name);
+    new.spec.image = Some(IMAGE);
+    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    new
+}
+
+/// A cluster whose project `shop` runs the VM `web`.
+fn lab_with(quota: Quota) -> Fixture {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 64, 64);
+    lab.apply(Command::create(shop(quota))).unwrap();
+    let mut image = fixture::new_image();
+    (image.boot.image, image.operation) = (IMAGE, operation(501));
+    in_shop(&mut lab, ImageCommand::Import(image)).unwrap();
+    in_shop(&mut lab, VmCommand::Create(shop_vm(1, "web"))).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    lab
+}
+
+fn disk_quota(gib: u64) -> Quota {
+    Quota { disk: Some(ByteCount::gib(gib)), ..Quota::default() }
+}
+
+fn report_volume(lab: &mut Fixture, n: u128, project: &str) {
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    let (id, size, project) = (VolumeId::from_uuid(id(n)), ByteCount::gib(1), Some(name(project)));
+    inventory.volumes.push(Volume { id, name: name("spare"), size, pool: None, project });
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+}
+
+#[test]
+fn vms_of_two_projects_share_a_name_but_not_a_domain_name() {
+    let mut lab = lab_with(Quota::default());
+    assert_eq!(
+        code(in_shop(&mut lab, VmCommand::Create(shop_vm(2, "web")))),
+        RejectionCode::NameTaken
+    );
+    lab.run_vm(2, "web", 1);
+    in_shop(&mut lab, VmCommand::Adopt { host: host(1), vm: shop_vm(3, "mail") }).unwrap();
+    lab.run_vm(4, "mail", 1);
+    let set = lab.state.desired_set(host(1)).unwrap();
+    let domains: Vec<_> = set.vms.iter().map(|it| it.domain_name().as_str()).collect();
+    assert_eq!(domains, ["web-000000000001", "web", "mail", "mail-000000000004"]);
+    assert_eq!((&set.vms[0].project, &set.vms[1].project), (&Some(name("shop")), &None));
+}
+
+#[test]
+fn each_quota_limits_create_clone_and_adopt() {
+    let none = Quota::default();
+    let memory = Some(ByteCount::gib(1));
+    for quota in [
+        Quota { vms: Some(1), ..none },
+        Quota { vcpus: Some(3), ..none },
+        Quota { memory, ..none },
+        disk_quota(1),
+    ] {
+        let mut lab = lab_with(quota);
+        let new = NewClone {
+            id: vm(2),
+            name: name("db"),
+            start: StartPolicy::Start,
+            operation: operation(2),
+            network_config: None,
+        };
+        for command in [
+            VmCommand::Create(shop_vm(2, "db")),
+            VmCommand::Clone { source: vm(1), new, expected: None },
+            VmCommand::Adopt { host: host(1), vm: shop_vm(2, "db") },
+        ] {
+            assert_eq!(code(in_shop(&mut lab, command)), RejectionCode::QuotaExceeded, "{quota:?}");
+        }
+        lab.create_vm(2, "db").expect("the default project has no quota");
+    }
+}
+
+#[test]
+fn project_above_its_quota_can_shrink_but_not_grow() {
+    let mut lab = lab_with(Quota::default());
+    lab.apply(Command::update(shop(Quota { vcpus: Some(0), ..Quota::default() }), None)).unwrap();
+    assert_eq!(lab.state.projects_at_quota(), 1);
+    let mut spec = lab.state.vm(vm(1)).unwrap().spec.clone();
+    spec.cpus = VcpuCount(3);
+    assert_eq!(
+        lab.edit(1, spec.clone(), 1).unwrap_err().message,
+        "VM web does not fit in project shop: its vCPU quota is 0, and usage would rise from 2 to 3"
+    );
+    spec.cpus = VcpuCount(1);
+    lab.edit(1, spec, 1).unwrap();
+}
+
+#[test]
+fn detaching_a_disk_frees_no_quota() {
+    let mut lab = lab_with(disk_quota(1));
+    let mut detached = lab.state.vm(vm(1)).unwrap().spec.clone();
+    detached.disks.clear();
+    let mut swapped = detached.clone();
+    swapped.disks.push(DataDisk::new(name("other"), ByteCount::gib(1)));
+    assert_eq!(code(lab.edit(1, swapped.clone(), 1)), RejectionCode::QuotaExceeded);
+    lab.edit(1, detached, 1).unwrap();
+    assert_eq!(code(lab.edit(1, swapped, 2)), RejectionCode::QuotaExceeded);
+}
+
+#[test]
+fn volume_counts_once_while_reserved_reported_or_claimed() {
+    let mut lab = lab_with(disk_quota(2));
+    let reserve = |lab: &mut Fixture, n| {
+        let reserved = Some((VolumeId::from_uuid(id(n)), ByteCount::gib(1)));
+        let (host, description) = (host(1), String::new());
+        in_shop(lab, HostCommand::RecordVolume { host, description, deleted: None, reserved })
+    };
+    reserve(&mut lab, 60).unwrap();
+    reserve(&mut lab, 60).expect("a retry reserves nothing more");
+    assert_eq!(code(reserve(&mut lab, 61)), RejectionCode::QuotaExceeded);
+    lab.now += RESERVATION_TIMEOUT.0 / 1000;
+    reserve(&mut lab, 61).expect("the first reservation has expired");
+    report_volume(&mut lab, 61, "shop");
+    assert!(lab.state.project("shop").unwrap().status.reservations.is_empty());
+    assert_eq!(code(reserve(&mut lab, 62)), RejectionCode::QuotaExceeded);
+    let mut db = shop_vm(2, "db");
+    db.spec.disks[0].volume = Some(VolumeId::from_uuid(id(61)));
+    in_shop(&mut lab, VmCommand::Create(db)).unwrap();
+}
+
+#[test]
+fn reported_volume_recreates_its_missing_project() {
+    let mut lab = lab_with(Quota::default());
+    report_volume(&mut lab, 60, "lost");
+    let project = lab.state.project("lost").unwrap().meta.id;
+    assert_eq!(
+        code(lab.apply(Command::delete::<ProjectSpec>(project, None))),
+        RejectionCode::Conflict
+    );
+}

@@ -1,0 +1,68 @@
+//! Projects, which own VMs, images, volumes and secrets, and their quotas.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::resource::ResourceMeta;
+use crate::{ByteCount, Name, ObjectId};
+
+/// Name of the project that always exists, and that requests use unless they name another.
+pub const DEFAULT_PROJECT: &str = "default";
+
+/// Converts a project's name to its form in messages, where `None` is [`DEFAULT_PROJECT`].
+pub fn unless_default(project: &Name) -> Option<Name> {
+    (project.as_str() != DEFAULT_PROJECT).then(|| project.clone())
+}
+
+/// The settings of a project.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProjectSpec {
+    /// Free-form note: at most 1,024 characters, without control characters.
+    #[cfg_attr(
+        feature = "openapi",
+        schema(max_length = 1024, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")
+    )]
+    pub description: String,
+    pub quota: Quota,
+    /// API requests per second that each member accepts for this project; `null` for the member's
+    /// configured limit.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1_000_000))]
+    pub requests_per_second: Option<u32>,
+}
+
+/// Upper limits on a project's usage. `null` means unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Quota {
+    #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000_000))]
+    pub vms: Option<u32>,
+    #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000_000))]
+    pub vcpus: Option<u32>,
+    pub memory: Option<ByteCount>,
+    pub disk: Option<ByteCount>,
+}
+
+/// The resources that count towards a project's quota. Stopped and pending VMs count too.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct QuotaUsage {
+    pub vms: u32,
+    /// vCPUs of all VMs, including those that can be hot-plugged.
+    pub vcpus: u32,
+    /// Memory of all VMs, including memory that can be added while they run.
+    pub memory: ByteCount,
+    /// Virtual size of all VM disks and volumes.
+    pub disk: ByteCount,
+}
+
+/// A project and its current usage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProjectView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: ProjectSpec,
+    pub usage: QuotaUsage,
+}
