@@ -7,26 +7,40 @@ use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::store::{DEFAULT_PROJECT, Object};
-use novacron_protocol::HostId;
+use novacron_protocol::{Name, HostId};
 use novacron_protocol::api::ProblemCode;
 
 use super::http::extract::truncate;
 use super::http::problem::ApiError;
 
-/// Finds an object by id, or else by name in the default project.
-pub(crate) fn object<'a, S: Kind>(state: &'a State, text: &str) -> Result<&'a Object<S>, ApiError> {
+/// Finds an object of `project` by id or name. An object of another project counts as missing.
+/// Cluster kinds ignore `project`.
+pub(crate) fn object<'a, S: Kind>(state: &'a State, project: &Name, text: &str) -> Result<&'a Object<S>, ApiError> {
+    visible::<S>(state, project.as_str(), text, |object| object.meta.project == *project)
+}
+
+/// Finds an object by id, or else by name in `project`. An object of a project kind counts as
+/// missing unless `is_visible` accepts it.
+pub(super) fn visible<'a, S: Kind>(
+    state: &'a State,
+    project: &str,
+    text: &str,
+    is_visible: impl Fn(&Object<S>) -> bool,
+) -> Result<&'a Object<S>, ApiError> {
     let store = state.store::<S>();
-    let by_id = text.parse().ok().and_then(|id| store.get(id));
-    let found = by_id.or_else(|| store.by_name(DEFAULT_PROJECT, &text.parse().ok()?));
+    let project = if S::IN_PROJECT { project } else { DEFAULT_PROJECT };
+    let is_visible = |object: &&Object<S>| !S::IN_PROJECT || is_visible(object);
+    let by_id = text.parse().ok().and_then(|id| store.get(id)).filter(is_visible);
+    let found = by_id.or_else(|| store.by_name(project, &text.parse().ok()?).filter(is_visible));
     found.ok_or_else(|| missing(S::NOUN, text))
 }
 
-pub(crate) fn vm<'a>(state: &'a State, text: &str) -> Result<&'a Vm, ApiError> {
-    object(state, text)
+pub(crate) fn vm<'a>(state: &'a State, project: &Name, text: &str) -> Result<&'a Vm, ApiError> {
+    object(state, project, text)
 }
 
 pub(crate) fn host<'a>(state: &'a State, text: &str) -> Result<&'a Host, ApiError> {
-    object(state, text)
+    visible(state, DEFAULT_PROJECT, text, |_: &Host| true)
 }
 
 /// Resolves an optional host id or name.

@@ -1,20 +1,27 @@
 //! The per-request context through which handlers read and change the state.
 
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::Method;
 use axum::http::request::Parts;
+use novacron_controlplane_core::audit::AuditEntry;
+use novacron_controlplane_core::command::RequestKey;
+use novacron_controlplane_core::store::Object;
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::identity::project::unless_default;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::identity::audit::AuditResult;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, LogIndex, OperationId};
+use novacron_protocol::{Name, HostId, LogIndex, OperationId};
 use uuid::Uuid;
 
-use super::auth::authenticate::Caller;
+use super::auth::caller::Caller;
 use super::context::SharedApi;
 use super::http::extract::{QueryParams, if_match};
 use super::http::problem::ApiError;
@@ -34,6 +41,8 @@ pub(crate) struct RequestContext {
     pub(crate) target: String,
     /// The resource version (ETag) that the request's `If-Match` header requires, if any.
     pub(crate) expected: Option<LogIndex>,
+    /// The verb that the request's HTTP method implies.
+    verb: Verb,
 }
 
 /// Result of an applied command.
@@ -55,11 +64,44 @@ impl FromRequestParts<SharedApi> for RequestContext {
         };
         let target = path.iter().next().map_or("", |(_, value)| value).to_owned();
         let expected = if parts.method == Method::GET { None } else { if_match(&parts.headers)? };
-        Ok(Self { api: Arc::clone(api), caller, params, target, expected })
+        let verb = match parts.method {
+            Method::GET | Method::HEAD => Verb::Read,
+            Method::DELETE => Verb::Delete,
+            _ => Verb::Write,
+        };
+        Ok(Self { api: Arc::clone(api), caller, params, target, expected, verb })
     }
 }
 
 impl RequestContext {
+    /// The project in which the request acts.
+    pub(crate) fn project(&self) -> &Name {
+        &self.caller.project
+    }
+
+    /// Finds the object that the request's path names. An object of another project counts as
+    /// missing.
+    ///
+    /// Some objects of project kinds belong to the cluster, such as the operation of a drain. They
+    /// need a cluster-wide permission, which the middleware has not checked.
+    pub(crate) fn find<'a, S: Kind>(&self, state: &'a State) -> Result<&'a Object<S>, ApiError> {
+        let kind = S::KIND.access();
+        let is_visible = |object: &Object<S>| match S::project(object) {
+            Some(project) => project == self.project(),
+            None => self.caller.may(state, Verb::Read, kind, None),
+        };
+        let object = find::visible::<S>(state, self.project().as_str(), &self.target, is_visible)?;
+        if S::IN_PROJECT && S::project(object).is_none() {
+            self.caller.require(state, self.verb, kind, None)?;
+        }
+        Ok(object)
+    }
+
+    /// Whether the caller may see the capacity and load of hosts.
+    pub(crate) fn sees_hosts(&self, state: &State) -> bool {
+        self.caller.may(state, Verb::Read, AccessKind::Hosts, None)
+    }
+
     /// Reads the cluster state at the consistency level that the `consistency` query parameter
     /// requests.
     pub(crate) async fn read(&mut self) -> Result<StateView, ApiError> {
@@ -89,9 +131,17 @@ impl RequestContext {
         &self,
         command: impl Into<Command>,
     ) -> Result<AppliedChange, ApiError> {
+        self.change_with_key(command.into(), self.caller.request).await
+    }
+
+    /// Like [`Self::change`], with the idempotency key `request`. Without a key, a retried request
+    /// applies the command again.
+    pub(crate) async fn change_with_key(&self, command: Command, request: Option<RequestKey>) -> Result<AppliedChange, ApiError> {
         self.params.finish()?;
-        let envelope = Envelope { request: self.caller.request, ..self.envelope(command.into()) };
+        let origin = Some(self.caller.origin.clone());
+        let envelope = Envelope { request, origin, ..self.envelope(command) };
         let written = self.api.cluster.propose(envelope).await?;
+        self.caller.audited.store(true, Ordering::Relaxed);
         let outcome = written.applied?;
         let state = self.api.cluster.state_after(written.index).await;
         let hint = "the change was committed; read the result from another member";
@@ -114,12 +164,16 @@ impl RequestContext {
     }
 
     /// Proposes a command for the resource named in the request's path. A name is first resolved to
-    /// an id; an id is used directly, because the state machine checks that the resource exists.
+    /// an id; an id is used directly, unless this member cannot confirm the resource's project.
     pub(crate) async fn change_target<S: Kind>(
         &self,
         command: impl FnOnce(S::Id) -> Command,
     ) -> Result<AppliedChange, ApiError> {
-        let id = self.target.parse().ok();
+        // Resources never move between projects, so a stale state is enough to check an id.
+        let is_own = |id: &S::Id| {
+            !S::IN_PROJECT || self.api.cluster.state().project_of(S::resource_id(*id)) == Some(self.project())
+        };
+        let id = self.target.parse::<S::Id>().ok().filter(is_own);
         if let Some(id) = id {
             return self.change(command(id)).await;
         }
@@ -129,8 +183,24 @@ impl RequestContext {
         if let Some(outcome) = self.previous_outcome(&state)? {
             return Ok(AppliedChange { outcome, state });
         }
-        let id = find::object::<S>(&state, &self.target)?.meta.id;
+        let id = self.find::<S>(&state)?.meta.id;
         self.change(command(id)).await
+    }
+
+    /// Commits an audit record in the request's project. Call this before revealing data.
+    pub(crate) async fn audit(&self, detail: &str) -> Result<(), ApiError> {
+        let entry = AuditEntry {
+            at: self.api.clock.timestamp(),
+            actor: self.caller.actor.clone(),
+            origin: self.caller.origin.clone(),
+            project: Some(self.caller.project.clone()),
+            object: None,
+            result: AuditResult::Success,
+            detail: detail.to_owned(),
+        };
+        self.api.auditor.commit(entry).await?;
+        self.caller.audited.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the outcome or rejection of an earlier request with the same idempotency key.
@@ -148,7 +218,8 @@ impl RequestContext {
     }
 
     fn envelope(&self, command: Command) -> Envelope {
-        Envelope::from_actor(self.api.clock.timestamp(), self.caller.actor.clone(), command)
+        let envelope = Envelope::from_actor(self.api.clock.timestamp(), self.caller.actor.clone(), command);
+        Envelope { project: unless_default(self.project()), ..envelope }
     }
 
     /// Converts a cluster error, adding the leader's address to `NotLeader`.

@@ -43,6 +43,8 @@ pub(super) fn routes() -> RouteTable {
         token::group(),
         member::group(),
         host::group(),
+        identity::key::group(),
+        identity::secret::group(),
         image::group(),
         volume::group(),
         vm::group(),

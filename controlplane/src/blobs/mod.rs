@@ -5,6 +5,7 @@
 //! uploads stay in `blobs/tmp` and are removed at startup. File I/O runs on blocking threads.
 
 mod gc;
+mod project;
 mod replicate;
 mod serve;
 mod upload;
@@ -14,7 +15,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Mutex, Arc};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use novacron_protocol::limits::BLOB_BYTES_MAX;
@@ -37,6 +38,7 @@ struct BlobDir {
     /// Counter for unique temporary file names.
     uploads: AtomicU64,
     slots: Arc<Semaphore>,
+    recent: Mutex<project::RecentUploads>,
 }
 
 /// An open blob file.
@@ -99,7 +101,7 @@ impl BlobStore {
             _ => fs::create_dir_all(&temporary).map_err(disk_error)?,
         }
         let slots = Arc::new(Semaphore::new(UPLOADS_MAX));
-        Ok(Self { inner: Arc::new(BlobDir { root, uploads: AtomicU64::new(0), slots }) })
+        Ok(Self { inner: Arc::new(BlobDir { root, uploads: AtomicU64::new(0), slots, recent: Mutex::default() }) })
     }
 
     /// Returns a blob's size on disk, or `None` if it is not stored.

@@ -153,6 +153,7 @@ async fn kernel_manifest(store: &BlobStore, content: &[u8]) -> ImageManifest {
         virtual_size: ByteCount(0),
     };
     ImageManifest {
+        project: None,
         files: vec![ManifestFile { file, chunks: vec![chunk] }],
         cmdline: String::new(),
     }
@@ -212,7 +213,7 @@ async fn truncated_qcow2_is_rejected_despite_valid_digests() {
             virtual_size: ByteCount::gib(1),
         };
         let files = vec![ManifestFile { file, chunks }];
-        store.verify(ImageManifest { files, cmdline: String::new() }).await
+        store.verify(ImageManifest { project: None, files, cmdline: String::new() }).await
     };
     verify(&disk).await.unwrap();
     let error = verify(&disk[..disk.len() - 9]).await.unwrap_err().to_string();

@@ -178,6 +178,10 @@ impl TeeReader {
 
 /// Renames an fsynced file into place and fsyncs the directory.
 fn persist(temporary: &Path, path: &Path) -> io::Result<()> {
+    // Keep an existing blob: a backup relies on its size, which depends on the compression.
+    if super::gc::touch(path).is_ok() {
+        return fs::remove_file(temporary);
+    }
     let directory = path.parent().expect("a blob's path has a directory");
     if !directory.exists() {
         fs::create_dir_all(directory)?;

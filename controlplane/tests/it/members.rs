@@ -1,6 +1,8 @@
 //! Tests of membership changes and recovery with real member processes.
 
+mod audit;
 mod fixture;
+mod quota;
 
 use std::time::Duration;
 
@@ -50,6 +52,26 @@ fn no_write_fails_while_members_are_added_removed_and_replaced() {
     let voters: Vec<_> = page["items"].as_array().unwrap().iter().map(|one| &one["role"]).collect();
     assert_eq!(voters, ["voter"; 3]);
     check(&fleet, &load.stop());
+}
+
+#[test]
+fn secret_survives_replacing_the_only_member_and_a_restore_during_rotation() {
+    let mut fleet = MemberFleet::begin();
+    let secret = json!({ "name": "db", "spec": { "value": "marker-4f1c" } });
+    let revealed = |fleet: &MemberFleet| fleet.client.call("GET", "/secrets/db/value", None);
+    fleet.client.call("POST", "/secrets", Some(&secret));
+    fleet.add(2, Some(1));
+    assert_eq!(revealed(&fleet), secret["spec"]);
+
+    fleet.client.call("POST", "/keys/rotate?root=true", None);
+    let (backup, key) = fleet.back_up(2);
+    fleet.kill(2);
+    fleet.restore(3, &backup, &key);
+    eventually("the rotation to finish", || {
+        (fleet.client.call("GET", "/keys", None)["keys"][0]["id"] == 2).then_some(())
+    });
+    assert_eq!(revealed(&fleet), secret["spec"]);
+    assert!((1..=3).all(|number| !fleet.log_of(number).contains("marker-4f1c")));
 }
 
 #[test]
@@ -185,4 +207,26 @@ fn member_refetches_damaged_blobs() {
     eventually("m2 to refetch all blobs", || {
         blobs.iter().all(|blob| fleet.blob(2, *blob).exists()).then_some(())
     });
+}
+
+#[test]
+fn recover_admin_replaces_the_lost_token_and_is_audited() {
+    let mut fleet = MemberFleet::begin();
+    fleet.client.call("GET", "/users", None);
+    let output = fleet.run(1, &["recover-admin"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let path = stdout.lines().find_map(|line| line.strip_prefix("context ")).unwrap().trim();
+    let context = std::fs::read_to_string(path).unwrap();
+    let token = context.lines().find_map(|line| line.strip_prefix("token = ")).unwrap();
+
+    let recovered = fleet.client_with(1, token.trim_matches('"'));
+    recovered.call("GET", "/users", None);
+    assert!(recovered.call("GET", "/audit", None).to_string().contains("recover-admin admin"));
+    let refusal = fleet.client.try_call("GET", "/users", None, fixture::TIMEOUT).unwrap_err();
+    assert!(refusal.contains("401"), "{refusal}");
+
+    fleet.kill(1);
+    let stopped = fleet.run(1, &["recover-admin"]);
+    assert!(String::from_utf8_lossy(&stopped.stderr).contains("the member must be running"));
 }

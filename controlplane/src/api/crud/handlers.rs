@@ -5,8 +5,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::http::StatusCode;
+use novacron_protocol::identity::access::Verb;
 use novacron_controlplane_core::command::Manifest;
-use novacron_controlplane_core::store::Object;
+use novacron_controlplane_core::store::{default_project, Object};
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
@@ -26,6 +27,8 @@ use crate::cluster::StateView;
 pub(crate) struct ListQuery<Id> {
     pub(crate) labels: Labels,
     pub(crate) name_prefix: String,
+    /// Whether to list every project that the caller may read, instead of the request's project.
+    pub(crate) all_projects: bool,
     pub(crate) page: PageRequest<Id>,
 }
 
@@ -36,8 +39,9 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
         let labels = Labels::from_pairs(params.all("label").iter().map(String::as_str));
         let labels = labels.map_err(|error| bad_param("label", error))?;
         let name_prefix = params.text("name_prefix")?.unwrap_or_default();
-        let page = PageRequest::take(params, format!("{list} {labels} {name_prefix:?}"))?;
-        Ok(Self { labels, name_prefix, page })
+        let all_projects = params.flag("all_projects")?;
+        let page = PageRequest::take(params, format!("{list} {labels} {name_prefix:?} {all_projects}"))?;
+        Ok(Self { labels, name_prefix, all_projects, page })
     }
 
     pub(crate) fn matches(&self, name: &Name, labels: &Labels) -> bool {
@@ -45,8 +49,8 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
             && self.labels.first_missing_in(labels).is_none()
     }
 
-    /// Responds with one page of the `objects` that match the name and label filters. `objects`
-    /// must start after the last item of the previous page.
+    /// Responds with one page of the `objects` that match the filters and that the caller may
+    /// read. `objects` must start after the last item of the previous page.
     pub(crate) fn respond<'a, S: ApiKind<Id = Id>>(
         &self,
         ctx: &RequestContext,
@@ -54,6 +58,11 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
         objects: impl Iterator<Item = &'a Object<S>>,
     ) -> ApiResponse {
         let objects = objects.filter(|it| self.matches(&it.meta.name, &it.meta.labels));
+        let objects = objects.filter(|it| {
+            !S::IN_PROJECT
+                || ((self.all_projects || it.meta.project == *ctx.project())
+                    && ctx.caller.may(&read.state, Verb::Read, S::ACCESS, S::project(it)))
+        });
         let view = |object: &Object<S>| S::view(&ctx.api, &read.state, object);
         ApiResponse::ok(&self.page.collect(objects, |it| it.meta.id, view)).read_from(read)
     }
@@ -76,8 +85,10 @@ pub(super) async fn create<S: Creatable>(
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let NewObject { id, spec, token } = S::create(ctx.new_id(), body.spec)?;
+    S::authorize(&ctx, None, &spec)?;
+    let project = if S::IN_PROJECT { ctx.project().clone() } else { default_project() };
     let command =
-        Command::create(Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) });
+        Command::create(Manifest { project, labels: body.labels, ..Manifest::new(id, body.name, spec) });
     let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
     // Use the resource id from the command's outcome: for a retried request, it is the id that the
     // first attempt generated.
@@ -87,7 +98,7 @@ pub(super) async fn create<S: Creatable>(
     if token.is_some() && stored != S::resource_id(id) {
         return Err(secret_already_returned(S::NOUN));
     }
-    let object = find::object::<S>(&change.state, &stored.to_string())?;
+    let object = find::object::<S>(&change.state, ctx.project(), &stored.to_string())?;
     let mut view = json!(S::view(&ctx.api, &change.state, object));
     if dry_run {
         return Ok(ApiResponse::ok(&view));
@@ -99,13 +110,13 @@ pub(super) async fn create<S: Creatable>(
     Ok(response.etag(object.meta.generation).after(&change.state))
 }
 
-pub(super) async fn update<S: Updatable>(
+pub(crate) async fn update<S: Updatable>(
     mut ctx: RequestContext,
     Json(body): Json<ResourceManifest<S::Input>>,
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let read = ctx.read_latest().await?;
-    let current = find::object::<S>(&read.state, &ctx.target)?;
+    let current = ctx.find::<S>(&read.state)?;
     check_unchanged("/name", &current.meta.name, &body.name)?;
     let mut manifest = Manifest::from(current);
     if !S::READ_ONLY_LABELS {
@@ -114,6 +125,7 @@ pub(super) async fn update<S: Updatable>(
         return Err(ApiError::invalid("/labels", format!("are read-only for {}", S::PLURAL)));
     }
     manifest.spec.update(body.spec)?;
+    S::authorize(&ctx, Some(&current.spec), &manifest.spec)?;
     let mut changes = diff::between("labels", &current.meta.labels, &manifest.labels);
     changes.extend(diff::between("", &current.spec.to_input(), &manifest.spec.to_input()));
     let command = Command::update(manifest, ctx.expected);
@@ -131,7 +143,7 @@ pub(crate) async fn delete<S: ApiKind>(ctx: RequestContext) -> ApiResult {
 
 /// Responds with the JSON representation and ETag of the resource named in the request's path.
 pub(crate) fn respond_with_target<S: ApiKind>(ctx: &RequestContext, state: &State) -> ApiResult {
-    let object = find::object::<S>(state, &ctx.target)?;
+    let object = ctx.find::<S>(state)?;
     Ok(ApiResponse::ok(&S::view(&ctx.api, state, object)).etag(object.meta.generation).after(state))
 }
 

@@ -1,5 +1,6 @@
 //! The traits that expose a stored resource kind through the API.
 
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::store::Object;
@@ -8,16 +9,17 @@ use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::http::ApiError;
+use crate::api::request::RequestContext;
 
 /// A resource kind that the API can list, read and delete. Implemented by the kind's stored spec
 /// type.
 pub(crate) trait ApiKind: Kind {
     /// Plural name of the resource kind as used in API paths, such as `vms`.
     const PLURAL: &'static str;
-    const POLICY: KindPolicy;
+    /// The kind of permission that the routes need.
+    const ACCESS: AccessKind;
     /// JSON representation of an object. Must not contain secrets.
     type View: Serialize + ToSchema;
 
@@ -37,6 +39,11 @@ pub(crate) trait Updatable: ApiKind {
 
     /// Validates the settings that a client sent in `input`, and applies them to this spec.
     fn update(&mut self, input: Self::Input) -> Result<(), ApiError>;
+
+    /// Checks permissions that depend on the spec's content. `old` is `None` for a new resource.
+    fn authorize(_: &RequestContext, _old: Option<&Self>, _new: &Self) -> Result<(), ApiError> {
+        Ok(())
+    }
 }
 
 /// A resource kind that the generic POST handler can create from a name, labels and spec.

@@ -14,17 +14,19 @@ use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use crate::blobs::BlobError;
 use crate::cluster::ClusterError;
 use crate::peers::PeerError;
+use crate::secrets::KeyringError;
 
 /// An error response: a problem document (RFC 9457) and an optional `Retry-After`.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiError {
     pub(crate) problem: Box<Problem>,
     pub(crate) retry_after: Option<Duration>,
+    pub(crate) audit_reason: Option<String>,
 }
 
 impl ApiError {
     pub(crate) fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
-        Self { problem: Box::new(Problem::new(code, detail)), retry_after: None }
+        Self { problem: Box::new(Problem::new(code, detail)), retry_after: None, audit_reason: None }
     }
 
     /// Builds the 422 error for the field at the JSON `pointer` of the request body.
@@ -59,6 +61,13 @@ impl ApiError {
     #[must_use]
     pub(crate) fn retry_after(mut self, after: Duration) -> Self {
         self.retry_after = Some(after);
+        self
+    }
+
+    /// Makes the audit log record the request as denied for `reason`, which the client never sees.
+    #[must_use]
+    pub(crate) fn audit_reason(mut self, reason: impl Into<String>) -> Self {
+        self.audit_reason = Some(reason.into());
         self
     }
 
@@ -101,6 +110,7 @@ pub(crate) const fn code_of(code: RejectionCode) -> ProblemCode {
         RejectionCode::PreconditionFailed => ProblemCode::PreconditionFailed,
         RejectionCode::KeyReused => ProblemCode::IdempotencyKeyReused,
         RejectionCode::LimitReached => ProblemCode::LimitReached,
+        RejectionCode::QuotaExceeded => ProblemCode::QuotaExceeded,
         RejectionCode::Infeasible => ProblemCode::Infeasible,
         RejectionCode::TokenUnknown
         | RejectionCode::TokenExpired
@@ -117,6 +127,7 @@ const fn hint_for(code: RejectionCode) -> Option<&'static str> {
             Some("read the object again and retry with its new ETag")
         }
         RejectionCode::KeyReused => Some("use a new key for a new request"),
+        RejectionCode::QuotaExceeded => Some("free resources in the project, or ask an administrator to raise its quota"),
         RejectionCode::NameTaken => Some("choose another name"),
         _ => None,
     }
@@ -151,6 +162,22 @@ impl From<ClusterError> for ApiError {
                 .hint("upgrade and start all members; `novacron doctor` shows their releases"),
             ClusterError::NotLeader { .. } => {
                 Self::new(ProblemCode::NotLeader, "this member is not the leader")
+            }
+        }
+    }
+}
+
+impl From<KeyringError> for ApiError {
+    fn from(error: KeyringError) -> Self {
+        match error {
+            KeyringError::Cluster(error) => error.into(),
+            KeyringError::Invalid => Self::internal(error),
+            // The cause can name files and Vault's address, which not every caller may know.
+            _ => {
+                tracing::warn!(%error, "the encryption key is unavailable");
+                Self::new(ProblemCode::Unavailable, "the encryption key is unavailable")
+                    .hint("use another member, or see this member's log for the cause")
+                    .retry_after(Duration::from_secs(1))
             }
         }
     }

@@ -7,6 +7,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
+use novacron_controlplane_core::resources::identity::project::Project;
+use novacron_protocol::identity::access::{Verb, AccessKind};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::blob::{
     BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse,
@@ -14,7 +16,7 @@ use novacron_protocol::api::blob::{
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::{ByteCount, Digest};
 
-use crate::api::auth::authorize::KindPolicy;
+use crate::api::find;
 use crate::api::http::body::{interrupted, too_large};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -22,7 +24,7 @@ use crate::api::routes::{Route, RouteGroup, routes};
 use crate::blobs::BlobUpload;
 
 pub(super) fn group() -> RouteGroup {
-    RouteGroup::new("blobs", KindPolicy::WORKLOAD)
+    RouteGroup::new("blobs", AccessKind::Images)
         .with(routes![missing])
         .with(routes![put].map(Route::streamed))
 }
@@ -43,8 +45,28 @@ async fn missing(ctx: RequestContext, Json(request): Json<MissingBlobs>) -> ApiR
             format!("must be at most {BLOB_QUERY_DIGESTS_MAX}"),
         ));
     }
-    let missing = ctx.api.blobs.missing(request.digests).await?;
+    let missing = missing_for_caller(&ctx, request.digests).await?;
     Ok(ApiResponse::ok(&MissingBlobsResponse { missing }))
+}
+
+/// Lists the `digests` whose blobs this member lacks or the caller may not use.
+pub(super) async fn missing_for_caller(ctx: &RequestContext, digests: Vec<Digest>) -> Result<Vec<Digest>, ApiError> {
+    let (blobs, state) = (&ctx.api.blobs, ctx.api.cluster.state());
+    Ok(match restricted_to(ctx)? {
+        Some(project) => blobs.missing_in(&state, &project, digests).await?,
+        None => blobs.missing(digests).await?,
+    })
+}
+
+/// Returns the project whose blobs the caller may use, or `None` if the caller may use all blobs.
+/// That needs cluster-wide write access, because an image's content can be read through a VM.
+fn restricted_to(ctx: &RequestContext) -> Result<Option<Project>, ApiError> {
+    let state = ctx.api.cluster.state();
+    if ctx.caller.may(&state, Verb::Write, AccessKind::Images, None) {
+        return Ok(None);
+    }
+    let project = state.project(ctx.project().as_str()).cloned();
+    project.map(Some).ok_or_else(|| find::missing("project", ctx.project()))
 }
 
 /// Upload a blob.
@@ -53,7 +75,8 @@ async fn missing(ctx: RequestContext, Json(request): Json<MissingBlobs>) -> ApiR
 /// idempotent.
 #[utoipa::path(put, path = "/api/v1/blobs/{digest}",
     params(("digest" = Digest, Path, description = "BLAKE3 digest of the decompressed content")),
-    request_body(content = Vec<u8>, content_type = "application/zstd"),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream",
+        description = "The blob as zstd frames"),
     responses(
         (status = 201, description = "The blob was stored", body = BlobStored),
         (status = 200, description = "The blob already exists", body = BlobStored),
@@ -66,11 +89,16 @@ async fn put(ctx: RequestContext, request: Request) -> ApiResult {
                 .on("{digest}", error.to_string())
         })?;
     check_media_type(request.headers())?;
-    if let Some(size) = ctx.api.blobs.size(digest).await? {
+    let project = restricted_to(&ctx)?;
+    let may_use = project.as_ref().is_none_or(|it| ctx.api.blobs.has_uploaded(it, digest));
+    if may_use && let Some(size) = ctx.api.blobs.size(digest).await? {
         return Ok(ApiResponse::ok(&BlobStored { digest, size }));
     }
     let upload = ctx.api.blobs.upload(digest).await?;
     let size = receive(upload, request.into_body()).await?;
+    if let Some(project) = &project {
+        ctx.api.blobs.record_upload(project, digest);
+    }
     Ok(ApiResponse::json(StatusCode::CREATED, &BlobStored { digest, size }))
 }
 

@@ -9,22 +9,24 @@ use axum::http::{HeaderMap, header};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{Stream, stream};
+use novacron_controlplane_core::resources::identity::access::Principal;
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::event::{Event, EventScope, EventsEvicted};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::event::EventPage;
-use novacron_protocol::{LogIndex, UserId};
+use novacron_protocol::{Name, LogIndex, UserId};
 use tokio::sync::watch;
 
 use super::view;
-use crate::api::auth::authorize::KindPolicy;
+use crate::api::auth::limits::RequestPermit;
 use crate::api::http::extract::bad_header;
 use crate::api::http::{ApiError, ApiResponse, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 
 pub(super) fn group() -> RouteGroup {
-    RouteGroup::new("events", KindPolicy::WORKLOAD).with(routes![read])
+    RouteGroup::new("events", AccessKind::Events).with(routes![read])
 }
 
 /// Keep-alive interval of an idle event stream, below the idle timeout of common proxies.
@@ -44,9 +46,11 @@ const BATCH: usize = 256;
         ("limit" = Option<u32>, Query,
             description = "Page size, 1 to 1000; the events of one log entry are never split"),
         ("audit" = Option<bool>, Query, description = "Return only audit events (user actions)"),
+        ("all_projects" = Option<bool>, Query, description = "Include all readable projects"),
         ("Last-Event-ID" = Option<u64>, Header, description = "As `after`, for streams"),
     ),
-    responses((status = 200, description = "A page or a stream of events", body = EventPage)))]
+    responses((status = 200, description = "A page or a stream of events",
+        content((EventPage = "application/json"), (String = "text/event-stream")))))]
 async fn read(
     mut ctx: RequestContext,
     headers: HeaderMap,
@@ -55,6 +59,8 @@ async fn read(
     let after: Option<LogIndex> = ctx.params.one("after")?;
     let limit = ctx.params.limit()?;
     let scope = if ctx.params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
+    let project = (!ctx.params.flag("all_projects")?).then(|| ctx.project().clone());
+    let filter = EventFilter { reader: Arc::clone(&ctx.caller.principal), project };
     let read = ctx.read().await?;
     if wants_stream(&headers) {
         let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
@@ -64,16 +70,32 @@ async fn read(
         let follower = EventStream {
             states: ctx.api.cluster.watch(),
             stopping,
+            filter,
             user: ctx.caller.user,
             scope,
             after,
             ready: VecDeque::new(),
+            _permit: ctx.api.limits.admit_stream(ctx.caller.user)?,
         };
         let alive = KeepAlive::new().interval(KEEP_ALIVE);
         return Ok(Sse::new(follower.into_stream()).keep_alive(alive).into_response());
     }
-    let page = page(&read.state, scope, after, limit)?;
+    let page = page(&read.state, scope, after, limit, |it| filter.accepts(&read.state, it))?;
     Ok(ApiResponse::ok(&page).read_from(&read).into_response())
+}
+
+/// Selects the events that a request asks for and its user may see.
+struct EventFilter {
+    reader: Arc<Principal>,
+    /// The only project whose events to include, besides those of the cluster.
+    project: Option<Name>,
+}
+
+impl EventFilter {
+    fn accepts(&self, state: &State, event: &Event) -> bool {
+        (self.project.is_none() || event.project.is_none() || event.project == self.project)
+            && state.shows_event(&self.reader, event)
+    }
 }
 
 fn wants_stream(headers: &HeaderMap) -> bool {
@@ -98,6 +120,7 @@ fn page(
     scope: EventScope,
     after: Option<LogIndex>,
     limit: usize,
+    accepts: impl Fn(&Event) -> bool,
 ) -> Result<EventPage, ApiError> {
     let log = state.events();
     // If the client gave no start position (`after`), start `limit` events before the end of the
@@ -105,13 +128,16 @@ fn page(
     // may follow. Return all of them, or the newest events could be cut off.
     let (after, limit) = match after {
         Some(after) => (after, limit),
-        None => (log.before_newest(scope, limit), usize::MAX),
+        None => (log.before_newest_matching(scope, limit, &accepts), usize::MAX),
     };
-    let mut events = log.after(scope, after).map_err(events_expired)?.peekable();
+    let mut events = log.after(scope, after).map_err(events_expired)?.filter(|it| accepts(it)).peekable();
     let taken = take_whole_entries(&mut events, limit);
+    let more = events.peek().is_some();
+    // The last page also moves past hidden events, so that their eviction cannot expire the cursor.
+    let end = after.max(log.newest(scope));
     Ok(EventPage {
-        resume_after: taken.last().map_or(after, |event| event.index),
-        more: events.peek().is_some(),
+        resume_after: taken.last().filter(|_| more).map_or(end, |event| event.index),
+        more,
         items: taken.into_iter().map(|event| view::event(state, event)).collect(),
     })
 }
@@ -140,10 +166,12 @@ struct EventStream {
     stopping: ShutdownSignal,
     user: UserId,
     scope: EventScope,
+    filter: EventFilter,
     /// Index of the last Raft log entry whose events have been sent to the client or queued in
     /// `ready`.
     after: LogIndex,
     ready: VecDeque<SseEvent>,
+    _permit: RequestPermit,
 }
 
 impl EventStream {
@@ -152,6 +180,17 @@ impl EventStream {
             let event = follower.next().await?;
             Some((Ok(event), follower))
         })
+    }
+
+    /// Queues the next batch of events, or moves to the end of the log if none is visible.
+    fn fetch(&mut self, state: &State) -> Result<(), EventsEvicted> {
+        let (log, filter) = (state.events(), &self.filter);
+        let events = log.after(self.scope, self.after)?.filter(|it| filter.accepts(state, it));
+        let taken = take_whole_entries(&mut events.peekable(), BATCH);
+        let end = self.after.max(log.newest(self.scope));
+        self.after = taken.last().map_or(end, |event| event.index);
+        self.ready = sse_events(state, &taken);
+        Ok(())
     }
 
     /// Returns the next event. The stream ends when the member stops, the user is deleted, or the
@@ -163,14 +202,10 @@ impl EventStream {
             }
             let state = self.states.borrow_and_update().clone();
             state.user(self.user)?;
-            let mut events = state.events().after(self.scope, self.after).ok()?.peekable();
-            let taken = take_whole_entries(&mut events, BATCH);
-            self.after = taken.last().map_or(self.after, |event| event.index);
-            self.ready = sse_events(&state, &taken);
+            self.fetch(&state).ok()?;
             if !self.ready.is_empty() {
                 continue;
             }
-            drop((taken, events));
             drop(state);
             tokio::select! {
                 changed = self.states.changed() => changed.ok()?,
@@ -199,7 +234,7 @@ mod tests {
     use super::*;
     use novacron_controlplane_core::command::{Actor, ClusterCommand, Command, Envelope, Manifest};
     use novacron_controlplane_core::resources::member::MemberSpec;
-    use novacron_controlplane_core::resources::user::{Role, UserSpec};
+    use novacron_controlplane_core::command::NewUser;
     use novacron_protocol::limits::EVENTS_RETAINED;
     use novacron_protocol::wire::join::MemberAddresses;
     use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp};
@@ -216,11 +251,11 @@ mod tests {
                 key: Digest([1; 32]),
             },
         );
-        let admin = Manifest::new(
-            UserId::from_uuid(Uuid::from_u128(1)),
-            "admin".parse().unwrap(),
-            UserSpec { role: Role::Admin, secret: Digest([2; 32]) },
-        );
+        let admin = NewUser {
+            id: UserId::from_uuid(Uuid::from_u128(1)),
+            name: "admin".parse().unwrap(),
+            secret: Digest([2; 32]),
+        };
         let cluster = ClusterId::from_uuid(Uuid::from_u128(2));
         let first: Command =
             ClusterCommand::Initialise { cluster, name: "c".parse().unwrap(), member, admin }
@@ -235,6 +270,10 @@ mod tests {
             state.apply(LogIndex(index), &envelope).unwrap();
         }
         state
+    }
+
+    fn page(state: &State, scope: EventScope, after: Option<LogIndex>, limit: usize) -> Result<EventPage, ApiError> {
+        super::page(state, scope, after, limit, |_| true)
     }
 
     fn indexes(page: &EventPage) -> Vec<u64> {

@@ -9,3 +9,5 @@ pub(super) mod api_token;
 pub(super) mod login;
 mod owner;
 pub(super) mod user;
+pub(super) mod key;
+pub(super) mod secret;

@@ -1,6 +1,9 @@
 //! Handlers for `/images`.
 
 use axum::http::StatusCode;
+use novacron_protocol::storage::image::{ImageManifest, ImageBoot};
+use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
 use novacron_controlplane_core::resources::image::{Image, ImageSpec};
 use novacron_controlplane_core::{Outcome, State};
@@ -11,8 +14,8 @@ use novacron_protocol::api::image::{
 };
 use novacron_protocol::api::resource::ResourceManifest;
 
-use super::view;
-use crate::api::auth::authorize::KindPolicy;
+use crate::threads::run_blocking;
+use super::{blob, view};
 use crate::api::context::Api;
 use crate::api::crud;
 use crate::api::crud::handlers::check_unchanged;
@@ -32,7 +35,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for ImageSpec {
     const PLURAL: &'static str = "images";
-    const POLICY: KindPolicy = KindPolicy::WORKLOAD;
+    const ACCESS: AccessKind = AccessKind::Images;
     type View = ImageView;
 
     fn view(_: &Api, state: &State, image: &Image) -> ImageView {
@@ -64,6 +67,8 @@ impl Updatable for ImageSpec {
 ///
 /// All chunk and file digests are verified first. VMs can use the image immediately; the operation
 /// completes when a majority of members have a replica.
+///
+/// A manifest that does not name the request's project is copied, so the image gets another id.
 #[utoipa::path(post, path = "/api/v1/images",
     params(("dry_run" = Option<bool>, Query, description = "Validate the request only")),
     request_body = ResourceManifest<ImageInput>,
@@ -74,6 +79,9 @@ impl Updatable for ImageSpec {
 async fn create(mut ctx: RequestContext, Json(request): Json<CreateImage>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let image = ImageId(request.spec.manifest);
+    if !blob::missing_for_caller(&ctx, vec![image.0]).await?.is_empty() {
+        return Err(blobs_missing("the manifest", 1));
+    }
     let manifest = match ctx.api.blobs.manifest(image).await {
         Ok(manifest) => manifest,
         Err(BlobError::Missing(_)) => return Err(blobs_missing("the manifest", 1)),
@@ -82,12 +90,12 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateImage>) -> Ap
         }
     };
     let digests = manifest.chunks().map(|chunk| chunk.digest).collect();
-    let missing = ctx.api.blobs.missing(digests).await?.len();
+    let missing = blob::missing_for_caller(&ctx, digests).await?.len();
     if missing > 0 {
         return Err(blobs_missing("chunks", missing));
     }
     let manifest = ctx.api.blobs.verify(manifest).await?;
-    let boot = manifest.boot(image);
+    let boot = assign_to_project(&ctx, image, manifest).await?;
     let new = NewImage {
         name: request.name,
         labels: request.labels,
@@ -107,6 +115,22 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateImage>) -> Ap
     let started = state.store().require(operation)?;
     let body = ImageAccepted { operation: view::operation(&state, started), image };
     Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(&state).follow(operation))
+}
+
+/// Returns the boot data of an image with the files of `manifest` in the request's project. If the
+/// manifest names another project, stores a copy, whose digest becomes the image's id.
+async fn assign_to_project(ctx: &RequestContext, id: ImageId, manifest: ImageManifest) -> Result<ImageBoot, ApiError> {
+    let project = unless_default(ctx.project());
+    if manifest.project == project {
+        return Ok(manifest.boot(id));
+    }
+    let manifest = ImageManifest { project, ..manifest };
+    let (id, content) = manifest.to_blob().map_err(ApiError::internal)?;
+    let frames = run_blocking(move || zstd::bulk::compress(&content, 1)).await;
+    let mut upload = ctx.api.blobs.upload(id.0).await?;
+    upload.write(frames.map_err(ApiError::internal)?.into()).await?;
+    upload.finish().await?;
+    Ok(manifest.boot(id))
 }
 
 fn blobs_missing(part: &str, count: usize) -> ApiError {

@@ -48,7 +48,7 @@ pub(crate) async fn of_host(mut ctx: RequestContext) -> ApiResult {
 pub(crate) async fn of_vm(mut ctx: RequestContext) -> ApiResult {
     let since = since(&ctx.api, &mut ctx.params)?;
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let batches = ctx.api.gather(find::host_of(vm)?, since).await;
     let samples = batches.iter().filter_map(|batch| point_of(vm.meta.id, batch)).collect();
     let body = VmMetricsView { vm: view::vm_ref(vm), samples };

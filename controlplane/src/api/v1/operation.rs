@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::OperationCommand;
 use novacron_controlplane_core::resources::operation::{
@@ -13,14 +14,13 @@ use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_
 
 use super::view;
 use super::vm::migration;
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::{Api, SharedApi};
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::http::{ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
-use crate::api::{crud, find};
+use crate::api::crud;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<OperationSpec>().with(routes![list, get, cancel])
@@ -28,7 +28,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for OperationSpec {
     const PLURAL: &'static str = "operations";
-    const POLICY: KindPolicy = KindPolicy::WORKLOAD;
+    const ACCESS: AccessKind = AccessKind::Operations;
     type View = OperationView;
 
     fn view(_: &Api, state: &State, operation: &Operation) -> OperationView {
@@ -65,12 +65,12 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
 async fn get(mut ctx: RequestContext, stopping: ShutdownSignal) -> ApiResult {
     let wait = ctx.params.number("wait_ms", 0..=u64::MAX)?.unwrap_or(0).min(WAIT_MS_MAX);
     let mut read = ctx.read().await?;
-    let id = find::object::<OperationSpec>(&read.state, &ctx.target)?.meta.id;
+    let id = ctx.find::<OperationSpec>(&read.state)?.meta.id;
     if wait > 0 {
         wait_for_end(&ctx.api, id, Duration::from_millis(wait), &stopping).await;
         read.state = ctx.api.cluster.state();
     }
-    let operation = find::object::<OperationSpec>(&read.state, &ctx.target)?;
+    let operation = ctx.find::<OperationSpec>(&read.state)?;
     let mut body = view::operation(&read.state, operation);
     if let (true, OperationSubject::Vm(vm)) =
         (operation.spec.kind.is_migration(), operation.spec.subject)

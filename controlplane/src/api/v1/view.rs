@@ -41,7 +41,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
     let seen = vm.status.seen.as_ref().filter(|_| !is_stopped);
     VmView {
         meta: meta(&vm.meta),
-        spec: vm.spec.clone(),
+        spec: vm.spec.redacted(),
         target: vm.status.target,
         pin: vm.status.pin.clone(),
         host: host.map(host_ref),
@@ -235,6 +235,7 @@ pub(crate) fn event(state: &State, event: &Event) -> EventView {
             kind: event.object.map_or_else(|| "cluster".to_owned(), |id| id.kind().to_string()),
             id: event.object.map(|id| id.to_string()),
         },
+        project: event.project.clone(),
         actor: event.actor.to_string(),
         message,
     }

@@ -10,7 +10,9 @@ pub(super) mod migration;
 mod platform;
 mod side_effects;
 mod snapshot;
+mod user_data;
 
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
@@ -27,7 +29,6 @@ use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::{Labels, Name, VmId};
 
 use super::{metrics, view};
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
@@ -50,6 +51,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![list, create])
         .with([crud::get::<VmSpec>()])
         .with(conditional.map(Route::conditional))
+        .with([user_data::route()])
         .with(consoles.map(Route::console))
         .with(routes![export::export].map(Route::console))
         .with(routes![guest::exec, guest::poll, guest::read, guest::write].map(Route::console))
@@ -58,7 +60,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for VmSpec {
     const PLURAL: &'static str = "vms";
-    const POLICY: KindPolicy = KindPolicy::WORKLOAD;
+    const ACCESS: AccessKind = AccessKind::Vms;
     type View = VmView;
 
     fn view(_: &Api, state: &State, vm: &Vm) -> VmView {
@@ -83,6 +85,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     // results must therefore be filtered again.
     let mut keys: Vec<_> = host.map(VmFilter::Host).into_iter().collect();
     keys.extend(status.map(index_key));
+    keys.extend((!query.all_projects).then_some(VmFilter::Project(ctx.project())));
     keys.extend(query.labels.iter().map(|(key, value)| VmFilter::Label(key, value)));
     keys.push(VmFilter::NamePrefix(&query.name_prefix));
     let vms = state.vms_like(&keys, query.page.after).filter(|vm| {
@@ -123,9 +126,12 @@ fn index_key<'a>(status: VmStatus) -> VmFilter<'a> {
     ))]
 async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
-    let spec = Box::new(with_labels(request.spec, &request.labels)?);
+    let mut spec = Box::new(with_labels(request.spec, &request.labels)?);
+    user_data::resolve(&ctx, None, &mut spec.cloud_init, "/spec").await?;
     check_spec(&spec, "/spec")?;
+    ctx.caller.require_host_powers(&ctx.api.cluster.state(), None, &spec)?;
     let mut warnings = cloud_init::warnings(&spec.cloud_init);
+    user_data::seal(&ctx, None, &mut spec.cloud_init).await?;
     let (id, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let new = NewVm { id, name: request.name, spec, start: start_policy(request.start), operation };
     let change = ctx.submit(VmCommand::Create(new), dry_run).await;
@@ -135,8 +141,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
         return accepted_with(&change, warnings);
     }
     let vm = change.state.store().require(id)?;
-    let explanation = explain::explain(&change.state, vm, PAGE_LIMIT_DEFAULT as usize);
-    let best = explanation.hosts.first().filter(|best| best.score.is_some());
+    let explanation = explain::explain(&change.state, vm, PAGE_LIMIT_DEFAULT as usize, ctx.sees_hosts(&change.state));
+    let best = explanation.hosts.first().filter(|best| best.filter_reasons.is_empty());
     Ok(ApiResponse::ok(&VmDryRun {
         host: best.map(|best| best.host.clone()),
         explanation,
@@ -173,7 +179,8 @@ async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
     let mut warnings = Vec::new();
     // A retried request gets its first result, even if the source has changed since.
     if ctx.previous_outcome(&read.state)?.is_none() {
-        let source = find::vm(&read.state, &ctx.target)?;
+        let source = find::vm(&read.state, ctx.project(), &ctx.target)?;
+        ctx.caller.require_host_powers(&read.state, None, &source.spec)?;
         let mut spec = source.spec.clone();
         let config = &mut spec.cloud_init.network_config;
         *config = request.network_config.clone().or(config.take());
@@ -181,6 +188,7 @@ async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
             spec.errors().into_iter().map(|it| ("/network_config".to_owned(), it.message)),
         )?;
         cloud_init::check_clone(source, &spec.cloud_init)?;
+        spec.cloud_init.user_data = user_data::open(&ctx, source).await?;
         warnings.extend(cloud_init::clone_warning(&spec.cloud_init));
         if spec.platform().tpm {
             warnings.push(format!("the clone's TPM has the same secrets and identity as {source}"));
@@ -248,14 +256,19 @@ async fn update(ctx: RequestContext, Json(body): Json<ResourceManifest<VmSpec>>)
 
 /// Replaces the spec of the VM named in the URL path. If the request body was a manifest, `name` is
 /// the manifest's name and must match the VM's.
-async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, spec: VmSpec) -> ApiResult {
+async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, mut spec: VmSpec) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let prefix = if name.is_some() { "/spec" } else { "" };
-    check_spec(&spec, prefix)?;
     let read = ctx.read_latest().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    ctx.caller.require_host_powers(&read.state, Some(&vm.spec), &spec)?;
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
-    let mut warnings = cloud_init::change_warnings(&vm.spec.cloud_init, &spec.cloud_init);
+    let stored = &vm.spec.cloud_init;
+    user_data::resolve(&ctx, Some(stored), &mut spec.cloud_init, prefix).await?;
+    check_spec(&spec, prefix)?;
+    let found = cloud_init::warnings(&spec.cloud_init);
+    user_data::seal(&ctx, Some(stored), &mut spec.cloud_init).await?;
+    let mut warnings = cloud_init::change_warnings(stored, &spec.cloud_init, found);
     let (operation, expected) = (ctx.new_operation(), ctx.expected);
     let command = VmCommand::SetSpec { vm: vm.meta.id, spec: Box::new(spec), operation, expected };
     let change = ctx.submit(command, dry_run).await.map_err(|error| error.with_spec_at(prefix))?;
@@ -286,6 +299,6 @@ fn check_spec(spec: &VmSpec, prefix: &str) -> Result<(), ApiError> {
 async fn explain(mut ctx: RequestContext) -> ApiResult {
     let limit = ctx.params.limit()?;
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
-    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, limit)).read_from(&read))
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, limit, ctx.sees_hosts(&read.state))).read_from(&read))
 }

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use novacron_controlplane_core::store::default_project;
+use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::resources::host::Host;
@@ -23,7 +26,6 @@ use novacron_protocol::{ByteCount, HostId, Labels, Name, VolumeId};
 use tokio::time::timeout;
 
 use super::view;
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
 use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
@@ -32,7 +34,7 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::api::{diff, find};
 
 pub(super) fn group() -> RouteGroup {
-    RouteGroup::kind("volume", "volumes", KindPolicy::WORKLOAD)
+    RouteGroup::kind("volume", "volumes", AccessKind::Volumes)
         .with(routes![list, get, create, update, delete, resize])
 }
 
@@ -56,6 +58,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
         host.is_none_or(|host| host == on.meta.id)
             && query.matches(&volume.name, &Labels::default())
             && query.page.after.is_none_or(|after| volume.id > after)
+            && (query.all_projects || volume.is_in(ctx.project()))
+            && ctx.caller.may(state, Verb::Read, AccessKind::Volumes, Some(&project_of(volume)))
     });
     let named = |vm| Vm::volumes(vm).map(move |id| (id, vm));
     let users: BTreeMap<VolumeId, &Vm> = state.vms().flat_map(named).collect();
@@ -69,7 +73,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     responses((status = 200, description = "The volume", body = VolumeView)))]
 async fn get(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let (_, volume) = by_id_or_name(&read.state, &ctx.target)?;
+    let (_, volume) = by_id_or_name(&read.state, ctx.project(), &ctx.target)?;
     Ok(respond(&read.state, volume.id, StatusCode::OK)?.read_from(&read))
 }
 
@@ -89,13 +93,22 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
     check_unlabelled(&labels)?;
     let size = check_size("/spec/size", size, ByteCount::mib(1))?;
     let state = ctx.read_latest().await?.state;
+    if pool.is_some() {
+        ctx.caller.require(&state, Verb::Write, AccessKind::HostPaths, Some(ctx.project()))?;
+    }
     let host = find::host(&state, &host)?;
     ctx.previous_outcome(&state)?;
     // Derive the id from the idempotency key, so that a retry refers to the same volume.
     let id = ctx.caller.request.map(|key| VolumeId::from_uuid(key.id.as_uuid()));
     let id = id.unwrap_or_else(|| VolumeId::from_uuid(ctx.new_id()));
-    let volume = Volume { id, name, size, pool };
+    let volume = Volume { id, name, size, pool, project: unless_default(ctx.project()) };
     let (existing, user) = (state.volume(id), state.volume_user(id));
+    if existing.is_some_and(|(_, it)| !it.is_in(ctx.project()))
+        || user.is_some_and(|vm| vm.meta.project != *ctx.project())
+    {
+        let detail = "this idempotency key was used for another request";
+        return Err(ApiError::new(ProblemCode::IdempotencyKeyReused, detail));
+    }
     if existing.is_some() || user.is_some() {
         // The volume id is already known, so this request is a retry. Report success, even if the
         // volume has since been attached to a VM.
@@ -104,8 +117,9 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
             ApiResponse::json(StatusCode::CREATED, &view(host, existing, user)).after(&state)
         );
     }
-    check_capacity(host, volume.pool.as_ref(), size).map_err(|e| e.with_spec_at("/spec"))?;
+    check_capacity(&ctx, host, volume.pool.as_ref(), size).map_err(|e| e.with_spec_at("/spec"))?;
     if dry_run {
+        check_quota(&ctx, host.meta.id, id, size).await?;
         return Ok(ApiResponse::ok(&view(host, &volume, None)).after(&state));
     }
     let description = format!("creation of volume {} ({size}) requested", volume.name);
@@ -125,15 +139,16 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
 async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let state = ctx.read_latest().await?.state;
-    let ((host, known), size) = (by_id_or_name(&state, &ctx.target)?, body.spec.size);
+    let ((host, known), size) = (by_id_or_name(&state, ctx.project(), &ctx.target)?, body.spec.size);
     check_unlabelled(&body.labels)?;
     check_unchanged("/name", &known.name, &body.name)?;
     check_unchanged("/spec/host", &host.meta.id, &find::host(&state, &body.spec.host)?.meta.id)?;
     check_unchanged("/spec/pool", &known.pool, &body.spec.pool)?;
     let size = check_size("/spec/size", size, known.size)?;
     let growth = size.saturating_sub(known.size);
-    check_capacity(host, known.pool.as_ref(), growth).map_err(|e| e.with_spec_at("/spec"))?;
+    check_capacity(&ctx, host, known.pool.as_ref(), growth).map_err(|e| e.with_spec_at("/spec"))?;
     if dry_run {
+        check_quota(&ctx, host.meta.id, known.id, size).await?;
         let changes = diff::between("size", &known.size, &size);
         return Ok(ApiResponse::ok(&UpdatePlan { changes, warnings: Vec::new() }).after(&state));
     }
@@ -147,9 +162,9 @@ async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiR
     responses((status = 200, description = "The volume", body = VolumeView)))]
 async fn resize(ctx: RequestContext, Json(ResizeVolume { size }): Json<ResizeVolume>) -> ApiResult {
     let state = ctx.read_latest().await?.state;
-    let (host, known) = by_id(&state, &ctx.target)?;
+    let (host, known) = by_id(&state, ctx.project(), &ctx.target)?;
     let size = check_size("/size", size, known.size)?;
-    check_capacity(host, known.pool.as_ref(), size.saturating_sub(known.size))?;
+    check_capacity(&ctx, host, known.pool.as_ref(), size.saturating_sub(known.size))?;
     grow(&ctx, host, known, size).await
 }
 
@@ -168,7 +183,7 @@ async fn grow(ctx: &RequestContext, host: &Host, known: &Volume, size: ByteCount
 async fn delete(ctx: RequestContext) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let previous = ctx.previous_outcome(&state);
-    let (host, known) = match by_id(&state, &ctx.target) {
+    let (host, known) = match by_id(&state, ctx.project(), &ctx.target) {
         // A retried delete request succeeds even though the original request has already removed
         // the volume.
         Err(_) if matches!(previous, Ok(Some(_))) => return Ok(ApiResponse::empty().after(&state)),
@@ -182,7 +197,7 @@ async fn delete(ctx: RequestContext) -> ApiResult {
 }
 
 /// Checks that the pool on `host` has `additional` bytes free.
-fn check_capacity(host: &Host, pool: Option<&Name>, additional: ByteCount) -> Result<(), ApiError> {
+fn check_capacity(ctx: &RequestContext, host: &Host, pool: Option<&Name>, additional: ByteCount) -> Result<(), ApiError> {
     let (name, infeasible) =
         (&host.meta.name, |detail| ApiError::new(ProblemCode::Infeasible, detail));
     let location = pool.map(|pool| format!(" in pool {pool}")).unwrap_or_default();
@@ -193,10 +208,17 @@ fn check_capacity(host: &Host, pool: Option<&Name>, additional: ByteCount) -> Re
     }
     let free = host.free_disk(pool, &host.status.allocated, None);
     if additional > free {
-        let detail = format!("host {name} has {free} of disk free{location}");
+        let detail = match ctx.sees_hosts(&ctx.api.cluster.state()) { true => format!("host {name} has {free} of disk free{location}"), false => format!("host {name} has too little free disk{location}") };
         return Err(infeasible(detail).on("/size", "not enough free space"));
     }
     Ok(())
+}
+
+/// Checks that the project's quota allows `volume` to have `size`, without reserving it.
+async fn check_quota(ctx: &RequestContext, host: HostId, volume: VolumeId, size: ByteCount) -> Result<(), ApiError> {
+    let (description, reserved) = (String::new(), Some((volume, size)));
+    let command = HostCommand::RecordVolume { host, description, deleted: None, reserved };
+    ctx.submit(command, true).await.map(drop)
 }
 
 /// Asks `host` to create, grow or delete a volume. Then waits up to `INVENTORY_TIMEOUT` for the
@@ -209,14 +231,18 @@ async fn change_volume(
     request: VolumeRequest,
     is_applied: impl Fn(Option<&Volume>) -> bool,
 ) -> Result<Arc<State>, ApiError> {
-    let (id, deleted) = match &request {
-        VolumeRequest::Create(volume) => (volume.id, None),
-        VolumeRequest::Grow { id, .. } => (*id, None),
-        VolumeRequest::Delete { id } => (*id, Some(*id)),
+    let (id, deleted, size) = match &request {
+        VolumeRequest::Create(volume) => (volume.id, None, Some(volume.size)),
+        VolumeRequest::Grow { id, size } => (*id, None, Some(*size)),
+        VolumeRequest::Delete { id } => (*id, Some(*id), None),
     };
     // Record the volume change in the cluster state before asking the host to make it. If the
     // change is a deletion, this stops VMs from attaching the volume in the meantime.
-    ctx.change(HostCommand::RecordVolume { host, description, deleted }).await?;
+    let reserved = size.map(|size| (id, size));
+    let command = HostCommand::RecordVolume { host, description, deleted, reserved };
+    // A retry must pass the quota again, because its first reservation may have ended.
+    let reserves_again = size.is_some() && ctx.previous_outcome(&ctx.api.cluster.state())?.is_some();
+    ctx.change_with_key(command.into(), ctx.caller.request.filter(|_| !reserves_again)).await?;
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {
         CallResponse::Done => {}
@@ -249,15 +275,15 @@ fn check_unlabelled(labels: &Labels) -> Result<(), ApiError> {
     labels.is_empty().then_some(()).ok_or_else(error)
 }
 
-fn by_id<'a>(state: &'a State, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
-    text.parse().ok().and_then(|id| state.volume(id)).ok_or_else(|| find::missing("volume", text))
+fn by_id<'a>(state: &'a State, project: &Name, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
+    text.parse().ok().and_then(|id| state.volume_in(project, id)).ok_or_else(|| find::missing("volume", text))
 }
 
-/// Finds a volume by id, or by name if no other volume has that name.
-fn by_id_or_name<'a>(state: &'a State, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
-    by_id(state, text).or_else(|missing| {
+/// Finds a volume by id, or by name if no other volume in `project` has that name.
+fn by_id_or_name<'a>(state: &'a State, project: &Name, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
+    by_id(state, project, text).or_else(|missing| {
         let mut named = state.volumes();
-        named.retain(|_, (_, volume)| volume.name.as_str() == text);
+        named.retain(|_, (_, volume)| volume.is_in(project) && volume.name.as_str() == text);
         if named.len() > 1 {
             let ids: Vec<String> = named.keys().map(VolumeId::to_string).collect();
             let detail = format!("several volumes are called {text}: {}", ids.join(", "));
@@ -272,11 +298,15 @@ fn respond(state: &State, id: VolumeId, status: StatusCode) -> ApiResult {
     Ok(ApiResponse::json(status, &view(host, volume, state.volume_user(id))).after(state))
 }
 
+fn project_of(volume: &Volume) -> Name {
+    volume.project.clone().unwrap_or_else(default_project)
+}
+
 fn view(host: &Host, volume: &Volume, user: Option<&Vm>) -> VolumeView {
     VolumeView {
         id: volume.id,
         name: volume.name.clone(),
-        project: host.meta.project.clone(),
+        project: project_of(volume),
         labels: Labels::default(),
         spec: VolumeSpec {
             size: volume.size,

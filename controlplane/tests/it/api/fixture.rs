@@ -19,6 +19,7 @@ use novacron_controlplane::pki::AuthorityStore;
 use novacron_controlplane::raft::{
     Driver, DriverOptions, Outbound, RaftHandle, SegmentStore, SnapshotDelivery,
 };
+use novacron_controlplane::secrets::Keyring;
 use novacron_controlplane::telemetry::MetricStore;
 use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
@@ -51,6 +52,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct TestMember {
     pub(crate) cluster: ClusterHandle,
     pub(crate) metrics: MetricStore,
+    pub(crate) keyring: Keyring,
     pub(crate) audit: AuditArchive,
     pub(crate) admin: String,
     pub(crate) authority: ClusterAuthority,
@@ -59,7 +61,7 @@ pub(crate) struct TestMember {
     pub(crate) data: PathBuf,
     pub(crate) router: axum::Router,
     blobs: BlobStore,
-    runtime: tokio::runtime::Runtime,
+    pub(crate) runtime: tokio::runtime::Runtime,
     agent: ureq::Agent,
     handle: RaftHandle,
     driver: Option<thread::JoinHandle<()>>,
@@ -114,15 +116,19 @@ impl TestMember {
         let authority = ClusterAuthority::load(&config.data_dir).unwrap();
         let peers = PeerSessions::default();
         let cluster = ClusterHandle::new(handle.clone(), peers.clone(), clock);
+        let keyring = Keyring::new(&config, cluster.clone(), peers.clone(), clock).unwrap();
+        runtime.spawn(keyring.clone().run());
         let blobs = BlobStore::open(&config.data_dir).unwrap();
         let audit = AuditArchive::open(&config.data_dir).unwrap();
         let metrics = MetricStore::new(clock);
         let router = api::router(ApiContext {
+            keyring: keyring.clone(),
             limits: config.limits,
             cluster: cluster.clone(),
             peers,
             blobs: blobs.clone(),
             metrics: metrics.clone(),
+            oidc: None,
             audit: audit.clone(),
             auditor: Auditor::new(cluster.clone(), clock),
             clock,
@@ -139,6 +145,7 @@ impl TestMember {
             agent: agent(&authority),
             cluster,
             metrics,
+            keyring,
             audit,
             admin: created.admin.to_string(),
             authority,

@@ -14,6 +14,7 @@ fn volumes_are_listed_and_requests_are_validated() {
     let (host, image) = (member.host("h1"), member.image("kernel"));
     member.host("h2");
     let volume = Volume {
+        project: None,
         id: VolumeId::from_uuid(Uuid::from_u128(7)),
         name: "old-data".parse().unwrap(),
         size: ByteCount::gib(2),
@@ -82,6 +83,7 @@ fn volume_requests_are_idempotent() {
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();
     let created = Volume {
+        project: None,
         id: VolumeId::from_uuid(uuid::Builder::from_custom_bytes(id).into_uuid()),
         name: "data".parse().unwrap(),
         size: ByteCount(size),

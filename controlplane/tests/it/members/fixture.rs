@@ -132,6 +132,10 @@ impl MemberFleet {
         self.members[&number].data.join("blobs").join(&name[..2]).join(name)
     }
 
+    pub(crate) fn delete_audit_archive(&self, number: u8) {
+        fs::remove_dir_all(self.members[&number].data.join("audit")).unwrap();
+    }
+
     pub(crate) fn wait_for_exit(&mut self, number: u8) -> ExitStatus {
         let child = self.members.get_mut(&number).unwrap().child.as_mut().unwrap();
         eventually(&format!("m{number} to end"), || child.try_wait().unwrap())
@@ -150,6 +154,14 @@ impl MemberFleet {
     /// Runs `novacron-controlplane` with `arguments`, using the configuration of member `number`.
     pub(crate) fn run(&self, number: u8, arguments: &[&str]) -> Output {
         self.members[&number].run(arguments)
+    }
+
+    /// Returns a client that sends `token` to member `number`.
+    pub(crate) fn client_with(&self, number: u8, token: &str) -> RetryingClient {
+        let authority = ClusterAuthority::load(&self.members[&number].data).unwrap();
+        let client = RetryingClient::new(&authority, token);
+        client.add(self.api(number));
+        client
     }
 
     pub(crate) fn log_of(&self, number: u8) -> String {
@@ -309,7 +321,7 @@ impl RetryingClient {
             ImageFile { role: FileRole::Kernel, digest, size, virtual_size: ByteCount::ZERO };
         let chunks = vec![ImageChunk { digest, len: u32::try_from(kernel.len()).unwrap() }];
         let files = vec![ManifestFile { file, chunks }];
-        let (image, manifest) = ImageManifest { files, cmdline: String::new() }.to_blob().unwrap();
+        let (image, manifest) = ImageManifest { project: None, files, cmdline: String::new() }.to_blob().unwrap();
         self.upload(&kernel);
         self.upload(&manifest);
         self.call("POST", "/images", Some(&json!({ "name": name, "spec": { "manifest": image } })));
@@ -362,7 +374,8 @@ impl RetryingClient {
         unreachable!("the loop only ends by returning")
     }
 
-    fn once(
+    /// Sends a request to one member, without retries. Returns the status, log index and body.
+    pub(crate) fn once(
         &self,
         endpoint: SocketAddr,
         method: &str,

@@ -97,8 +97,14 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.gauge("novacron_ca_generation", "Number of the newest cluster CA", generation)?;
     let help = "Nodes that have not completed the current phase of a CA rotation";
     out.gauge("novacron_ca_rotation_waiting", help, api.authority.waiting_for(&state).len())?;
+    let help = "Number of projects whose usage has reached one of their quotas";
+    out.gauge("novacron_projects_at_quota", help, state.projects_at_quota())?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
+    let help = "Number of data keys; more than 1 during a key rotation";
+    out.gauge("novacron_data_keys", help, state.data_keys().count())?;
+    let locked = state.data_keys().filter(|key| !api.keyring.is_unlocked(key)).count();
+    out.gauge("novacron_data_keys_locked", "Data keys that this member cannot unwrap", locked)?;
     out.gauge("novacron_telemetry_bytes", "Memory used by telemetry samples", api.metrics.bytes())?;
 
     let sample = |(class, count)| ([("status", format!("{class}xx"))], ConstCounter::new(count));

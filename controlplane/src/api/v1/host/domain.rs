@@ -3,6 +3,7 @@
 use axum::extract::Path;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{NewVm, StartPolicy, VmCommand};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::{AdoptDomain, DomainView};
 use novacron_protocol::api::vm::VmAccepted;
@@ -47,6 +48,7 @@ pub(crate) async fn adopt(
     Json(request): Json<AdoptDomain>,
 ) -> ApiResult {
     let read = ctx.read_latest().await?;
+    ctx.caller.require(&read.state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
     if let Some(outcome) = ctx.previous_outcome(&read.state)? {
         return accepted(&AppliedChange { outcome, state: read.state });
     }
@@ -63,6 +65,7 @@ pub(crate) async fn adopt(
     let (operation, force) = (ctx.new_operation(), request.force);
     let command = |domain: UnmanagedDomain| {
         let spec = domain.adoption.map_err(|all| cannot_adopt(&domain.name, &all.join("; ")))?;
+        ctx.caller.require_host_powers(&read.state, None, &spec)?;
         if !force && !domain.dropped.is_empty() {
             let reason = format!("its next start would drop: {}", domain.dropped.join("; "));
             return Err(cannot_adopt(&domain.name, &reason).hint("use `--force` to accept this"));
@@ -126,6 +129,6 @@ fn view(state: &State, domain: UnmanagedDomain) -> DomainView {
         ..
     } = domain;
     let mut blockers = adoption.err().unwrap_or_default();
-    blockers.extend(state.vm(id).map(|vm| format!("VM {} has the same id", vm.meta.name)));
+    blockers.extend(state.vm(id).map(|_| "a VM of this cluster has the same id".to_owned()));
     DomainView { id, name, state: domain_state, cpus, memory, disks, blockers, dropped }
 }

@@ -52,7 +52,7 @@ const HOST_UNREACHABLE: &str = "the VM's host became unreachable";
 pub(crate) async fn tail(mut ctx: RequestContext) -> ApiResult {
     let tail = ctx.params.number("tail_bytes", 1..=CONSOLE_TAIL_BYTES_MAX as u64)?;
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let host = find::host_of(vm)?;
     let tail = tail.and_then(|tail| u32::try_from(tail).ok());
     let bytes_max = tail.unwrap_or(CONSOLE_TAIL_BYTES_MAX as u32);
@@ -99,7 +99,7 @@ pub(crate) async fn vnc(
         body = Vec<u8>, content_type = "image/png")))]
 pub(crate) async fn screenshot(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Vnc)?);
     let request = CallRequest::Screenshot { vm: vm.meta.id };
     let png = match ctx.api.peers.call(host, TrafficClass::Console, &request).await? {
@@ -122,7 +122,7 @@ pub(crate) async fn screenshot(mut ctx: RequestContext) -> ApiResult {
         body = GuestIdentity)))]
 pub(crate) async fn guest(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let host = host_of(&read.state, vm, ConsoleKind::Serial)?;
     match ctx.call_host(host, &CallRequest::Guest { vm: vm.meta.id }).await? {
         CallResponse::Guest(guest) => Ok(ApiResponse::ok(&guest).read_from(&read)),
@@ -149,11 +149,12 @@ async fn open(
             .hint("this route requires a WebSocket; use `novacron vm console` or `novacron vm vnc`")
     })?;
     let read = ctx.read_latest().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let host = Peer::Host(host_of(&read.state, vm, port)?);
     let busy = |_| {
         ApiError::new(ProblemCode::TooManyRequests, "too many consoles are open on this member")
     };
+    let user_permit = ctx.api.limits.admit_stream(ctx.caller.user)?;
     let permit = Arc::clone(&ctx.api.consoles).try_acquire_owned().map_err(busy)?;
     let session = ctx.api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
     let request = CallRequest::Console { vm: vm.meta.id, port };
@@ -182,7 +183,7 @@ async fn open(
             // Ignore a failure to send the close frame: the client may already have disconnected.
             let _ = send(&mut socket, Message::Close(Some(close))).await;
         }
-        drop(permit);
+        drop((permit, user_permit));
     }))
 }
 

@@ -2,7 +2,7 @@
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler::{self, HostScore};
+use novacron_controlplane_core::scheduler::{self, FilterReason, HostScore};
 use novacron_protocol::HostId;
 use novacron_protocol::api::host::HostRef;
 use novacron_protocol::api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
@@ -10,7 +10,9 @@ use novacron_protocol::api::vm::{HostEvaluation, PlacementExplanation, ScorePart
 use crate::api::v1::view;
 
 /// Explains the current or prospective placement of `vm`, with details for at most `limit` hosts.
-pub(crate) fn explain(state: &State, vm: &Vm, limit: usize) -> PlacementExplanation {
+///
+/// Unless the caller `sees_hosts`, omits free capacities and the scores derived from them.
+pub(crate) fn explain(state: &State, vm: &Vm, limit: usize, sees_hosts: bool) -> PlacementExplanation {
     let explained = scheduler::explain(state, vm);
     let is_feasible = |(_, evaluation): &&(HostId, scheduler::HostEvaluation)| {
         matches!(evaluation, scheduler::HostEvaluation::Feasible(_))
@@ -18,11 +20,12 @@ pub(crate) fn explain(state: &State, vm: &Vm, limit: usize) -> PlacementExplanat
     let feasible = explained.hosts.iter().filter(is_feasible).count();
     let evaluations = explained.hosts.iter().filter_map(|(id, evaluation)| {
         let host = state.host(*id)?;
-        Some(host_evaluation(view::host_ref(host), evaluation))
+        let render = if sees_hosts { host_evaluation } else { eligibility };
+        Some(render(view::host_ref(host), evaluation))
     });
     let hosts: Vec<HostEvaluation> = evaluations.take(limit).collect();
     let placed_on = explained.placed_on.and_then(|id| state.host(id)).map(view::host_ref);
-    let best = hosts.first().filter(|evaluation| evaluation.score.is_some()).map(|best| &best.host);
+    let best = hosts.first().filter(|evaluation| evaluation.filter_reasons.is_empty()).map(|best| &best.host);
     PlacementExplanation {
         summary: summary(placed_on.as_ref(), best, feasible, explained.hosts.len()),
         placed_on,
@@ -77,6 +80,19 @@ fn host_evaluation(host: HostRef, evaluation: &scheduler::HostEvaluation) -> Hos
             HostEvaluation { host, score: None, summary, parts: Vec::new(), filter_reasons }
         }
     }
+}
+
+/// States only whether `host` is eligible, and why not.
+fn eligibility(host: HostRef, evaluation: &scheduler::HostEvaluation) -> HostEvaluation {
+    let filter_reasons: Vec<String> = match evaluation {
+        scheduler::HostEvaluation::Feasible(_) => Vec::new(),
+        scheduler::HostEvaluation::Infeasible(reasons) => reasons.iter().map(FilterReason::without_host_details).collect(),
+    };
+    let summary = match filter_reasons.is_empty() {
+        true => format!("host {} is eligible", host.name),
+        false => format!("host {} is not eligible: {}", host.name, filter_reasons.join("; ")),
+    };
+    HostEvaluation { host, score: None, summary, parts: Vec::new(), filter_reasons }
 }
 
 fn texts(score: &HostScore) -> Vec<String> {

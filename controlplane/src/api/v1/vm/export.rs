@@ -31,7 +31,7 @@ pub(crate) async fn export(mut ctx: RequestContext) -> Result<Response, ApiError
     let only = ctx.params.text("only")?;
     let only = only.map(|name| ExportFile::parse(&name).ok_or_else(unknown)).transpose()?;
     let state = ctx.read_latest().await?.state;
-    let vm = find::vm(&state, &ctx.target)?;
+    let vm = find::vm(&state, ctx.project(), &ctx.target)?;
     let host = Peer::Host(find::host_of(vm)?);
     // A repeated request reads the disks again, so it needs its own audit event.
     ctx.caller.request = None;

@@ -98,7 +98,7 @@ pub(crate) async fn write(mut ctx: RequestContext, Json(chunk): Json<GuestFileCh
 
 /// Records `request` in the audit log, then sends it to the VM's host.
 async fn forward(ctx: &RequestContext, state: &State, request: GuestRequest) -> ApiResult {
-    let vm = find::vm(state, &ctx.target)?;
+    let vm = find::vm(state, ctx.project(), &ctx.target)?;
     let host = Peer::Host(host_of(state, vm, ConsoleKind::Serial)?);
     let unless_audited =
         |action: String| (!is_audited(ctx, state, &format!("{vm}: {action}"))).then_some(action);

@@ -45,7 +45,7 @@ pub(crate) async fn start(
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let read = ctx.read_latest().await?;
-    let vm = find::vm(&read.state, &ctx.target)?.meta.id;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?.meta.id;
     let to = find::host_id(&read.state, request.to.as_deref())?;
     let (operation, auto_converge) = (ctx.new_operation(), request.auto_converge);
     let command = VmCommand::Migrate { vm, to, auto_converge, operation, expected: ctx.expected };
@@ -89,7 +89,7 @@ async fn plan(ctx: &RequestContext, state: &State, vm: &Vm) -> Result<MigrationP
     responses((status = 200, description = "The migration", body = MigrationView)))]
 pub(crate) async fn show(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let missing = || {
         let detail = format!("VM {} is not migrating", vm.meta.name);
         ApiError::new(ProblemCode::NotFound, detail)

@@ -20,7 +20,7 @@ use crate::api::v1::vm::action::act;
         body = Vec<SnapshotView>)))]
 pub(crate) async fn list(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, &ctx.target)?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let (host, request) = (find::host_of(vm)?, CallRequest::Snapshots { vm: vm.meta.id });
     let response = ctx.call_host(host, &request).await?;
     let CallResponse::Snapshots(snapshots) = response else {
