@@ -11,8 +11,6 @@ pub(crate) mod member;
 pub(crate) mod metrics;
 pub(crate) mod operation;
 mod resource;
-pub(crate) mod token;
-pub(crate) mod user;
 pub(crate) mod vm;
 pub(crate) mod volume;
 
@@ -20,6 +18,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 use novacron_protocol::api::local::LocalRequest;
 
+use crate::commands::identity::{token, user};
 use crate::commands::vm::local;
 use crate::error::{CliError, CliResult};
 use crate::invocation::{GlobalOptions, Invocation};
@@ -71,13 +70,44 @@ enum Command {
     /// Manage join tokens for new hosts and members
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Log in, and save the credentials in the context
+    Login(identity::login::LoginArgs),
+    /// End the context's login
+    Logout,
+    /// Manage named contexts, to switch between clusters, users and projects
+    #[command(subcommand)]
+    Context(identity::context::ContextCommand),
+    /// Show your identity and permissions, and manage logins, passwords and TOTP
+    #[command(subcommand)]
+    Auth(identity::auth::AuthCommand),
+    /// Manage API tokens for scripts and service accounts
+    #[command(subcommand)]
+    ApiToken(identity::api_token::ApiTokenCommand),
     /// Manage API users
     #[command(subcommand)]
     User(user::UserCommand),
+    /// Manage roles, which are named sets of permissions
+    #[command(subcommand)]
+    Role(identity::access::RoleCommand),
+    /// Give roles to users and groups
+    #[command(subcommand)]
+    Binding(identity::access::BindingCommand),
+    /// Manage projects and their quotas
+    #[command(subcommand)]
+    Project(identity::project::ProjectCommand),
+    /// Manage encrypted secrets
+    #[command(subcommand)]
+    Secret(identity::secret::SecretCommand),
+    /// List and rotate the keys that encrypt secrets, user-data and credentials
+    #[command(subcommand)]
+    Key(identity::key::KeyCommand),
     /// Track and cancel long-running operations
     #[command(subcommand)]
     Operation(operation::OperationCommand),
-    /// Show cluster events and the audit log
+    /// Search, export and verify the audit log
+    #[command(subcommand)]
+    Audit(identity::audit::AuditCommand),
+    /// Show cluster events
     #[command(subcommand)]
     Event(cluster::event::EventCommand),
     /// Create or update resources of any kind from TOML or YAML manifests
@@ -144,8 +174,19 @@ impl Command {
             Self::Cluster(command) => cluster::run(invocation, command),
             Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
             Self::Token(command) => token::run(invocation, command),
+            Self::Login(args) => identity::login::login(invocation, args),
+            Self::Logout => identity::login::logout(invocation),
+            Self::Context(command) => identity::context::run(invocation, command),
+            Self::Auth(command) => identity::auth::run(invocation, command),
+            Self::ApiToken(command) => identity::api_token::run(invocation, command),
             Self::User(command) => user::run(invocation, command),
+            Self::Role(command) => identity::access::run_role(invocation, command),
+            Self::Binding(command) => identity::access::run_binding(invocation, command),
+            Self::Project(command) => identity::project::run(invocation, command),
+            Self::Secret(command) => identity::secret::run(invocation, command),
+            Self::Key(command) => identity::key::run(invocation, command),
             Self::Operation(command) => operation::run(invocation, command),
+            Self::Audit(command) => identity::audit::run(invocation, command),
             Self::Event(command) => cluster::event::run(invocation, command),
             Self::Apply(args) => apply::run(invocation, &args, false).map(drop),
             Self::Diff { args, exit_code } => {

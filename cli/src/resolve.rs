@@ -32,8 +32,12 @@ resource_views! {
     api::operation::OperationView => "operation",
     api::token::TokenView => "token",
     api::user::UserView => "user",
+    novacron_protocol::identity::secret::SecretView => "secret",
     api::vm::VmView => "vm",
     api::volume::VolumeView => "volume",
+    novacron_protocol::identity::project::ProjectView => "project",
+    novacron_protocol::identity::access::BindingView => "binding",
+    novacron_protocol::identity::access::RoleView => "role",
 }
 
 /// Metadata fields common to the API responses for all resource kinds.
@@ -101,6 +105,19 @@ pub(crate) fn find_in<T: DeserializeOwned>(
             let fields = listed.map(|resource| (resource.id(), resource.name)).collect();
             Err(CliError::new(cause).fields(fields).hint("use a longer prefix or the name"))
         }
+    }
+}
+
+/// Resolves a host's name, ID or ID prefix to its ID. For a user who may not read hosts, returns
+/// `reference` unchanged, because the API also accepts a full name.
+pub(crate) fn host_reference(client: &Client, reference: &str) -> CliResult<String> {
+    match client.get::<AnyResource>(&format!("/hosts/{}", encode(reference))) {
+        Ok(host) => Ok(host.view.id()),
+        Err(error) if error.is(ProblemCode::Forbidden) => Ok(reference.to_owned()),
+        Err(error) if error.is(ProblemCode::NotFound) => {
+            Ok(find::<api::host::HostView>(client, reference)?.view.meta.id.to_string())
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use novacron_protocol::identity::project::unless_default;
 use novacron_import::GrowingFile;
 use novacron_import::catalogue::{self, CatalogueEntry};
 use novacron_import::disk::{self, TargetFormat};
@@ -61,7 +62,7 @@ pub(crate) enum ImageCommand {
   novacron vm create web2 -f web.toml")]
     Publish(publish::PublishArgs),
     /// List images
-    List,
+    List(resource::ProjectScope),
     /// Show one image and its files
     Show {
         /// Name or ID of the image
@@ -147,7 +148,7 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
                 .print(&serde_json::json!(entries), table.render(invocation.output.colour))
         }
         ImageCommand::Publish(args) => publish::run(invocation, &args),
-        ImageCommand::List => resource::list(invocation, "", list),
+        ImageCommand::List(scope) => resource::list_in(invocation, scope, "", list),
         ImageCommand::Show { image } => resource::show(invocation, &image, show),
         ImageCommand::Delete { image } => resource::delete::<ImageView>(invocation, &image),
     }
@@ -156,7 +157,7 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
 impl CatalogueArgs {
     fn load(self, invocation: &Invocation) -> CliResult<BTreeMap<String, CatalogueEntry>> {
         let mut files = vec![PathBuf::from("/etc/novacron/images.toml")];
-        files.extend(invocation.context_path().ok().map(|it| it.with_file_name("images.toml")));
+        files.extend(invocation.config_path().map(|it| it.with_file_name("images.toml")));
         files.retain(|file| file.exists());
         files.extend(self.files);
         Ok(catalogue::load(&files)?)
@@ -203,7 +204,7 @@ fn import(invocation: &Invocation, args: ImportArgs) -> CliResult {
         }
         sources.extend(args.kernel.map(|path| SourceFile { path, role: SourceRole::Kernel }));
         sources.extend(args.initrd.map(|path| SourceFile { path, role: SourceRole::Initrd }));
-        let prepared = hash(sources, args.cmdline, progress)?;
+        let prepared = hash(invocation, sources, args.cmdline, progress)?;
         Ok((store(client, &args.name, &prepared, progress)?, prepared.size()))
     })?;
     match stored {
@@ -229,12 +230,14 @@ pub(super) fn upload_ahead(client: &Client, name: &Name, disk: &GrowingFile, pro
 
 /// Validates and hashes the files of an image.
 pub(super) fn hash(
+    invocation: &Invocation,
     sources: Vec<SourceFile>,
     cmdline: String,
     progress: &Progress,
 ) -> CliResult<PreparedImage> {
     let mut read = ByteCount::ZERO;
-    import::prepare(sources, cmdline, |path, bytes| {
+    let project = invocation.project()?.as_ref().and_then(unless_default);
+    import::prepare(sources, cmdline, project, |path, bytes| {
         read += bytes;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         progress.set(format!("reading {name}"), read.to_string());

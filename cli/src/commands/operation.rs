@@ -18,6 +18,8 @@ pub(crate) enum OperationCommand {
         /// List only operations with this status
         #[arg(long, value_parser = ["running", "done", "failed", "cancelled"])]
         status: Option<String>,
+        #[command(flatten)]
+        scope: resource::ProjectScope,
     },
     /// Show the status and details of a long-running operation
     Show {
@@ -39,9 +41,9 @@ pub(crate) enum OperationCommand {
 pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
-        OperationCommand::List { status } => {
+        OperationCommand::List { status, scope } => {
             let query = resource::query(status.as_deref().map(|status| ("status", status)));
-            resource::list(invocation, &query, list)
+            resource::list_in(invocation, scope, &query, list)
         }
         OperationCommand::Show { operation } => resource::show(invocation, &operation, show),
         OperationCommand::Wait { operation } => {

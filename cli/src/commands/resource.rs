@@ -3,9 +3,13 @@
 //! The CLI asks the API which resource kinds exist. These commands therefore also work for kinds
 //! that have no dedicated subcommand.
 
+use std::collections::BTreeMap;
+
 use novacron_protocol::Labels;
+use serde::de::DeserializeOwned;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 
+use crate::sanitize;
 use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -23,6 +27,16 @@ pub(crate) struct GetArgs {
     /// List only resources with this label (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "name")]
     label: Vec<String>,
+    #[command(flatten)]
+    scope: ProjectScope,
+}
+
+// Selects the projects that a list covers.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct ProjectScope {
+    /// Include all projects that you may read
+    #[arg(short = 'A', long)]
+    pub(crate) all_projects: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -43,10 +57,10 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
         let resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
-    let resources = select(client, kind, &args.label)?;
-    invocation.output.show(&resources.value, || {
+    let query = query(args.label.iter().map(|label| ("label", label.as_str())));
+    print_list(invocation, args.scope, &format!("/{}{query}", kind.plural), |resources: &[AnyResource]| {
         let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
-        for (resource, id) in resolve::with_short_ids(&resources.view, AnyResource::id) {
+        for (resource, id) in resolve::with_short_ids(resources, AnyResource::id) {
             table.row(vec![
                 Cell::new(&resource.name),
                 Cell::or_dash(Some(&resource.labels)),
@@ -54,7 +68,7 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
                 Cell::dim(id),
             ]);
         }
-        Ok(invocation.output.table_or(&table, &format!("no {}", kind.plural)))
+        invocation.output.table_or(&table, &format!("no {}", kind.plural))
     })
 }
 
@@ -78,8 +92,35 @@ pub(super) fn list<T: ResourceView>(
     query: &str,
     render: fn(&Invocation, &[T]) -> String,
 ) -> CliResult {
-    let resources = invocation.client()?.list(&format!("/{}{query}", T::PLURAL))?;
-    invocation.output.show(&resources.value, || Ok(render(invocation, &resources.view)))
+    list_in(invocation, ProjectScope { all_projects: false }, query, render)
+}
+
+/// Like [`list`], for a kind that belongs to projects.
+pub(super) fn list_in<T: ResourceView>(invocation: &Invocation, scope: ProjectScope, query: &str, render: fn(&Invocation, &[T]) -> String) -> CliResult {
+    let target = format!("/{}{query}", T::PLURAL);
+    print_list(invocation, scope, &target, |resources: &[T]| render(invocation, resources))
+}
+
+/// Prints the list at `target`, with one table per project if `scope` covers all of them.
+fn print_list<T: DeserializeOwned>(invocation: &Invocation, scope: ProjectScope, target: &str, render: impl Fn(&[T]) -> String) -> CliResult {
+    let suffix = match (scope.all_projects, target.contains('?')) {
+        (false, _) => "",
+        (true, false) => "?all_projects=true",
+        (true, true) => "&all_projects=true",
+    };
+    let JsonResponse { value, view } = invocation.client()?.list::<T>(&format!("{target}{suffix}"))?;
+    invocation.output.show(&value, || {
+        if !scope.all_projects || view.is_empty() {
+            return Ok(render(&view));
+        }
+        let mut projects: BTreeMap<String, Vec<T>> = BTreeMap::new();
+        for (at, resource) in view.into_iter().enumerate() {
+            let project = sanitize::one_line(value[at]["project"].as_str().unwrap_or_default());
+            projects.entry(project).or_default().push(resource);
+        }
+        let tables = projects.iter().map(|(name, all)| format!("project {name}:\n{}", render(all)));
+        Ok(tables.collect::<Vec<_>>().join("\n"))
+    })
 }
 
 /// Fetches a resource by name or ID and prints it, using `render` for human-readable output.

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use batch::VmSelector;
 use clap::{Args, Subcommand};
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::host::{AdoptDomain, HostView};
+use novacron_protocol::api::host::AdoptDomain;
 use novacron_protocol::api::local::LocalRequest;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::operation::OperationView;
@@ -197,6 +197,11 @@ pub(crate) enum VmCommand {
     Reset(VmActionArgs),
     /// Rename a VM without interrupting it
     Rename(rename::RenameArgs),
+    /// Print a VM's user-data, and record the access in the audit log
+    UserData {
+        /// Name or ID of the VM
+        vm: String,
+    },
     /// Pin a VM to the machine version and CPU that the hosts share now, from its next start
     Repin {
         /// Name or ID of the VM
@@ -304,6 +309,8 @@ pub(crate) enum VmCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct VmFilter {
+        #[command(flatten)]
+        scope: resource::ProjectScope,
     /// List only VMs on this host
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
@@ -366,7 +373,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             await_operation(invocation, &name, accepted, detach)
         }
         VmCommand::Adopt { host, domain, name, force, detach } => {
-            let host = resolve::find::<HostView>(client, &host)?.view.meta.id;
+            let host = encode(&resolve::host_reference(client, &host)?);
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
             let accepted: JsonResponse<VmAccepted> =
                 client.post(&target, &AdoptDomain { name, force })?;
@@ -376,10 +383,10 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             await_operation(invocation, &name, accepted, detach)
         }
         VmCommand::Import(args) => {
-            await_operation(invocation, &args.name, import::import(client, &args)?, args.detach)
+            await_operation(invocation, &args.name, import::import(invocation, &args)?, args.detach)
         }
         VmCommand::Export(args) => export::run(invocation, &args),
-        VmCommand::List(filter) => resource::list(invocation, &filter.query(), view::list),
+        VmCommand::List(filter) => resource::list_in(invocation, filter.scope, &filter.query(), view::list),
         VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(client, &vm)?;
             let runs = vm.view.state == VmStatus::Running;
@@ -419,6 +426,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Resume(args) => action(args, "resume"),
         VmCommand::Reset(args) => action(args, "reset"),
         VmCommand::Repin { vm } => hardware::repin(invocation, &vm),
+        VmCommand::UserData { vm } => cloud_init::reveal(invocation, &vm),
         VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
         VmCommand::Cdrom(command) => hardware::cdrom(invocation, command),

@@ -1,7 +1,6 @@
 //! `novacron volume`: manages detached volumes.
 
 use clap::Subcommand;
-use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
@@ -18,6 +17,8 @@ pub(crate) enum VolumeCommand {
         /// List only volumes on this host
         #[arg(long, value_name = "HOST")]
         host: Option<String>,
+        #[command(flatten)]
+        scope: resource::ProjectScope,
     },
     /// Create an empty volume
     #[command(after_help = "Examples:
@@ -53,12 +54,12 @@ pub(crate) enum VolumeCommand {
 pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult {
     let client = invocation.client()?;
     let (volume, outcome) = match command {
-        VolumeCommand::List { host } => {
+        VolumeCommand::List { host, scope } => {
             let query = resource::query(host.as_deref().map(|host| ("host", host)));
-            return resource::list(invocation, &query, list);
+            return resource::list_in(invocation, scope, &query, list);
         }
         VolumeCommand::Create { name, size, host, pool } => {
-            let host = resolve::find::<HostView>(client, &host)?.view.meta.id.to_string();
+            let host = resolve::host_reference(client, &host)?;
             let request = CreateVolume::new(name, VolumeSpec { size, host, pool });
             (client.post("/volumes", &request)?, "is created")
         }

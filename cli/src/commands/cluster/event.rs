@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::LogIndex;
 use novacron_protocol::api::event::{EventPage, EventView};
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::Value;
 
+use crate::commands::resource::ProjectScope;
 use crate::client::events::{EventCursor, follow};
 use crate::client::{Client, JsonResponse, RETRY_TIMEOUT};
 use crate::error::{CliError, CliResult};
@@ -31,9 +33,11 @@ member without gaps or duplicates.")]
         /// Keep printing new events as they happen
         #[arg(short, long)]
         follow: bool,
-        /// Show only user actions (the audit log)
+        /// Show only user actions; `novacron audit list` has the full history
         #[arg(long)]
         audit: bool,
+        #[command(flatten)]
+        scope: ProjectScope,
         /// Show all events after this Raft log index
         #[arg(long, value_name = "INDEX")]
         after: Option<LogIndex>,
@@ -48,8 +52,9 @@ member without gaps or duplicates.")]
 const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> CliResult {
-    let EventCommand::List { follow: stay, audit, after, limit } = command;
-    let filter = if audit { "&audit=true" } else { "" };
+    let EventCommand::List { follow: stay, audit, scope, after, limit } = command;
+    let audit = if audit { "&audit=true" } else { "" };
+    let filter = &format!("{audit}{}", if scope.all_projects { "&all_projects=true" } else { "" });
     let retry_timeout = if stay { FOLLOW_RETRY_TIMEOUT } else { RETRY_TIMEOUT };
     let client = invocation.new_client()?.with_retry_timeout(retry_timeout);
     let first = match after {
@@ -117,6 +122,14 @@ fn object(event: &EventView) -> String {
     }
 }
 
+/// Returns an event's message, after its project unless that is the default one.
+fn with_project(event: &EventView) -> String {
+    match event.project.as_ref().and_then(unless_default) {
+        Some(project) => format!("[{project}] {}", event.message),
+        None => event.message.clone(),
+    }
+}
+
 fn table(invocation: &Invocation, events: &[EventView]) -> String {
     let mut table = Table::new(&[">INDEX", ">AGE", "EVENT", "BY", "MESSAGE"]);
     for event in events {
@@ -125,7 +138,7 @@ fn table(invocation: &Invocation, events: &[EventView]) -> String {
             Cell::new(age::since(event.at, invocation.now)),
             Cell::new(&event.kind),
             Cell::new(&event.actor),
-            Cell::new(&event.message),
+            Cell::new(with_project(event)),
         ]);
     }
     invocation.output.table_or(&table, "no events")
@@ -135,7 +148,7 @@ fn table(invocation: &Invocation, events: &[EventView]) -> String {
 fn line(event: &EventView) -> String {
     let message = match event.message.as_str() {
         "" => object(event),
-        message => message.to_owned(),
+        _ => with_project(event),
     };
     format!(
         "{}  {:>8}  {:<20}  {}  ({})\n",

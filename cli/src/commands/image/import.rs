@@ -18,7 +18,7 @@ use novacron_protocol::limits::{CHUNK_BYTES, CHUNKS_MAX};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
-use novacron_protocol::{ByteCount, Digest, ImageId};
+use novacron_protocol::{Name, ByteCount, Digest, ImageId};
 
 use crate::error::{CliError, CliResult};
 pub(crate) use upload::{UploadError, upload, upload_ahead};
@@ -63,13 +63,14 @@ impl PreparedImage {
 pub(crate) fn prepare(
     sources: Vec<SourceFile>,
     cmdline: String,
+    project: Option<Name>,
     mut on_progress: impl FnMut(&Path, ByteCount),
 ) -> CliResult<PreparedImage> {
     let mut files = Vec::with_capacity(sources.len());
     for source in &sources {
         files.push(read(source, |bytes| on_progress(&source.path, bytes))?);
     }
-    let manifest = ImageManifest { files, cmdline };
+    let manifest = ImageManifest { project, files, cmdline };
     let (id, encoded) = manifest.to_blob().map_err(|error| {
         CliError::new(format!("cannot build an image from these files: {error}"))
     })?;
@@ -143,7 +144,7 @@ mod tests {
         let path = dir.path().join("disk");
         fs::write(&path, content).unwrap();
         let source = SourceFile { path, role: SourceRole::Disk };
-        let prepared = prepare(vec![source], String::new(), |_, _| {}).unwrap();
+        let prepared = prepare(vec![source], String::new(), None, |_, _| {}).unwrap();
         (dir, prepared)
     }
 
@@ -185,7 +186,7 @@ mod tests {
             vec![source("vmlinuz", SourceRole::Kernel), source("initrd", SourceRole::Initrd)];
         let mut read = 0;
         let prepared =
-            prepare(sources, "console=ttyS0".to_owned(), |_, bytes| read += bytes.0).unwrap();
+            prepare(sources, "console=ttyS0".to_owned(), None, |_, bytes| read += bytes.0).unwrap();
         let roles: Vec<FileRole> =
             prepared.manifest.files.iter().map(|file| file.file.role).collect();
         assert_eq!(roles, [FileRole::Kernel, FileRole::Initrd]);
@@ -206,13 +207,13 @@ mod tests {
             (dir.path().join("none"), "cannot read"),
         ] {
             let source = SourceFile { path, role: SourceRole::Kernel };
-            let failure = prepare(vec![source], String::new(), |_, _| {}).unwrap_err();
+            let failure = prepare(vec![source], String::new(), None, |_, _| {}).unwrap_err();
             assert!(failure.to_string().contains(cause), "{failure}");
         }
         let source = dir.path().join("kernel");
         fs::write(&source, b"x").unwrap();
         let source = SourceFile { path: source, role: SourceRole::Initrd };
-        let failure = prepare(vec![source], String::new(), |_, _| {}).unwrap_err();
+        let failure = prepare(vec![source], String::new(), None, |_, _| {}).unwrap_err();
         assert!(failure.to_string().contains("an image needs"), "{failure}");
     }
 }

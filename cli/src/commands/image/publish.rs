@@ -76,7 +76,7 @@ pub(super) fn run(invocation: &Invocation, args: &PublishArgs) -> CliResult {
             };
             sources.push(SourceFile { path, role });
         }
-        let prepared = hash(sources, source.cmdline.clone(), progress)?;
+        let prepared = hash(invocation, sources, source.cmdline.clone(), progress)?;
         let stored = match find(client, &prepared.id)? {
             Some(image) => StoredImage::Existing(Box::new(image)),
             None => store(client, name, &prepared, progress)?,

@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use super::import::{NetworkTarget, parse_network};
 use super::spec_file::{SpecFile, complete_spec};
 use super::{batch, cloud_init, post, read_text, start_choice};
-use crate::client::Client;
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage, WorkDir};
 use crate::commands::resource::parse_label;
 use crate::error::{CliError, CliResult};
@@ -69,6 +68,9 @@ pub(crate) struct CreateVmArgs {
     /// Pass this file, which may be gzipped, to the guest as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
+    /// Pass the value of this secret to the guest as user-data
+    #[arg(long, value_name = "SECRET", conflicts_with = "user_data")]
+    user_data_secret: Option<Name>,
     /// Start the VM on another host if its host fails: `restart` (the default) uses the disk
     /// replica and requires --replicate; `recreate` starts from the image, without the VM's data
     #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
@@ -117,7 +119,7 @@ pub(super) fn run(invocation: &Invocation, args: &CreateVmArgs) -> CliResult {
         if spec["display"].is_null() {
             spec["display"] = json!("vnc");
         }
-        spec["image"] = json!(empty_image(client, args)?);
+        spec["image"] = json!(empty_image(invocation, args)?);
     }
     let Some(names) = names else {
         return post(invocation, &name, &request(&name, &spec), args.dry_run, args.detach);
@@ -150,13 +152,14 @@ fn numbered_names(prefix: &Name, count: u16, spec: &Value) -> CliResult<Vec<Name
 }
 
 /// Returns the image of an empty disk, which is uploaded on first use.
-fn empty_image(client: &Client, args: &CreateVmArgs) -> CliResult<ImageId> {
+fn empty_image(invocation: &Invocation, args: &CreateVmArgs) -> CliResult<ImageId> {
+    let client = invocation.client()?;
     let (id, stored) = args.work_dir.run(|workspace, progress| {
         let path = workspace.new_dir()?.join(EMPTY_IMAGE);
         fs::write(&path, vec![0; 1 << 20])
             .map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
         let sources = vec![SourceFile { path, role: SourceRole::RawDisk }];
-        let prepared = image::hash(sources, String::new(), progress)?;
+        let prepared = image::hash(invocation, sources, String::new(), progress)?;
         if image::find(client, &prepared.id)?.is_some() {
             return Ok((prepared.id, None));
         }
@@ -218,6 +221,11 @@ impl CreateVmArgs {
         }
         if let Some(path) = &self.user_data {
             cloud_init.insert("user_data".to_owned(), cloud_init::read_user_data(path)?.into());
+            cloud_init.remove("user_data_secret");
+        }
+        if let Some(secret) = &self.user_data_secret {
+            cloud_init.insert("user_data_secret".to_owned(), json!(secret));
+            cloud_init.remove("user_data");
         }
         if let Some(policy) = &self.ha {
             spec.insert("ha".to_owned(), json!(policy));

@@ -9,6 +9,7 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Value, json};
 
+use crate::invocation::Invocation;
 use crate::client::{Client, JsonResponse};
 use crate::commands::image::{self, SourceFile, SourceRole, WorkDir};
 use crate::error::{CliError, CliResult};
@@ -75,7 +76,8 @@ pub(super) fn parse_network(target: &str) -> Result<NetworkTarget, &'static str>
 }
 
 /// Uploads the disks as one image and requests the VM. Deletes a new image if the VM is refused.
-pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResponse<VmAccepted>> {
+pub(super) fn import(invocation: &Invocation, args: &ImportVmArgs) -> CliResult<JsonResponse<VmAccepted>> {
+    let client = invocation.client()?;
     match client.get::<VmView>(&format!("/vms/{}", args.name)) {
         Ok(_) => return Err(CliError::new(format!("VM {} already exists", args.name))),
         Err(error) if error.is(ProblemCode::NotFound) => {}
@@ -100,7 +102,7 @@ pub(super) fn import(client: &Client, args: &ImportVmArgs) -> CliResult<JsonResp
             })?;
             sources.push(SourceFile { path, role });
         }
-        let prepared = image::hash(sources, String::new(), progress)?;
+        let prepared = image::hash(invocation, sources, String::new(), progress)?;
         let spec = args.spec(&hardware, Some(&prepared.manifest.boot(prepared.id)))?;
         let image_path = format!("/images/{}", prepared.id);
         let uploaded = match image::find(client, &prepared.id)? {

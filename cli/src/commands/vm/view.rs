@@ -278,6 +278,7 @@ fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> S
     for candidate in &explanation.hosts {
         let score = match candidate.score {
             Some(score) => Cell::toned(score, Tone::Good),
+            None if candidate.filter_reasons.is_empty() => Cell::toned("yes", Tone::Good),
             None => Cell::toned("no", Tone::Bad),
         };
         table.row(vec![Cell::new(&candidate.host.name), score, Cell::new(&candidate.summary)]);
