@@ -1,13 +1,16 @@
 //! The member's configuration file, `controlplane.toml`.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_controlplane_core::apply::CERTIFICATE_TTL_MAX;
+use novacron_controlplane_core::audit::AuditRetention;
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{DialAddress, Millis, Name};
+use rustls_pki_types::DnsName;
 use serde::Deserialize;
 
 /// Configuration of a control-plane member. Only `data_dir` is required.
@@ -34,8 +37,20 @@ pub struct Config {
     pub agents: AgentsConfig,
     #[serde(default)]
     pub certificates: CertificatesConfig,
+    #[serde(default)]
+    pub audit: AuditConfig,
+    #[serde(default)]
+    pub limits: LimitsConfig,
+    /// An API certificate from files.
+    pub tls: Option<TlsConfig>,
+    /// An API certificate obtained by ACME.
+    pub acme: Option<AcmeConfig>,
     /// Scheduled backups. Disabled if absent.
     pub backup: Option<BackupConfig>,
+    /// Logins through an OpenID Connect provider. Disabled if absent.
+    pub oidc: Option<OidcConfig>,
+    #[serde(default)]
+    pub secrets: SecretsConfig,
 }
 
 /// The `[raft]` section: election, heartbeat and snapshot timing.
@@ -77,6 +92,97 @@ pub struct CertificatesConfig {
     pub grace_s: u64,
 }
 
+/// The `[limits]` section: how much of this member's API one client may use.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LimitsConfig {
+    pub user_requests_per_second: NonZeroU32,
+    /// Applies to projects that do not set their own rate.
+    pub project_requests_per_second: NonZeroU32,
+    pub user_requests_in_flight: NonZeroU32,
+    /// Maximum open event streams and consoles per user.
+    pub user_streams: NonZeroU32,
+    /// Maximum connections per IPv4 address or IPv6 /64 prefix.
+    pub connections_per_address: NonZeroU32,
+}
+
+/// The `[tls]` section: the operator's certificate for the API.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TlsConfig {
+    /// PEM file with the server certificate, followed by any intermediate certificates.
+    pub certificate_file: PathBuf,
+    /// PEM file with the unencrypted private key.
+    pub key_file: PathBuf,
+}
+
+/// The `[acme]` section: an automatically renewed certificate for the API.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcmeConfig {
+    pub directory_url: String,
+    /// DNS names of this member.
+    pub names: Vec<String>,
+    /// Whether the operator accepts the CA's terms of service.
+    pub accept_terms: bool,
+    /// Contact address of the ACME account.
+    pub email: Option<String>,
+    /// PEM file with the CAs that verify the ACME server. Defaults to the system's CAs.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// The `[secrets]` section: where the root key is kept.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SecretsConfig {
+    /// File of root keys. Defaults to `secrets.key` in the data directory.
+    pub key_file: Option<PathBuf>,
+    /// If set, Vault wraps new data keys instead of the key file.
+    pub vault: Option<VaultConfig>,
+}
+
+/// The `[secrets.vault]` section: a root key in Vault's transit engine.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VaultConfig {
+    /// URL of Vault.
+    pub address: String,
+    /// File with the Vault token, read for each request.
+    pub token_file: PathBuf,
+    /// Name of the transit key.
+    pub key: String,
+    /// Path of the transit engine, after its namespace if it has one.
+    #[serde(default = "default_vault_mount")]
+    pub mount: String,
+    /// PEM file of the CAs to trust instead of the system's.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// The `[audit]` section: retention and forwarding of the audit log.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AuditConfig {
+    /// Days for which audit records are kept.
+    pub retention_days: u32,
+    /// Maximum compressed size of all audit records in MiB.
+    pub retention_mib: u32,
+    /// TCP address of a syslog server that receives every audit record.
+    pub syslog: Option<DialAddress>,
+}
+
+impl Default for AuditConfig {
+    fn default() -> Self {
+        Self { retention_days: 365, retention_mib: 1024, syslog: None }
+    }
+}
+
+impl AuditConfig {
+    pub fn retention(&self) -> AuditRetention {
+        let age = Millis(u64::from(self.retention_days) * 24 * 3600 * 1000);
+        AuditRetention { age, bytes: u64::from(self.retention_mib) << 20 }
+    }
+}
+
 /// The `[backup]` section: scheduled control-plane backups.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -94,6 +200,68 @@ pub struct BackupConfig {
     /// Whether backups include image contents.
     #[serde(default)]
     pub images: bool,
+}
+
+/// The `[oidc]` section: logins through an OpenID Connect provider.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OidcConfig {
+    /// The provider's issuer URL, exactly as in its discovery document.
+    pub issuer: String,
+    /// Id under which the cluster is registered at the provider.
+    pub client_id: String,
+    /// File with the client secret. Absent for a public client.
+    pub client_secret_file: Option<PathBuf>,
+    /// PEM file with the CAs to trust for the provider, instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// URL of the API's callback route. Without it, only the CLI can log in.
+    pub redirect_url: Option<oauth2::RedirectUrl>,
+    /// Scopes to request. Must include `openid`.
+    #[serde(default = "OidcConfig::default_scopes")]
+    pub scopes: Vec<String>,
+    /// Name or JSON pointer of the claim from which a new user's name is derived.
+    #[serde(default = "OidcConfig::default_username_claim")]
+    pub username_claim: String,
+    /// Name or JSON pointer of the claim that lists the user's groups.
+    #[serde(default = "OidcConfig::default_groups_claim")]
+    pub groups_claim: String,
+    /// If not empty, only users in these groups may log in, and their other groups are ignored.
+    #[serde(default)]
+    pub allowed_groups: Vec<String>,
+}
+
+impl OidcConfig {
+    fn check(&self) -> Result<(), MemberConfigError> {
+        let value =
+            |key, message: &str| Err(MemberConfigError::Value { key, message: message.into() });
+        if !self.issuer.parse().is_ok_and(|uri| crate::outbound::is_secure(&uri)) {
+            return value("oidc.issuer", "must be an https URL");
+        }
+        if self.client_id.is_empty() {
+            return value("oidc.client_id", "must not be empty");
+        }
+        if !self.scopes.iter().any(|scope| scope == "openid") {
+            return value("oidc.scopes", "must include \"openid\"");
+        }
+        if let Some(url) = self.redirect_url.as_ref().map(oauth2::RedirectUrl::url)
+            && (url.scheme(), url.path()) != ("https", "/api/v1/auth/oidc/callback")
+        {
+            return value("oidc.redirect_url", "must be https://HOST/api/v1/auth/oidc/callback");
+        }
+        Ok(())
+    }
+
+    fn default_scopes() -> Vec<String> {
+        vec!["openid".to_owned(), "profile".to_owned()]
+    }
+
+    fn default_username_claim() -> String {
+        "preferred_username".to_owned()
+    }
+
+    fn default_groups_claim() -> String {
+        "groups".to_owned()
+    }
 }
 
 /// Error from loading or validating the configuration.
@@ -115,6 +283,18 @@ impl Default for RaftConfig {
             heartbeat_ticks: 3,
             read_lease_ms: 0,
             snapshot_every: 10_000,
+        }
+    }
+}
+
+impl Default for LimitsConfig {
+    fn default() -> Self {
+        Self {
+            user_requests_per_second: nonzero(500),
+            project_requests_per_second: nonzero(2_000),
+            user_requests_in_flight: nonzero(256),
+            user_streams: nonzero(128),
+            connections_per_address: nonzero(256),
         }
     }
 }
@@ -208,6 +388,29 @@ impl Config {
         if !(Millis(10_000)..=CERTIFICATE_TTL_MAX).contains(&ttl) {
             return value("certificates.ttl_s", "must be 10 s to 366 days");
         }
+        if let Some(acme) = &self.acme {
+            let is_name = |name: &String| DnsName::try_from(name.as_str()).is_ok();
+            if acme.names.is_empty() || !acme.names.iter().all(is_name) {
+                return value("acme.names", "must list DNS names, without wildcards or ports");
+            }
+            if !acme.directory_url.starts_with("https://") {
+                return value("acme.directory_url", "must start with https://");
+            }
+            if !acme.accept_terms {
+                return value("acme.accept_terms", "must be true to register with the CA");
+            }
+        }
+        if let Some(vault) = &self.secrets.vault
+            && !["https://", "http://"].iter().any(|scheme| vault.address.starts_with(scheme))
+        {
+            return value("secrets.vault.address", "must be a URL such as https://vault:8200");
+        }
+        if self.audit.retention_days == 0 {
+            return value("audit.retention_days", "must be at least 1");
+        }
+        if self.audit.retention_mib == 0 {
+            return value("audit.retention_mib", "must be at least 1");
+        }
         if let Some(backup) = &self.backup {
             if !(1..=8_784).contains(&backup.interval_h) {
                 return value("backup.interval_h", "must be 1 to 8784");
@@ -216,6 +419,7 @@ impl Config {
                 return value("backup.keep", "must be at least 1");
             }
         }
+        self.oidc.as_ref().map_or(Ok(()), OidcConfig::check)?;
         self.addresses().map(|_| ())
     }
 }
@@ -233,8 +437,17 @@ fn reachable(
     Ok(address)
 }
 
+/// Converts a built-in limit, which must be positive.
+pub(crate) const fn nonzero(limit: u32) -> NonZeroU32 {
+    NonZeroU32::new(limit).expect("built-in limits are positive")
+}
+
 fn default_interval_h() -> u64 {
     24
+}
+
+fn default_vault_mount() -> String {
+    "transit".to_owned()
 }
 
 fn default_keep() -> usize {

@@ -1,6 +1,14 @@
 //! Authentication and authorization of API requests.
 
+pub(crate) mod audit;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub mod bearer;
-mod rate_limit;
+pub(crate) mod limits;
+pub(crate) mod caller;
+pub(crate) mod rate_limit;
+pub mod oidc;
+pub(crate) mod cookies;
+pub(crate) mod jwt;
+pub(crate) mod password;
+pub(crate) mod revocation;

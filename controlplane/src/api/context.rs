@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;
 use super::auth::limits::RateLimits;
+use super::auth::oidc::OidcProvider;
 use super::http::counts::RequestCounts;
 use crate::audit::AuditArchive;
 use crate::backup::BackupSource;
@@ -18,6 +19,7 @@ use crate::cluster::audit::Auditor;
 use crate::config::LimitsConfig;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
+use crate::secrets::Keyring;
 use crate::telemetry::MetricStore;
 
 /// Dependencies of the API, supplied by the member at startup.
@@ -25,11 +27,13 @@ use crate::telemetry::MetricStore;
 pub struct ApiContext {
     pub cluster: ClusterHandle,
     pub peers: PeerSessions,
+    pub keyring: Keyring,
     pub blobs: BlobStore,
     pub metrics: MetricStore,
     pub auditor: Auditor,
     pub audit: AuditArchive,
     pub clock: Clock,
+    pub oidc: Option<Arc<OidcProvider>>,
     pub limits: LimitsConfig,
     pub authority: AuthorityStore,
 }
@@ -39,11 +43,13 @@ pub struct ApiContext {
 pub(crate) struct Api {
     pub(crate) cluster: ClusterHandle,
     pub(crate) peers: PeerSessions,
+    pub(crate) keyring: Keyring,
     pub(crate) blobs: BlobStore,
     pub(crate) metrics: MetricStore,
     pub(crate) auditor: Auditor,
     pub(crate) audit: AuditArchive,
     pub(crate) clock: Clock,
+    pub(crate) oidc: Option<Arc<OidcProvider>>,
     pub(crate) authority: AuthorityStore,
     pub(crate) backups: BackupSource,
     pub(crate) authenticator: Authenticator,
@@ -61,17 +67,19 @@ pub(crate) type SharedApi = Arc<Api>;
 
 impl Api {
     pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
-        let ApiContext { cluster, peers, blobs, limits, metrics, auditor, audit, clock, authority } =
+        let ApiContext { cluster, peers, keyring, blobs, oidc, limits, metrics, auditor, audit, clock, authority } =
             context;
         Self {
             authenticator: Authenticator::new(cluster.clone(), clock),
             limits: RateLimits::new(limits),
             kinds,
+            oidc,
             openapi: LazyLock::new(openapi),
             requests: RequestCounts::default(),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             authority: authority.clone(),
             backups: BackupSource {
+                keyring: keyring.clone(),
                 cluster: cluster.clone(),
                 blobs: blobs.clone(),
                 authority,
@@ -79,6 +87,7 @@ impl Api {
             },
             cluster,
             peers,
+            keyring,
             blobs,
             metrics,
             auditor,

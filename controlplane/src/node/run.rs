@@ -20,6 +20,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+use crate::api::auth::oidc::{OidcError, OidcProvider};
 use crate::api::{self, ApiContext};
 use crate::audit::{AuditArchive, AuditError, AuditMaintenance, forward_to_syslog};
 use crate::backup::{BackupSource, run_backup_schedule};
@@ -40,6 +41,7 @@ use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, 
 use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, SessionServer};
+use crate::secrets::{Keyring, KeyringError};
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
 use crate::tls::{self, CertificateError};
@@ -72,7 +74,11 @@ pub enum MemberError {
     #[error(transparent)]
     Driver(#[from] DriverError),
     #[error(transparent)]
+    Keyring(#[from] KeyringError),
+    #[error(transparent)]
     Audit(#[from] AuditError),
+    #[error(transparent)]
+    Oidc(#[from] OidcError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
     #[error("cannot create the bandwidth profile directory: {0}")]
@@ -102,6 +108,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = AuthorityStore::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
+    let oidc = config.oidc.clone().map(|oidc| OidcProvider::new(oidc, clock)).transpose()?;
     // Open the Raft log before writing any file. If the log is locked or has an unsupported format,
     // startup then fails without changing the data directory.
     let store = SegmentStore::open(&bootstrap::log_path(&dir))?;
@@ -119,6 +126,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let mesh = RaftMesh::new(own, peers.clone());
     let (raft, mut driver_task) = start_driver(&config, own, store, &mesh, &raft_runtime)?;
     let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
+    let keyring = Keyring::new(&config, cluster.clone(), peers.clone(), clock)?;
+    tokio::spawn(keyring.clone().run());
     let audit = start_audit(&config, &cluster, &peers, clock)?;
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission {
@@ -136,6 +145,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
 
     let leader = LeaderLoop {
+        keyring: keyring.clone(),
         raft: raft.clone(),
         peers: peers.clone(),
         clock,
@@ -144,6 +154,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     tokio::spawn(leader.run(agent_events));
     let sessions = Arc::new(SessionServer {
+        keyring: keyring.clone(),
         cluster: cluster.clone(),
         raft: raft.clone(),
         peers: peers.clone(),
@@ -169,7 +180,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     tokio::spawn(sync_revocations(endpoint.clone(), cluster.clone()));
     tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
-    tokio::spawn(resync(cluster.clone(), peers.clone(), clock));
+    tokio::spawn(resync(cluster.clone(), peers.clone(), keyring.clone(), clock));
     let installer = TrustInstaller {
         authority: authority.clone(),
         identity: Arc::clone(&identity),
@@ -199,6 +210,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
 
     if let Some(schedule) = &config.backup {
         let backups = BackupSource {
+        keyring: keyring.clone(),
             cluster: cluster.clone(),
             blobs: blobs.clone(),
             authority: authority.clone(),
@@ -208,11 +220,12 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     }
 
     let context = ApiContext {
+        keyring: keyring.clone(),
         cluster: cluster.clone(),
         peers,
         blobs,
         limits: config.limits,
-        metrics,
+        metrics, oidc,
         auditor,
         audit,
         clock,
