@@ -8,6 +8,7 @@
 //! [`RETRY_TIMEOUT`]. If no member is reachable, the client retries only if it has received a
 //! response before.
 
+mod credentials;
 mod error;
 pub(crate) mod events;
 #[cfg(test)]
@@ -15,13 +16,13 @@ pub(crate) mod fake;
 mod response;
 pub(crate) mod socket;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::api::{self, Page};
-use novacron_protocol::{Digest, LogIndex};
+use novacron_protocol::{Digest, LogIndex, Name};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -42,10 +43,12 @@ pub(crate) type JsonResult<T> = Result<JsonResponse<T>, ClientError>;
 #[derive(Debug)]
 pub(crate) struct Client {
     agent: ureq::Agent,
-    /// The cluster CA, which is the only trusted root.
-    ca: Certificate<'static>,
+    /// The only trusted root certificates.
+    roots: Vec<Certificate<'static>>,
     endpoints: Vec<Endpoint>,
-    authorization: String,
+    /// Source of the token, which changes when a login is refreshed.
+    context: Arc<Mutex<Context>>,
+    project: Option<Name>,
     /// Index of the API endpoint that responded most recently, which the next request tries first.
     preferred: AtomicUsize,
     /// Whether any endpoint has responded to this process.
@@ -121,7 +124,7 @@ const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 impl Client {
     pub(crate) fn new(context: &Context) -> Self {
         let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(std::slice::from_ref(&context.ca)))
+            .root_certs(RootCerts::new_with_certs(&context.roots))
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .build();
         let agent = ureq::Agent::config_builder()
@@ -141,9 +144,10 @@ impl Client {
             .new_agent();
         Self {
             agent,
-            ca: context.ca.clone(),
+            roots: context.roots.clone(),
             endpoints: context.endpoints.clone(),
-            authorization: context.token.header(),
+            context: Arc::new(Mutex::new(context.clone())),
+            project: context.project.clone(),
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
             outage_reported: AtomicBool::new(false),
@@ -168,9 +172,10 @@ impl Client {
     pub(crate) fn only(&self, endpoint: &Endpoint) -> Self {
         Self {
             agent: self.agent.clone(),
-            ca: self.ca.clone(),
+            roots: self.roots.clone(),
             endpoints: vec![endpoint.clone()],
-            authorization: self.authorization.clone(),
+            context: Arc::clone(&self.context),
+            project: self.project.clone(),
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
             outage_reported: AtomicBool::new(false),
@@ -268,17 +273,32 @@ impl Client {
 
     /// Sends a request with failover and retries, and buffers the response.
     pub(crate) fn execute(&self, request: &ApiRequest) -> Result<RawResponse, ClientError> {
-        self.with_retries(request, |response, endpoint| {
+        self.authenticated(|authorization| self.buffered(request, Some(authorization)))
+    }
+
+    /// Sends a request without credentials or a project, for the routes that log in.
+    pub(crate) fn public<T: DeserializeOwned>(&self, request: &ApiRequest) -> JsonResult<T> {
+        self.buffered(request, None)?.json()
+    }
+
+    fn buffered(
+        &self,
+        request: &ApiRequest,
+        authorization: Option<&str>,
+    ) -> Result<RawResponse, ClientError> {
+        self.with_retries(request, authorization, |response, endpoint| {
             RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX)
         })
     }
 
     /// Sends a request with failover and retries, and streams the response.
     pub(crate) fn open(&self, request: &ApiRequest) -> Result<ResponseStream, ClientError> {
-        self.with_retries(request, |response, endpoint| {
-            Ok(ResponseStream {
-                endpoint: endpoint.clone(),
-                reader: response.into_body().into_reader(),
+        self.authenticated(|authorization| {
+            self.with_retries(request, Some(authorization), |response, endpoint| {
+                Ok(ResponseStream {
+                    endpoint: endpoint.clone(),
+                    reader: response.into_body().into_reader(),
+                })
             })
         })
     }
@@ -286,17 +306,19 @@ impl Client {
     fn with_retries<T>(
         &self,
         request: &ApiRequest,
+        authorization: Option<&str>,
         read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, ClientError> {
         let started = Instant::now();
         loop {
-            let RoundError { error, pause } = match self.try_endpoints(request, &read) {
-                Ok(response) => {
-                    self.outage_reported.store(false, Ordering::Relaxed);
-                    return Ok(response);
-                }
-                Err(miss) => miss,
-            };
+            let RoundError { error, pause } =
+                match self.try_endpoints(request, authorization, &read) {
+                    Ok(response) => {
+                        self.outage_reported.store(false, Ordering::Relaxed);
+                        return Ok(response);
+                    }
+                    Err(miss) => miss,
+                };
             let Some(pause) = pause
                 .filter(|pause| *pause <= self.retry_timeout.saturating_sub(started.elapsed()))
             else {
@@ -315,6 +337,7 @@ impl Client {
     fn try_endpoints<T>(
         &self,
         request: &ApiRequest,
+        authorization: Option<&str>,
         read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, RoundError> {
         let first = self.preferred.load(Ordering::Relaxed);
@@ -322,7 +345,7 @@ impl Client {
         let mut later: Option<RoundError> = None;
         for turn in 0..self.endpoints.len() {
             let at = (first + turn) % self.endpoints.len();
-            let outcome = self.try_endpoint(request, &self.endpoints[at], &read);
+            let outcome = self.try_endpoint(request, authorization, &self.endpoints[at], &read);
             if !matches!(outcome, Err(AttemptError::Connection(_))) {
                 self.reached.store(true, Ordering::Relaxed);
             }
@@ -358,12 +381,14 @@ impl Client {
     fn try_endpoint<T>(
         &self,
         request: &ApiRequest,
+        authorization: Option<&str>,
         endpoint: &Endpoint,
         read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, AttemptError> {
         let fault =
             |error: &ureq::Error| AttemptError::Connection(EndpointError::of(endpoint, error));
-        let response = self.send(request, endpoint).map_err(|error| fault(&error))?;
+        let response =
+            self.send(request, authorization, endpoint).map_err(|error| fault(&error))?;
         if response.status().is_success() {
             return read(response, endpoint).map_err(AttemptError::Connection);
         }
@@ -381,21 +406,21 @@ impl Client {
     fn send(
         &self,
         request: &ApiRequest,
+        authorization: Option<&str>,
         endpoint: &Endpoint,
     ) -> Result<http::Response<ureq::Body>, ureq::Error> {
-        let is_stale = self.reads_stale
-            && request.method == Method::GET
-            && !request.target.contains("consistency=");
-        let consistency = match (is_stale, request.target.contains('?')) {
-            (false, _) => "",
-            (true, false) => "?consistency=stale",
-            (true, true) => "&consistency=stale",
-        };
         let mut builder = http::Request::builder()
             .method(request.method.clone())
-            .uri(format!("{endpoint}{}{}{consistency}", api::PREFIX, request.target))
-            .header("authorization", &self.authorization)
             .header("accept", request.accept);
+        let mut target = request.target.clone();
+        if let Some(authorization) = authorization {
+            builder = builder.header("authorization", authorization);
+            target = self.in_project(&target);
+            if self.reads_stale && request.method == Method::GET {
+                target = with_default(&target, "consistency", "stale");
+            }
+        }
+        builder = builder.uri(format!("{endpoint}{}{target}", api::PREFIX));
         if let Some(key) = &request.idempotency_key {
             builder = builder.header(api::IDEMPOTENCY_KEY_HEADER, key);
         }
@@ -411,6 +436,14 @@ impl Client {
         };
         let built = builder.header("content-type", media_type).body(bytes)?;
         self.agent.run(self.with_timeouts(request, built))
+    }
+
+    /// Adds the selected project to `target`, unless it names one.
+    fn in_project(&self, target: &str) -> String {
+        match &self.project {
+            Some(project) => with_default(target, "project", project.as_str()),
+            None => target.to_owned(),
+        }
     }
 
     /// Configures `built` to wait up to `request.response_timeout` for the HTTP response.
@@ -491,6 +524,16 @@ pub(crate) fn encode(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+/// Appends a query parameter to `target`, unless it is already present.
+fn with_default(target: &str, name: &str, value: &str) -> String {
+    let is_named = |pair: &str| pair.split('=').next() == Some(name);
+    match target.split_once('?') {
+        Some((_, query)) if query.split('&').any(is_named) => target.to_owned(),
+        Some(_) => format!("{target}&{name}={value}"),
+        None => format!("{target}?{name}={value}"),
+    }
 }
 
 fn to_json(body: &impl Serialize) -> Vec<u8> {

@@ -3,19 +3,23 @@
 //! `novacron-controlplane init` writes the first one as `admin.toml`. It holds a bearer token, so
 //! it should be readable only by its owner.
 
+pub(crate) mod edit;
 pub(crate) mod endpoints;
+pub(crate) mod named;
 
 use std::env;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::{DialAddress, UserId};
+use novacron_protocol::{DialAddress, Name, Timestamp};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use ureq::http::Uri;
 use ureq::tls::Certificate;
-use uuid::Uuid;
 
+use crate::clock;
 use crate::error::{CliError, CliResult};
 
 /// API endpoints and credentials, loaded from the CLI's context file.
@@ -23,26 +27,40 @@ use crate::error::{CliError, CliResult};
 pub(crate) struct Context {
     /// API endpoints, in the order in which the client tries them. Never empty.
     pub(crate) endpoints: Vec<Endpoint>,
-    pub(crate) token: BearerToken,
-    /// The cluster CA, which is the only trusted root.
-    pub(crate) ca: Certificate<'static>,
+    pub(crate) path: PathBuf,
+    /// `None` if the user is not logged in.
+    pub(crate) token: Option<BearerToken>,
+    /// When to refresh `token`. `None` unless the token belongs to a login.
+    pub(crate) refresh_at: Option<Timestamp>,
+    /// The project in which requests act. `None` leaves the choice to the API.
+    pub(crate) project: Option<Name>,
+    /// The CA bundle. If `None`, the system's CAs are trusted.
+    pub(crate) ca_pem: Option<String>,
+    /// The only trusted root certificates.
+    pub(crate) roots: Vec<Certificate<'static>>,
+    /// The endpoints in the file, regardless of `--endpoint`.
+    listed: Vec<Endpoint>,
 }
 
 /// The base URL of one member's API: `https://host:port`, without a trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint(String);
 
-/// An API token. Redacted in `Debug` output.
+/// An API token or a login's access token. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct BearerToken(String);
 
-/// On-disk form of [`Context`]. Unknown keys are ignored for forward compatibility; all three keys
-/// are required, so typos are still detected.
+/// On-disk form of [`Context`]. Unknown keys are ignored for forward compatibility.
 #[derive(Deserialize)]
 struct ContextFile {
     endpoints: Vec<String>,
-    token: String,
-    ca_pem: String,
+    token: Option<String>,
+    refresh_token: Option<String>,
+    /// Milliseconds since the Unix epoch, on this machine's clock.
+    #[serde(default)]
+    refresh_at_ms: u64,
+    project: Option<Name>,
+    ca_pem: Option<String>,
 }
 
 impl Context {
@@ -54,29 +72,70 @@ impl Context {
 
     fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> CliResult<Self> {
         let refuse = |why: String| {
-            CliError::new(format!("{} is not a context file: {why}", path.display())).hint(
-                "it needs the keys endpoints, token and ca_pem, as in the admin.toml that \
-                 `novacron-controlplane init` writes",
-            )
+            CliError::new(format!("{} is not a context file: {why}", path.display()))
+                .hint("`novacron context add` creates a context file")
         };
         let file: ContextFile =
             toml::from_str(text).map_err(|error| refuse(error.message().to_owned()))?;
         let listed: Result<Vec<Endpoint>, String> =
             file.endpoints.iter().map(|text| text.parse()).collect();
         let listed = listed.map_err(refuse)?;
-        let endpoints = if endpoints.is_empty() { listed } else { endpoints.to_vec() };
+        let endpoints = if endpoints.is_empty() { listed.clone() } else { endpoints.to_vec() };
         if endpoints.is_empty() {
             return Err(refuse("it lists no endpoint".to_owned()));
         }
-        let token = BearerToken::parse(&file.token)
-            .ok_or_else(|| refuse("its token is empty or has invalid characters".to_owned()))?;
-        let ca = Certificate::from_pem(file.ca_pem.as_bytes())
-            .map_err(|_| refuse("its ca_pem is not a PEM certificate".to_owned()))?;
-        Ok(Self { endpoints, token, ca })
+        let invalid = || refuse("its token is empty or has invalid characters".to_owned());
+        let token =
+            file.token.map(|text| BearerToken::parse(&text).ok_or_else(invalid)).transpose()?;
+        let roots = trusted_roots(file.ca_pem.as_deref())
+            .ok_or_else(|| refuse("its ca_pem is not a PEM certificate".to_owned()))?;
+        Ok(Self {
+            endpoints,
+            path: path.to_owned(),
+            token,
+            refresh_at: file.refresh_token.map(|_| Timestamp(file.refresh_at_ms)),
+            project: file.project,
+            ca_pem: file.ca_pem,
+            roots,
+            listed,
+        })
+    }
+
+    pub(crate) fn has_api_token(&self) -> bool {
+        self.token.is_some() && self.refresh_at.is_none()
+    }
+
+    /// Returns whether the token belongs to a login, and is about to expire or was `refused`.
+    pub(crate) fn needs_refresh(&self, refused: Option<&BearerToken>) -> bool {
+        self.refresh_at.is_some_and(|at| at <= clock::wall() || self.token.as_ref() == refused)
+    }
+
+    /// Reads the token from the file again.
+    pub(crate) fn reload_credentials(&mut self) -> CliResult {
+        let saved = Self::load(&self.path, &self.endpoints)?;
+        // If the file now describes another cluster, its tokens must not be sent to this one.
+        if !self.listed.iter().all(|endpoint| saved.listed.contains(endpoint)) {
+            let cause = format!("the endpoints in {} have changed", self.path.display());
+            return Err(CliError::new(cause).hint("run the command again"));
+        }
+        (self.token, self.refresh_at) = (saved.token, saved.refresh_at);
+        Ok(())
     }
 }
 
-/// Returns the path of the context file when neither `--config` nor `NOVACRON_CONFIG` is set.
+/// Parses a CA bundle, or loads the system's CAs. Returns `None` for an empty or invalid bundle.
+pub(crate) fn trusted_roots(pem: Option<&str>) -> Option<Vec<Certificate<'static>>> {
+    let roots = match pem {
+        Some(pem) => {
+            let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+            roots.ok().filter(|roots| !roots.is_empty())?
+        }
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    Some(roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
+}
+
+/// Returns the path of the context named `default`.
 pub(crate) fn default_path() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
@@ -94,10 +153,14 @@ fn unreadable(path: &Path, error: &io::Error) -> CliError {
     }
 }
 
+pub(crate) fn unwritable(path: &Path, error: &io::Error) -> CliError {
+    CliError::new(format!("cannot write the context file {}: {error}", path.display()))
+}
+
 fn missing(path: &Path) -> CliError {
     CliError::new(format!("there is no context file at {}", path.display())).hint(
-        "copy the admin.toml written by `novacron-controlplane init` to that path, or select \
-         a file with --config or NOVACRON_CONFIG",
+        "copy the admin.toml written by `novacron-controlplane init` to that path, run \
+         `novacron context add`, or select a file with --config or NOVACRON_CONFIG",
     )
 }
 
@@ -133,16 +196,10 @@ impl std::fmt::Display for Endpoint {
 }
 
 impl BearerToken {
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         plain.then(|| Self(text.to_owned()))
-    }
-
-    /// Extracts the user ID from a token of the form `nc_<user id>_<secret>`.
-    pub(crate) fn user(&self) -> Option<UserId> {
-        let (user, _) = self.0.strip_prefix("nc_")?.split_once('_')?;
-        Uuid::try_parse(user).ok().map(UserId::from_uuid)
     }
 
     /// The value of the `Authorization` header.
@@ -178,7 +235,7 @@ mod tests {
         let context = parse(&text, &[]).unwrap();
         let endpoints: Vec<String> = context.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["https://10.0.0.1:7411", "https://[::1]:7411"]);
-        assert_eq!(context.token.header(), "Bearer secret-token");
+        assert_eq!(context.token.as_ref().unwrap().header(), "Bearer secret-token");
         assert!(!format!("{context:?}").contains("secret-token"));
     }
 
@@ -198,7 +255,8 @@ mod tests {
             (text(r#""https://u@a:1""#, "t"), "only a host and a port"),
             (text(r#""https://a:1""#, ""), "token is empty"),
             (text(r#""https://a:1""#, "a b"), "has invalid characters"),
-            ("endpoints = []".to_owned(), "missing field `token`"),
+            ("token = 't'".to_owned(), "missing field `endpoints`"),
+            ("endpoints = ['https://a:1']\nca_pem = ''".to_owned(), "not a PEM certificate"),
             ("endpoints = []\ntoken = ''\nca_pem = ''".to_owned(), "lists no endpoint"),
             ("?".to_owned(), "is not a context file"),
         ] {

@@ -4,10 +4,12 @@ use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use novacron_protocol::Timestamp;
+use novacron_protocol::{Name, Timestamp};
 
-use crate::client::Client;
+use crate::client::{ApiRequest, Client};
 use crate::clock;
+use crate::context::edit::ContextEditor;
+use crate::context::named::NamedContexts;
 use crate::context::{self, Context, Endpoint};
 use crate::error::{CliError, CliResult};
 use crate::output::{Output, OutputFormat};
@@ -20,7 +22,7 @@ const GLOBAL: &str = "Global options";
 /// Options that every command takes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GlobalOptions {
-    /// Read endpoints, CA and token from this context file [default:
+    /// Read endpoints, CA and token from this context file [default: the selected context, or
     /// ~/.config/novacron/config.toml]
     #[arg(
         long,
@@ -31,6 +33,21 @@ pub(crate) struct GlobalOptions {
         help_heading = GLOBAL
     )]
     config: Option<PathBuf>,
+
+    /// Use this named context instead of the selected one or the file in --config
+    #[arg(long, global = true, value_name = "NAME", help_heading = GLOBAL)]
+    context: Option<Name>,
+
+    /// Act in this project [default: the context's project, or `default`]
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        env = "NOVACRON_PROJECT",
+        hide_env_values = true,
+        help_heading = GLOBAL
+    )]
+    project: Option<Name>,
 
     /// Use this API endpoint instead of those in the context file (repeatable, for failover)
     #[arg(long = "endpoint", global = true, value_name = "URL", help_heading = GLOBAL)]
@@ -98,16 +115,56 @@ impl Invocation {
         self.options.local.as_deref()
     }
 
-    /// Returns the configured or default path of the context file.
-    pub(crate) fn context_path(&self) -> CliResult<PathBuf> {
-        self.options.config.clone().or_else(context::default_path).ok_or_else(|| {
-            CliError::new("cannot locate the context file: HOME is not set")
-                .hint("name it with --config or NOVACRON_CONFIG")
-        })
+    /// Returns the path given with `--config`, or else that of the default context.
+    pub(crate) fn config_path(&self) -> Option<PathBuf> {
+        self.options.config.clone().or_else(context::default_path)
     }
 
+    /// Returns the path of the context file that this command uses.
+    pub(crate) fn context_path(&self) -> CliResult<PathBuf> {
+        match (&self.options.context, &self.options.config) {
+            (Some(name), _) => NamedContexts::locate()?.find(name),
+            (None, Some(path)) => Ok(path.clone()),
+            (None, None) => {
+                let contexts = NamedContexts::locate()?;
+                Ok(contexts.path(&contexts.current()?))
+            }
+        }
+    }
+
+    /// Loads the context file, and applies `--endpoint` and `--project`.
     pub(crate) fn context(&self) -> CliResult<Context> {
-        Context::load(&self.context_path()?, &self.options.endpoints)
+        let mut context = Context::load(&self.context_path()?, &self.options.endpoints)?;
+        context.project = self.options.project.clone().or(context.project);
+        Ok(context)
+    }
+
+    /// Returns the project given with `--project` or `NOVACRON_PROJECT`.
+    pub(crate) fn project_option(&self) -> Option<&Name> {
+        self.options.project.as_ref()
+    }
+
+    /// Returns the project that the options or the context select.
+    pub(crate) fn project(&self) -> CliResult<Option<Name>> {
+        Ok(self.context()?.project)
+    }
+
+    /// Replaces the context's CA bundle, unless the context trusts the system's CAs.
+    pub(crate) fn save_ca(&self, pem: &str) -> CliResult {
+        let mut context = self.context()?;
+        if context.ca_pem.as_deref().is_none_or(|known| known == pem) {
+            return Ok(());
+        }
+        // Try the bundle first: the endpoints may present a certificate from the operator's own CA.
+        context.roots = context::trusted_roots(Some(pem)).unwrap_or_default();
+        Client::new(&context)
+            .public::<serde_json::Value>(&ApiRequest::get("/auth/methods"))
+            .map_err(|error| {
+                CliError::new(format!("cannot verify the API with the new CA: {error}"))
+            })?;
+        let mut file = ContextEditor::open(&context.path)?;
+        file.set("ca_pem", pem);
+        file.save()
     }
 
     /// Returns the shared API client, loading the context file on first use.

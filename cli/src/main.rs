@@ -12,6 +12,7 @@ mod interrupt;
 mod invocation;
 mod manifest;
 mod output;
+mod prompt;
 mod resolve;
 mod sanitize;
 #[cfg(test)]

@@ -21,6 +21,9 @@ pub(crate) enum ClientError {
     /// The response cannot be parsed.
     #[error("cannot parse the response from {endpoint}: {detail}")]
     Malformed { endpoint: Endpoint, detail: String },
+    /// The context has no token, or its file cannot be updated.
+    #[error(transparent)]
+    Context(#[from] CliError),
 }
 
 /// Connection failure of one endpoint.
@@ -64,6 +67,7 @@ impl ClientError {
             Self::Rejected(problem) => {
                 problem_hint(problem).map(str::to_owned).or_else(|| problem.hint.clone())
             }
+            Self::Context(error) => error.hint_text().map(str::to_owned),
             Self::Malformed { .. } => Some(
                 "the member may run a different release; check with `novacron doctor`".to_owned(),
             ),
@@ -145,11 +149,7 @@ fn unreachable_hint(faults: &[EndpointError]) -> &'static str {
 /// own hint, which is written for direct HTTP clients.
 fn problem_hint(problem: &Problem) -> Option<&'static str> {
     const HINTS: [(ProblemCode, &str); 5] = [
-        (
-            ProblemCode::Unauthenticated,
-            "the token in the context file is invalid; an admin can issue one with `novacron \
-             user create`",
-        ),
+        (ProblemCode::Unauthenticated, "run `novacron login`, or ask an admin for new credentials"),
         (
             ProblemCode::Unavailable,
             "run `novacron doctor` to diagnose, or use `--stale` to read without a leader",

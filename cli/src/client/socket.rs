@@ -37,10 +37,11 @@ pub(crate) enum SocketMessage {
 impl Client {
     /// Opens a WebSocket to the first member that is connected to the VM's host.
     pub(crate) fn connect(&self, target: &str) -> Result<ConsoleSocket, ClientError> {
+        let target = self.in_project(target);
         let mut faults = Vec::new();
         let mut not_connected = None;
         for endpoint in self.endpoints() {
-            match self.connect_to(&endpoint, target) {
+            match self.authenticated(|header| self.connect_to(&endpoint, &target, header)) {
                 Err(ClientError::Unreachable { faults: more }) => faults.extend(more),
                 // This member is not connected to the VM's host, but the next member may be.
                 Err(error) if error.is(ProblemCode::NotConnected) => not_connected = Some(error),
@@ -50,7 +51,12 @@ impl Client {
         Err(not_connected.unwrap_or(ClientError::Unreachable { faults }))
     }
 
-    fn connect_to(&self, endpoint: &Endpoint, target: &str) -> Result<ConsoleSocket, ClientError> {
+    fn connect_to(
+        &self,
+        endpoint: &Endpoint,
+        target: &str,
+        authorization: &str,
+    ) -> Result<ConsoleSocket, ClientError> {
         let fault = |error: &io::Error| ClientError::Unreachable {
             faults: vec![EndpointError::of_io(endpoint, error)],
         };
@@ -60,7 +66,7 @@ impl Client {
         let url = format!("{endpoint}{}{target}", api::PREFIX).replacen("https", "wss", 1);
         let mut request =
             url.into_client_request().map_err(|error| malformed(error.to_string()))?;
-        let token = HeaderValue::from_str(&self.authorization)
+        let token = HeaderValue::from_str(authorization)
             .expect("the token must contain only printable ASCII characters");
         request.headers_mut().insert(header::AUTHORIZATION, token);
         match tungstenite::client(request, stream) {
@@ -92,7 +98,7 @@ impl Client {
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(self.ca.der())).map_err(io::Error::other)?;
+        roots.add_parsable_certificates(self.roots.iter().map(|it| CertificateDer::from(it.der())));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

@@ -1,14 +1,12 @@
 //! Adds endpoints to a context file, preserving its other content and comments.
 
 use std::fs;
-use std::io::{self, Write as _};
 use std::path::Path;
 
-use novacron_atomic_file::{AtomicFile, Fsync};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{Endpoint, unreadable};
+use super::{Endpoint, edit, unreadable, unwritable};
 use crate::error::{CliError, CliResult};
 
 /// The context file's `endpoints` array with its byte range, so that the array can be replaced
@@ -21,13 +19,12 @@ struct EndpointList {
 /// Appends to the context file any `endpoints` that it does not list yet, keeping the existing
 /// order. Returns the added endpoints.
 pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> CliResult<Vec<Endpoint>> {
+    let _lock = edit::lock(path)?;
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
     let (changed, added) = added_to(&text, endpoints)
         .map_err(|why| CliError::new(format!("{} is not a context file: {why}", path.display())))?;
     if !added.is_empty() {
-        replace(path, &changed).map_err(|error| {
-            CliError::new(format!("cannot write the context file {}: {error}", path.display()))
-        })?;
+        edit::replace(path, &changed).map_err(|error| unwritable(path, &error))?;
     }
     Ok(added)
 }
@@ -46,16 +43,6 @@ fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>
     let mut changed = text.to_owned();
     changed.replace_range(listed.endpoints.span(), &format!("[\n{lines}]"));
     Ok((changed, added))
-}
-
-/// Atomically replaces the file at `path` with `text`, preserving its permissions.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    // Follow symlinks, so that the target is replaced rather than the link.
-    let path = fs::canonicalize(path)?;
-    let (pending, mut file) = AtomicFile::create(&path)?;
-    file.write_all(text.as_bytes())?;
-    file.set_permissions(fs::metadata(&path)?.permissions())?;
-    pending.commit(&file, Fsync::Yes)
 }
 
 #[cfg(test)]
@@ -90,7 +77,7 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(add(&path, &all).unwrap(), []);
         assert_eq!(fs::read_to_string(&path).unwrap(), text, "the file is unchanged");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "only the file and its lock");
     }
 
     #[test]

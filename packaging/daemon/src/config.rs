@@ -12,8 +12,13 @@ use toml::{Table, Value};
 /// Prefix of environment variables that override configuration keys.
 const PREFIX: &str = "NOVACRON_";
 /// `NOVACRON_*` environment variables that are not configuration keys.
-const OTHER_VARIABLES: [&str; 4] =
-    ["NOVACRON_LOG", "NOVACRON_CONFIG", "NOVACRON_TOKEN", "NOVACRON_BACKUP_PASSPHRASE"];
+const OTHER_VARIABLES: [&str; 5] = [
+    "NOVACRON_LOG",
+    "NOVACRON_CONFIG",
+    "NOVACRON_PROJECT",
+    "NOVACRON_TOKEN",
+    "NOVACRON_BACKUP_PASSPHRASE",
+];
 
 /// Error loading a configuration, with the path of the offending file.
 #[derive(Debug, thiserror::Error)]

@@ -9,7 +9,7 @@ use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Tone};
-use crate::{context, output};
+use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of node names on one line of output.
@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 10;
 pub(super) fn show(invocation: &Invocation, save: bool) -> CliResult {
     let ca = invocation.client()?.get::<CaView>("/cluster/ca")?;
     if save {
-        context::set_ca_pem(&invocation.context_path()?, &ca.view.ca_pem)?;
+        invocation.save_ca(&ca.view.ca_pem)?;
     }
     print(invocation, &ca)
 }
@@ -40,7 +40,7 @@ pub(super) fn rotate(invocation: &Invocation, request: RotateCa, detach: bool) -
         ca = client.get("/cluster/ca")?;
     }
     // Only warn, because an error would invite a second rotation.
-    if let Err(error) = context::set_ca_pem(&invocation.context_path()?, &ca.view.ca_pem) {
+    if let Err(error) = invocation.save_ca(&ca.view.ca_pem) {
         output::warn([format!("the context file still trusts the old CA: {error}")]);
     }
     output::note(

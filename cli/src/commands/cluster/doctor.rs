@@ -14,9 +14,8 @@ use novacron_protocol::api::ha::HaView;
 use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::member::MemberView;
-use novacron_protocol::api::user::UserView;
 use novacron_protocol::api::vm::VmView;
-use serde_json::Value;
+use novacron_protocol::identity::login::WhoAmI;
 
 use crate::client::{ApiRequest, Client, ClientError};
 use crate::clock;
@@ -60,7 +59,7 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
             seen.push(*cluster);
         }
     }
-    if !is_reached || !examine_token(&client, &context, report) || seen.is_empty() {
+    if !is_reached || !examine_token(&client, report) || seen.is_empty() {
         return;
     }
     let seen: Vec<&ClusterView> = seen.iter().collect();
@@ -148,6 +147,12 @@ fn examine_endpoint(
             report.push(Finding::ok("endpoint", format!("{endpoint} is reachable")));
             ProbeResult::Rejected
         }
+        // Users whose permissions are limited to projects cannot read the cluster's status.
+        Err(error) if error.is(ProblemCode::Forbidden) => {
+            let text = format!("{endpoint} is reachable; cluster checks need a cluster role");
+            report.push(Finding::ok("endpoint", text));
+            ProbeResult::Rejected
+        }
         Err(ClientError::Unreachable { faults }) => {
             for fault in faults {
                 let hint = Some(fault.reason.hint());
@@ -168,20 +173,18 @@ fn difference_ms(a: Timestamp, b: Timestamp) -> i64 {
     signed(a) - signed(b)
 }
 
-/// Returns whether the cluster accepts the user's API token, and adds the result to `report`.
-fn examine_token(client: &Client, context: &Context, report: &mut DoctorReport) -> bool {
-    if let Err(error) = client.get::<Value>("/hosts?limit=1&consistency=stale") {
-        report.push(Finding::failure("token", error.into()));
-        return false;
+/// Returns whether the cluster accepts the user's token, and adds the result to `report`.
+fn examine_token(client: &Client, report: &mut DoctorReport) -> bool {
+    match client.get::<WhoAmI>("/auth/whoami?consistency=stale") {
+        Ok(who) => {
+            let user = who.view.user;
+            let role = user.spec.role.map(|role| format!(", {role}")).unwrap_or_default();
+            report.push(Finding::ok("token", format!("authenticated as {}{role}", user.meta.name)));
+            true
+        }
+        Err(error) => {
+            report.push(Finding::failure("token", error.into()));
+            false
+        }
     }
-    let users = client.list::<UserView>("/users?consistency=stale");
-    let own = |users: &[UserView]| {
-        let id = context.token.user()?;
-        let user = users.iter().find(|user| user.meta.id == id)?;
-        Some(format!("authenticated as {}, {}", user.meta.name, user.spec.role))
-    };
-    let known = users.ok().and_then(|users| own(&users.view));
-    let text = known.unwrap_or_else(|| "the token is valid (not an admin)".to_owned());
-    report.push(Finding::ok("token", text));
-    true
 }

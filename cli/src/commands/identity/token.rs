@@ -9,8 +9,8 @@ use novacron_protocol::api::token::{
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
 
-use super::resource;
 use crate::client::JsonResponse;
+use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table, table::Tone};
@@ -56,7 +56,7 @@ pub(crate) enum JoinRoleArg {
     Member,
 }
 
-pub(super) fn ttl(text: &str) -> Result<Millis, String> {
+pub(crate) fn ttl(text: &str) -> Result<Millis, String> {
     let span: Millis = text.parse().map_err(|error: DurationError| error.to_string())?;
     if (TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(&span) {
         Ok(span)

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::advice;
 use crate::client::{Client, JsonResponse};
-use crate::commands::token::ttl;
+use crate::commands::identity::token::ttl;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;

@@ -597,7 +597,11 @@ fn doctor_continues_after_an_unreachable_endpoint() {
                     "version": env!("CARGO_PKG_VERSION"),
                 }),
             ),
-            "/users" => FakeResponse::problem(&Problem::new(ProblemCode::Forbidden, "no")),
+            "/auth/whoami" => {
+                let at = "2026-11-21T08:40:00.000Z";
+                let user = with_meta(json!({ "id": VM, "created_at": at, "spec": {} }));
+                FakeResponse::json(200, &json!({ "user": user, "groups": [], "scope": {} }))
+            }
             _ => list(json!([])),
         }
     });
