@@ -46,7 +46,7 @@ BUILD_RELEASE := $(CARGO) build --release --features novacron-controlplane/jemal
 .PHONY: help
 help: ## List the targets
 	@echo "NovaCron"
-	awk -F ':.*## ' '/^[a-z%-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	awk -F ':.*## ' '/^[a-z%-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: setup
 setup: ## Install the missing Debian packages for building and testing
@@ -81,7 +81,15 @@ test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects 
 	@packaging/setup.sh build lab test debian
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	$(CARGO) build $(LONG_TESTS) --bins
-	$(CARGO) test $(LONG_TESTS) --no-fail-fast -- $(or $(FILTER),long::)
+	$(CARGO) test $(LONG_TESTS) --no-fail-fast -- --skip integrations:: $(or $(FILTER),long::)
+
+.PHONY: test-integrations
+test-integrations: ## Test against an OIDC provider, Vault, an ACME server and OpenAPI tools; FILTER=name
+	@packaging/setup.sh build lab test integrations
+	export NOVACRON_BIN_DIR="$$PWD/target/debug"
+	$(CARGO) build --locked --workspace --bins --tests
+	tests/scripts/integrations.sh $(CARGO) test --locked --workspace --tests --no-fail-fast -- \
+		$(or $(FILTER),integrations::)
 
 .PHONY: check
 check: ## Check formatting, lints, licences, source rules and systemd units

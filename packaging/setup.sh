@@ -8,6 +8,7 @@
 #   packaging/setup.sh package    cargo-deb
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
 #   packaging/setup.sh debian     tools that build a Debian guest image
+#   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs
 #
 # Accepts several modes at once. Idempotent.
 set -eu
@@ -16,6 +17,7 @@ BUILD="gcc libc6-dev make libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
 TEST="bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
+INTEGRATIONS="curl pebble python3-venv"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"
@@ -142,8 +144,13 @@ for mode in $MODES; do
     package) packages="$packages $PACKAGE" ;;
     fuzz) packages="$packages $FUZZ" ;;
     debian) packages="$packages $DEBIAN" ;;
+    integrations)
+        packages="$packages $INTEGRATIONS"
+        # Node.js packages from other sources include npm, and conflict with Debian's.
+        have npm || packages="$packages nodejs npm"
+        ;;
     tools) ;;
-    *) die "unknown mode '$mode': build, lab, test, check, package, fuzz, debian" ;;
+    *) die "unknown mode '$mode': build, lab, test, check, package, fuzz, debian, integrations" ;;
     esac
 done
 

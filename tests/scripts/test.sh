@@ -1,6 +1,6 @@
 #!/bin/bash
-# Builds the workspace and runs its tests, except those in modules named `long`. Arguments go to the
-# test harness. The last line of output is the total count.
+# Builds the workspace and runs its tests, except those in modules named `long` or `integrations`.
+# Arguments go to the test harness. The last line of output is the total count.
 #
 # Uses `cargo test` because end-to-end tests share fleets within one process.
 set -euo pipefail
@@ -19,7 +19,8 @@ log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 status=0
 "$CARGO" test --config "target.'cfg(unix)'.runner = ['$PWD/tests/scripts/runner.sh']" \
-    --locked --workspace --tests --no-fail-fast -- --skip long:: "$@" 2>&1 | tee "$log" || status=$?
+    --locked --workspace --tests --no-fail-fast -- --skip long:: --skip integrations:: "$@" 2>&1 |
+    tee "$log" || status=$?
 # Each test binary prints one line such as "test result: ok. 12 passed; 0 failed; ...".
 awk -v status="$status" '
     /^test result:/ { passed += $4; failed += $6 }
