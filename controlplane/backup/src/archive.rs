@@ -63,6 +63,8 @@ pub enum ArchiveEntry {
     State,
     /// The Raft log entries that follow the backup's snapshot, with a checksum.
     Log,
+    /// The root keys from the member's key file. Absent if it has none.
+    RootKeys,
     /// One zstd-compressed chunk or manifest of a VM image. The archive stores these blobs in
     /// digest order.
     Blob(Digest),
@@ -102,6 +104,7 @@ impl fmt::Display for ArchiveEntry {
             Self::Authority => f.write_str("authority.pem"),
             Self::State => f.write_str("state"),
             Self::Log => f.write_str("log"),
+            Self::RootKeys => f.write_str("secrets.key"),
             Self::Blob(digest) => write!(f, "blobs/{digest}"),
         }
     }
@@ -117,6 +120,7 @@ impl FromStr for ArchiveEntry {
             "authority.pem" => Self::Authority,
             "state" => Self::State,
             "log" => Self::Log,
+            "secrets.key" => Self::RootKeys,
             _ => {
                 let digest = name.strip_prefix("blobs/").ok_or_else(unknown)?;
                 Self::Blob(digest.parse().map_err(|_| unknown())?)
@@ -179,7 +183,8 @@ impl<R: Read> Archive<R> {
             (ArchiveEntry::About, ArchiveEntry::Authority) => true,
             (ArchiveEntry::Authority, ArchiveEntry::State)
             | (ArchiveEntry::State, ArchiveEntry::Log) => true,
-            (ArchiveEntry::Log, ArchiveEntry::Blob(_)) => true,
+            (ArchiveEntry::Log, ArchiveEntry::RootKeys)
+            | (ArchiveEntry::Log | ArchiveEntry::RootKeys, ArchiveEntry::Blob(_)) => true,
             (ArchiveEntry::Blob(before), ArchiveEntry::Blob(next)) => before < next,
             _ => false,
         };

@@ -1,7 +1,7 @@
 //! File format of control-plane backups.
 //!
-//! A backup is a tar archive (`about.json`, `authority.pem`, `state`, `log`, `blobs/<digest>`),
-//! compressed with zstd and encrypted with age. Standard tools can open it:
+//! A backup is a tar archive (`about.json`, `authority.pem`, `state`, `log`, `secrets.key`,
+//! `blobs/<digest>`), compressed with zstd and encrypted with age. Standard tools can open it:
 //! `age -d FILE | zstd -d | tar t`. Reading and writing are streamed, so memory use does not depend
 //! on the size of the backup.
 

@@ -12,6 +12,7 @@ use axum::http::Method;
 use novacron_protocol::api::PREFIX;
 use novacron_protocol::api::resource::{ResourceVerb, UpdatePlan};
 use novacron_protocol::{Labels, Name};
+use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
@@ -28,7 +29,7 @@ pub(crate) fn plain_kind<S: Creatable>() -> RouteGroup {
 
 /// Creates an empty route group with the name and access policy of resource kind `S`.
 pub(crate) fn group<S: ApiKind>() -> RouteGroup {
-    RouteGroup::kind(&S::KIND.to_string(), S::PLURAL, S::POLICY)
+    RouteGroup::kind(&S::KIND.to_string(), S::PLURAL, S::ACCESS)
 }
 
 pub(crate) fn list<S: ApiKind>() -> Route {
@@ -45,10 +46,18 @@ pub(crate) fn get<S: ApiKind>() -> Route {
     respond(route, "200", "The object", &view)
 }
 
-fn create<S: Creatable>() -> Route {
-    let mut route = with_manifest::<S>(route::<S, _>(ResourceVerb::Create, handlers::create::<S>));
+pub(crate) fn create<S: Creatable>() -> Route {
+    create_with::<S, _, _>(handlers::create::<S>, &S::example())
+}
+
+/// Returns a create route with its own handler. `example` is a valid spec as clients send it.
+pub(crate) fn create_with<S: ApiKind, Input: Serialize + ToSchema, T>(
+    handler: impl Handler<T, SharedApi>,
+    example: &Input,
+) -> Route {
+    let mut route = with_manifest::<Input>(route::<S, _>(ResourceVerb::Create, handler));
     route.operation["requestBody"]["content"]["application/json"]["example"] =
-        json!({ "name": "example", "spec": S::example() });
+        json!({ "name": "example", "spec": example });
     let view = reference::<S::View>(&mut route);
     let token = json!({ "type": "string", "description": "A credential, returned only once" });
     let created = json!({ "allOf": [view, { "properties": { "token": token } }] });
@@ -56,7 +65,14 @@ fn create<S: Creatable>() -> Route {
 }
 
 pub(crate) fn update<S: Updatable>() -> Route {
-    let mut route = with_manifest::<S>(route::<S, _>(ResourceVerb::Update, handlers::update::<S>));
+    update_with::<S, S::Input, _>(handlers::update::<S>)
+}
+
+/// Returns an update route with its own handler. `Input` is the spec as clients send it.
+pub(crate) fn update_with<S: ApiKind, Input: ToSchema, T>(
+    handler: impl Handler<T, SharedApi>,
+) -> Route {
+    let mut route = with_manifest::<Input>(route::<S, _>(ResourceVerb::Update, handler));
     let either = [reference::<S::View>(&mut route), reference::<UpdatePlan>(&mut route)];
     let schema = json!({ "oneOf": either });
     respond(route.conditional(), "200", "The object, or the changes of a dry run", &schema)
@@ -84,12 +100,14 @@ fn route<S: ApiKind, T>(verb: ResourceVerb, handler: impl Handler<T, SharedApi>)
 
 /// Adds the resource manifest request body and the `dry_run` parameter to a route's OpenAPI
 /// description.
-fn with_manifest<S: Updatable>(mut route: Route) -> Route {
+fn with_manifest<Input: ToSchema>(mut route: Route) -> Route {
     let (name, labels) = (reference::<Name>(&mut route), reference::<Labels>(&mut route));
-    let spec = reference::<S::Input>(&mut route);
+    let spec = reference::<Input>(&mut route);
     let properties = json!({ "name": name, "labels": labels, "spec": spec });
-    let schema =
-        json!({ "type": "object", "required": ["name", "spec"], "properties": properties });
+    let schema = json!({
+        "type": "object", "required": ["name", "spec"], "properties": properties,
+        "additionalProperties": false,
+    });
     route.operation["requestBody"] =
         json!({ "required": true, "content": { "application/json": { "schema": schema } } });
     route.operation["parameters"] = json!([{

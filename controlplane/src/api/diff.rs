@@ -1,6 +1,7 @@
 //! Computes the field-by-field difference between two specs.
 
 use novacron_protocol::api::resource::SpecChange;
+use novacron_protocol::identity::secret::REDACTED;
 use novacron_protocol::vm::{ChangeEffect, VmSpec};
 use serde::Serialize;
 use serde_json::Value;
@@ -16,13 +17,23 @@ pub(crate) fn between<T: Serialize>(prefix: &str, old: &T, new: &T) -> Vec<SpecC
 
 /// Returns the changed fields of a VM spec, each with the time at which it takes effect.
 pub(crate) fn between_vms(old: &VmSpec, new: &VmSpec) -> Vec<SpecChange> {
-    let mut changes = between("", old, new);
+    let mut changes = between("", &old.redacted(), &new.redacted());
+    let [before, after] = [old, new].map(|spec| spec.cloud_init.sealed_user_data.as_ref());
+    if before.zip(after).is_some_and(|(before, after)| before != after) {
+        changes.push(redacted("cloud_init/user_data"));
+    }
     changes.iter_mut().for_each(|change| change.effect = VmSpec::effect_of(&change.field));
     if new.exceeds_hotplug_limits(old) {
         let grown = changes.iter_mut().filter(|it| matches!(&*it.field, "cpus" | "memory"));
         grown.for_each(|change| change.effect = ChangeEffect::NextStart);
     }
     changes
+}
+
+/// Reports that a write-only field changed, without its values.
+pub(crate) fn redacted(field: &str) -> SpecChange {
+    let value = Some(REDACTED.to_owned());
+    SpecChange { field: field.to_owned(), from: value.clone(), to: value, effect: ChangeEffect::Now }
 }
 
 fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut Vec<SpecChange>) {

@@ -127,6 +127,9 @@ impl ClusterHandle {
     /// See [`ClusterError`]. A rejection by the state machine is returned in
     /// [`WriteResult::applied`].
     pub async fn propose(&self, mut envelope: Envelope) -> Result<WriteResult, ClusterError> {
+        if envelope.command.has_plain_user_data() {
+            return Err(unavailable("user-data must be encrypted before replication".to_owned()));
+        }
         envelope.request.get_or_insert_with(fresh_key);
         let command =
             envelope.encode().map_err(|error| ClusterError::TooLarge(error.to_string()))?;

@@ -34,6 +34,7 @@ use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::raft::RaftHandle;
+use crate::secrets::{Keyring, KeyringError};
 
 /// Capacity of the leader's queue of agent messages. A full queue applies backpressure to the
 /// agents.
@@ -76,6 +77,7 @@ pub enum AgentMessage {
 pub struct LeaderLoop {
     pub raft: RaftHandle,
     pub peers: PeerSessions,
+    pub keyring: Keyring,
     pub clock: Clock,
     /// Provides the key that signs the desired state that is sent to each host's agent.
     pub authority: AuthorityStore,
@@ -302,7 +304,12 @@ impl LeaderTerm<'_> {
     fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
         self.send_desired_sets(state);
-        self.leader.raft.step_membership(state);
+        let awaits_keys = self.leader.raft.progress().borrow().iter().any(|progress| {
+            progress.is_active && self.leader.keyring.awaits_root_keys(state, progress.member)
+        });
+        if !awaits_keys {
+            self.leader.raft.step_membership(state);
+        }
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
         commands.extend(self.autopilot.reconcile(clock.now(), clock.timestamp(), state));
@@ -328,7 +335,7 @@ impl LeaderTerm<'_> {
             if self.last_sent.get(&id) == Some(&last_sent) {
                 continue;
             }
-            if send_desired_set(&session, &self.leader.authority.current(), state, id) {
+            if send_desired_set(&session, &self.leader.authority.current(), &self.leader.keyring, state, id) {
                 self.last_sent.insert(id, last_sent);
             }
         }
@@ -366,10 +373,25 @@ async fn confirmed(raft: RaftHandle) -> bool {
 fn send_desired_set(
     session: &Session,
     authority: &ClusterAuthority,
+    keyring: &Keyring,
     state: &State,
     host: HostId,
 ) -> bool {
-    let Some(set) = state.desired_set(host) else { return false };
+    let Some(mut set) = state.desired_set(host) else { return false };
+    // Never send a VM without its user-data: the guest would boot as a new, unconfigured instance.
+    for vm in &mut set.vms {
+        match keyring.open_vm(vm) {
+            Ok(()) => {}
+            Err(KeyringError::Locked(_)) => return false,
+            Err(error) => {
+                tracing::error!(
+                    %host, vm = %vm.name, %error,
+                    "cannot send the host's VM assignments; replace this VM's user-data"
+                );
+                return true;
+            }
+        }
+    }
     let mut signed = SignedDesiredSet::unsigned(&set);
     let text = signed.signing_input(host);
     signed.signature = match authority.sign_message(&text) {

@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::clock::Clock;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::peers::PeerSessions;
+use crate::secrets::{Keyring, KeyringError};
 
 /// Maximum number of hosts whose VM records are merged into the restored cluster state at the same
 /// time. Each merge writes a few Raft log entries.
@@ -60,20 +61,22 @@ enum ResyncError {
     Cluster(#[from] ClusterError),
     #[error("{0}")]
     Rejected(String),
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
 }
 
 /// Brings the cluster state up to date after a restore from a backup. Fetches the VM records from
 /// each host that reconnects and merges them into the state.
 ///
 /// Runs until this member stops, but is idle unless the member is the Raft leader.
-pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
+pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, keyring: Keyring, clock: Clock) {
     let mut states = cluster.watch_throttled();
     while states.current().last_restore().is_none() {
         if !states.changed().await {
             return;
         }
     }
-    let resyncer = HostResyncer { cluster, clock, slots: Semaphore::new(CONCURRENCY) };
+    let resyncer = HostResyncer { cluster, keyring, clock, slots: Semaphore::new(CONCURRENCY) };
     let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
     // This loop never ends, because the backup may not list every host. A host that joined after
     // the backup was taken can reconnect at any time, and its VM records must be merged too.
@@ -103,6 +106,7 @@ fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
 
 struct HostResyncer {
     cluster: ClusterHandle,
+    keyring: Keyring,
     clock: Clock,
     slots: Semaphore,
 }
@@ -129,7 +133,10 @@ impl HostResyncer {
             _ => return Err(ResyncError::UnexpectedResponse),
         };
         reported.check()?;
-        let HostState { inventory, desired, states } = *reported;
+        let HostState { inventory, mut desired, states } = *reported;
+        for vm in &mut desired.vms {
+            self.keyring.seal_vm(vm).await?;
+        }
         if self.cluster.state().host(host).is_none() {
             self.propose(HostCommand::Adopt { host, inventory }.into()).await?;
         }

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Name;
+use crate::identity::secret::{REDACTED, Sealed};
 use crate::limits::{CLOUD_INIT_BYTES_MAX, GUEST_TEXT_LEN_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
 use crate::types::repr::serde_as_text;
 
@@ -46,8 +48,8 @@ impl fmt::Display for GuestHostname {
 
 serde_as_text!(GuestHostname);
 
-/// A VM's cloud-init settings. Any user with read access to the VM can see them, so do not include
-/// secrets.
+/// A VM's cloud-init settings. User-data is encrypted and write-only. Any user with read access to
+/// the VM can see the other settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -58,12 +60,27 @@ pub struct CloudInit {
     /// Lines of `authorized_keys` for the image's default user.
     pub ssh_keys: Vec<String>,
     /// User-data: a `#cloud-config` document, a script, or other text that the guest understands.
+    /// It reads as `<redacted>`, which in an update keeps the stored text.
     pub user_data: Option<String>,
+    /// Secret of the VM's project whose value is copied to `user_data` when the spec is written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_data_secret: Option<Name>,
+    /// The encrypted user-data, which members store instead of `user_data`. Not part of the API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(ignore, value_type = Option<String>))]
+    pub sealed_user_data: Option<Sealed>,
     /// cloud-init network-config, version 1 or 2. Defaults to DHCP.
     pub network_config: Option<String>,
 }
 
 impl CloudInit {
+    /// Replaces the user-data, plain or encrypted, with [`REDACTED`].
+    pub(super) fn redact(&mut self) {
+        if self.sealed_user_data.take().is_some() || self.user_data.is_some() {
+            self.user_data = Some(REDACTED.to_owned());
+        }
+    }
+
     /// Returns whether a line of `authorized_keys` is blank or a comment.
     pub fn is_key_comment(line: &str) -> bool {
         line.trim_start().chars().next().is_none_or(|first| first == '#')
@@ -104,7 +121,8 @@ impl CloudInit {
         let text = |text: &Option<String>| OVERHEAD + text.as_ref().map_or(0, String::len);
         let keys: usize = self.ssh_keys.iter().map(|key| OVERHEAD + key.len()).sum();
         let name = self.hostname.as_ref().map_or(0, |name| name.as_str().len());
-        2 * OVERHEAD + name + keys + text(&self.user_data) + text(&self.network_config)
+        let sealed = self.sealed_user_data.as_ref().map_or(0, Sealed::plain_len);
+        2 * OVERHEAD + name + keys + sealed + text(&self.user_data) + text(&self.network_config)
     }
 }
 

@@ -13,7 +13,7 @@ use super::platform::{
 use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
-    CDROMS_MAX, DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX,
+    CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX,
     START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
 use crate::storage::replica::ReplicationInterval;
@@ -359,7 +359,7 @@ impl VmSpec {
             }
             if let Some(rate) = limits.bytes_per_second {
                 let field = format!("{path}/limits/bytes_per_second");
-                errors.range(&field, rate, ByteCount(64 << 10), ByteCount::tib(1));
+                errors.range(&field, rate, IO_RATE_MIN, IO_RATE_MAX);
             }
         }
     }
@@ -404,6 +404,14 @@ impl VmSpec {
     /// the balloon can deflate at any time.
     pub fn memory_limit(&self) -> ByteCount {
         self.memory_max.map_or(self.memory, |max| max.max(self.memory))
+    }
+
+    /// Returns the spec as the API shows it, with the user-data redacted.
+    #[must_use]
+    pub fn redacted(&self) -> Self {
+        let mut spec = self.clone();
+        spec.cloud_init.redact();
+        spec
     }
 
     /// Returns the spec for a clone, without host name, MAC addresses and volume references.

@@ -1,13 +1,17 @@
-//! Reads user-data files.
+//! Reads user-data files, and prints a VM's user-data.
 
 use std::fs;
 use std::io::Read as _;
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
+use novacron_protocol::api::vm::VmView;
+use novacron_protocol::identity::secret::UserDataView;
 use novacron_protocol::limits::CLOUD_INIT_BYTES_MAX;
 
 use crate::error::{CliError, CliResult};
+use crate::invocation::Invocation;
+use crate::resolve;
 
 /// The first bytes of a gzip file (RFC 1952).
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -28,6 +32,13 @@ pub(super) fn read_user_data(path: &Path) -> CliResult<String> {
     }
     let text = String::from_utf8(bytes).map_err(|_| invalid("is not UTF-8 text"))?;
     Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+pub(super) fn reveal(invocation: &Invocation, vm: &str) -> CliResult {
+    let client = invocation.client()?;
+    let id = resolve::find::<VmView>(client, vm)?.view.meta.id;
+    let revealed = client.get::<UserDataView>(&format!("/vms/{id}/user-data"))?;
+    invocation.output.print(&revealed.value, revealed.view.user_data.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod ca_rotation;
 mod keys;
+mod logins;
 mod mixed_hosts;
 mod names;
 mod projects;

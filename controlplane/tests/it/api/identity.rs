@@ -7,3 +7,4 @@ mod limits;
 mod audit;
 mod project;
 mod secret;
+mod login;

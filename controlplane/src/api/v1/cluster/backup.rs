@@ -1,13 +1,14 @@
 //! Handler for `/cluster/backup`.
 
-use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_backup::ImageInclusion;
 use novacron_controlplane_core::command::ClusterCommand;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
 
+use crate::api::auth::revocation::{revocable_body, revoked};
 use crate::api::http::ApiError;
 use crate::api::request::RequestContext;
 use crate::backup::CreateBackupError;
@@ -30,7 +31,10 @@ pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Response, ApiError
     let mut chunks = ctx.api.backups.begin(images).await?;
     let archive = stream::poll_fn(move |context| chunks.poll_recv(context));
     let media_type = [(header::CONTENT_TYPE, "application/x-tar")];
-    Ok((media_type, Body::from_stream(archive)).into_response())
+    let (cluster, caller) = (ctx.api.cluster.clone(), ctx.caller.clone());
+    let revoked = revoked(cluster, ctx.api.clock, caller, Verb::Reveal, AccessKind::Keys);
+    let body = revocable_body(archive, revoked);
+    Ok((media_type, body).into_response())
 }
 
 impl From<CreateBackupError> for ApiError {
@@ -41,6 +45,7 @@ impl From<CreateBackupError> for ApiError {
             CreateBackupError::MissingImage(_) => Self::new(ProblemCode::NotReady, detail)
                 .hint("use another member, wait for image replication, or omit images"),
             CreateBackupError::Blobs(error) => error.into(),
+            CreateBackupError::Keys(error) => error.into(),
             CreateBackupError::Log(error) => Self::internal(error),
         }
     }

@@ -40,12 +40,13 @@ pub(super) fn warnings(settings: &CloudInit) -> Vec<String> {
     user_data.chain(network.iter().map(|it| format!("cloud_init.network_config {it}"))).collect()
 }
 
-/// Lists the warnings for replacing the settings `old` with `new`.
-pub(super) fn change_warnings(old: &CloudInit, new: &CloudInit) -> Vec<String> {
+/// Lists the warnings for replacing the stored settings `old` with `new`. `found` holds the
+/// [`warnings`] about `new` from before its user-data was encrypted.
+pub(super) fn change_warnings(old: &CloudInit, new: &CloudInit, found: Vec<String>) -> Vec<String> {
     if old == new {
         return Vec::new();
     }
-    warnings(new).into_iter().chain([NEW_INSTANCE.to_owned()]).collect()
+    found.into_iter().chain([NEW_INSTANCE.to_owned()]).collect()
 }
 
 /// Rejects a clone's settings if they repeat a static IP address of `source`, or name any MAC
@@ -104,7 +105,11 @@ fn parse(text: &str) -> Result<Value, String> {
         Ok(None) => Ok(Value::Null),
         Ok(Some(value)) if value.is_object() => Ok(value),
         Ok(Some(_)) => Err("is not a YAML mapping".to_owned()),
-        Err(error) => Err(format!("is not valid YAML: {error}")),
+        // The parser's message can quote the document, which may be secret.
+        Err(error) => Err(match error.location() {
+            Some(at) => format!("is not valid YAML at line {}, column {}", at.line(), at.column()),
+            None => "is not valid YAML".to_owned(),
+        }),
     }
 }
 

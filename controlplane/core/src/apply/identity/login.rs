@@ -1,0 +1,189 @@
+//! Rules for starting, refreshing and ending logins, and for their signing keys.
+
+use novacron_protocol::limits::LOGINS_PER_USER_MAX;
+use novacron_protocol::{Digest, Name, ObjectId, UserId};
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::command::{LoginCommand, LoginProof, NewLogin};
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::event::EventKind;
+use crate::resources::identity::login::{
+    ACCESS_TOKEN_TTL, AccessTokenKey, Login, LoginSpec, LoginStatus,
+    OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
+};
+use crate::resources::user::{User, UserKind, UserSpec};
+use crate::resources::{ResourceId, ResourceKind};
+use crate::store::Manifest;
+
+/// Maximum number of replaced signing keys that still verify access tokens.
+const RETIRED_KEYS_MAX: usize = 8;
+
+impl Lifecycle for LoginSpec {
+    fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
+        Err(Rejection::unsupported("a login is created only by logging in"))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Login, new: &Manifest<Self>) -> ApplyResult {
+        tx.relabel(old, new)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, login: &Login) -> ApplyResult {
+        let message = format!("login of {} ended", tx.resources.users.require(login.spec.user)?);
+        tx.end_login(login.meta.id, message);
+        Ok(Outcome::Done)
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn execute_login(&mut self, command: &LoginCommand) -> ApplyResult {
+        use LoginCommand as C;
+        if let Some(sealed) = command.sealed() {
+            self.check_sealed(sealed)?;
+        }
+        match command {
+            C::CreateUser { user, credential } => self.create_user(user, credential),
+            C::RecoverAdmin(admin) => self.replace_admin(admin),
+            C::SetPassword { user, revision, hash, keep } => {
+                self.set_password(*user, *revision, hash, *keep)
+            }
+            C::BeginTotp { user, seed } => self.begin_totp(*user, seed),
+            C::ConfirmTotp { user, revision, step } => self.confirm_totp(*user, *revision, *step),
+            C::RemoveTotp { user } => self.remove_totp(*user),
+            C::Start(new) => self.start_login(new),
+            C::Refresh { login, presented, next, attempt } => {
+                self.refresh_login(*login, presented, *next, *attempt)
+            }
+            C::CreateKey(key) => {
+                self.access_token_keys.current.get_or_insert_with(|| key.clone());
+                Ok(Outcome::Done)
+            }
+            C::RotateKey { key, immediate } => Ok(self.rotate_access_token_key(key, *immediate)),
+        }
+    }
+
+    fn start_login(&mut self, new: &NewLogin) -> ApplyResult {
+        let NewLogin { id, address, refresh, .. } = *new;
+        if self.resources.logins.get(id).is_some() {
+            return Err(conflict!("login id {id} is in use"));
+        }
+        let (user, groups, ttl) = match &new.proof {
+            LoginProof::Password { revision, totp_step } => {
+                self.accept_password(new.user, *revision, *totp_step)?;
+                (new.user, Vec::new(), PASSWORD_LOGIN_TTL)
+            }
+            LoginProof::Oidc { issuer, subject, name, groups } => {
+                let kind = UserKind::Oidc { issuer: issuer.clone(), subject: subject.clone() };
+                let user = self.find_or_create_oidc_user(new.user, kind, name)?;
+                // The user's other logins must not keep a group that the provider has withdrawn.
+                for other in self.resources.logins.ids_with_key(&user) {
+                    self.modify::<LoginSpec, _>(other, |spec, _| spec.groups.clone_from(groups));
+                }
+                (user, groups.clone(), OIDC_LOGIN_TTL)
+            }
+        };
+        self.prune_logins(user);
+        let message = format!("{} logged in", self.resources.users.require(user)?);
+        let spec = LoginSpec { user, groups, address, expires_at: self.clock + ttl, refresh };
+        self.create(&Manifest::unnamed(id, spec), message)
+    }
+
+    /// Checks that verified credentials are still current, and consumes the TOTP code.
+    fn accept_password(
+        &mut self,
+        id: UserId,
+        revision: u64,
+        step: Option<u64>,
+    ) -> Result<(), Rejection> {
+        let user = self.local_user(id, Some(revision))?;
+        check_enabled(user)?;
+        let Some(mut totp) = user.status.confirmed_totp().cloned() else { return Ok(()) };
+        if step <= totp.last_step {
+            return Err(conflict!("{user} needs an unused TOTP code; wait for the next one"));
+        }
+        totp.last_step = step;
+        self.modify::<UserSpec, _>(id, |_, status| status.totp = Some(totp));
+        Ok(())
+    }
+
+    fn find_or_create_oidc_user(
+        &mut self,
+        id: UserId,
+        kind: UserKind,
+        name: &Name,
+    ) -> Result<UserId, Rejection> {
+        let (id, name) = self.oidc_user(&kind, id, name);
+        if let Some(user) = self.user(id).filter(|user| user.spec.kind == kind) {
+            return check_enabled(user).map(|()| id);
+        }
+        let spec = UserSpec { kind, ..UserSpec::local(None) };
+        UserSpec::create(self, &Manifest::new(id, name, spec)).map(|_| id)
+    }
+
+    /// Removes a user's expired logins and, at the limit, the least recently refreshed one.
+    fn prune_logins(&mut self, user: UserId) {
+        let now = self.clock;
+        self.remove_logins(user, |login| login.spec.expires_at <= now);
+        if self.logins_of(user).count() >= LOGINS_PER_USER_MAX {
+            let last_used = |it: &&Login| it.status.refreshed_at.unwrap_or(it.meta.created_at);
+            let oldest = self.logins_of(user).min_by_key(last_used).map(|login| login.meta.id);
+            self.remove_logins(user, |login| Some(login.meta.id) == oldest);
+        }
+    }
+
+    fn refresh_login(
+        &mut self,
+        id: ObjectId,
+        presented: &RefreshDigests,
+        next: Digest,
+        attempt: Option<Digest>,
+    ) -> ApplyResult {
+        let (login, now) = (self.resources.logins.require(id)?, self.clock);
+        if !login.spec.refresh.family.matches(&presented.family) || login.spec.expires_at <= now {
+            return Err(Rejection::not_found(login));
+        }
+        let is_retry = attempt.is_some() && attempt == login.status.attempt;
+        if !is_retry && !login.spec.refresh.single_use.matches(&presented.single_use) {
+            let user = self.resources.users.require(login.spec.user)?;
+            let message = format!("login of {user} ended: its refresh token was reused");
+            self.end_login(id, message.clone());
+            return Err(Rejection::new(RejectionCode::TokenUsedUp, message));
+        }
+        self.modify::<LoginSpec, _>(id, |spec, status| {
+            spec.refresh.single_use = next;
+            *status = LoginStatus { refreshed_at: Some(now), attempt };
+        });
+        Ok(Outcome::Stored(ResourceId::Login(id)))
+    }
+
+    fn end_login(&mut self, id: ObjectId, message: String) {
+        self.emit(EventKind::Deleted(ResourceKind::Login), ResourceId::Login(id), message);
+        self.resources.logins.remove(id);
+    }
+
+    /// Removes the matching logins of a user, without events.
+    pub(crate) fn remove_logins(&mut self, user: UserId, matches: impl Fn(&Login) -> bool) {
+        let matching = self.logins_of(user).filter(|login| matches(login));
+        for id in matching.map(|login| login.meta.id).collect::<Vec<_>>() {
+            self.resources.logins.remove(id);
+        }
+    }
+
+    fn rotate_access_token_key(&mut self, key: &AccessTokenKey, immediate: bool) -> Outcome {
+        let now = self.clock;
+        let keys = &mut self.access_token_keys;
+        if let Some(AccessTokenKey { id, public, .. }) = keys.current.replace(key.clone()) {
+            keys.retired.push(RetiredTokenKey { id, public, expires_at: now + ACCESS_TOKEN_TTL });
+        }
+        keys.retired.retain(|key| !immediate && now < key.expires_at);
+        if keys.retired.len() > RETIRED_KEYS_MAX {
+            keys.retired.remove(0);
+        }
+        self.emit(EventKind::LoginKeyRotated, None, "signing key of access tokens rotated");
+        Outcome::Done
+    }
+}
+
+fn check_enabled(user: &User) -> Result<(), Rejection> {
+    if user.spec.disabled { Err(conflict!("{user} is disabled")) } else { Ok(()) }
+}
