@@ -15,6 +15,9 @@
 //! A journal that fails a check is rejected, never repaired or reset. Acting on stale VM
 //! assignments would undo user requests.
 //!
+//! VM assignments contain user-data, so they are encrypted. The key is the local file
+//! `journal.key`, because the agent must start VMs without the control plane.
+//!
 //! [`Ballast`] reserves disk space, so that the journal stays writable on a full disk.
 
 pub mod ballast;
@@ -30,8 +33,10 @@ use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
 use novacron_agent_core::{JournalState, JournalUpdate};
+use novacron_daemon::encryption;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::record::{self, RecordError};
+use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::{Digest, VmId};
 use uuid::Uuid;
@@ -44,6 +49,8 @@ use crate::journal::ballast::Ballast;
 pub struct JournalStore {
     dir: PathBuf,
     db: sled::Db,
+    /// Encrypts the VM assignments.
+    secret: SymmetricKey,
     /// In-memory copy of the journal's content on disk.
     persisted: JournalState,
     sequence: u64,
@@ -101,6 +108,7 @@ const MIGRATION_OUTCOME: u8 = b'm';
 const OVERRIDE: u8 = b'o';
 const STORE: &str = "store";
 const MARK: &str = "mark";
+const KEY_FILE: &str = "journal.key";
 /// sled's page cache is small because the journal is read only at startup.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Segment size of the journal's sled database. sled keeps a few buffers of this size in memory,
@@ -144,7 +152,8 @@ impl JournalStore {
             .mode(sled::Mode::LowSpace)
             .flush_every_ms(None);
         let db = open_unlocked(&config).map_err(|error| store_error(dir, error))?;
-        let (mut persisted, sequence, signed) = load(&db, dir)?;
+        let secret = load_key(dir, db.is_empty())?;
+        let (mut persisted, sequence, signed) = load(&db, dir, &secret)?;
         let ballast = Ballast::of(dir);
         ballast.fill();
         if signed != SignedDesiredSet::default() {
@@ -157,7 +166,8 @@ impl JournalStore {
             let detail = format!("the newest change is missing: the journal ends at {sequence}");
             return Err(damaged(dir, detail));
         }
-        let mut store = Self { dir: dir.to_owned(), db, persisted, sequence, signed, ballast };
+        let mut store =
+            Self { dir: dir.to_owned(), db, secret, persisted, sequence, signed, ballast };
         if mark.is_none() {
             store.persist(&JournalUpdate::default(), None)?;
         }
@@ -218,7 +228,9 @@ impl JournalStore {
         if signed.header != self.signed.header {
             batch.insert(SET_HEADER, record::encode(FORMAT, &signed.header)?);
         }
-        put_changes(&mut batch, VM, &self.signed.vms, &signed.vms)?;
+        put_encoded_changes(&mut batch, VM, &self.signed.vms, &signed.vms, |vm, plain| {
+            record::encode(FORMAT, &encryption::encrypt(&self.secret, vm.as_bytes(), plain))
+        })?;
         put_changes(&mut batch, COUNTS, &persisted.counts, &next.counts)?;
         put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.outcomes, &next.outcomes)?;
         put_changes(&mut batch, OVERRIDE, &persisted.overrides, &next.overrides)?;
@@ -243,8 +255,19 @@ fn put_changes<T: Encode + PartialEq>(
     persisted: &BTreeMap<VmId, T>,
     next: &BTreeMap<VmId, T>,
 ) -> Result<(), CodecError> {
+    put_encoded_changes(batch, kind, persisted, next, |_, value| record::encode(FORMAT, value))
+}
+
+/// Like [`put_changes`], but calls `encode` to build each record.
+fn put_encoded_changes<T: PartialEq>(
+    batch: &mut sled::Batch,
+    kind: u8,
+    persisted: &BTreeMap<VmId, T>,
+    next: &BTreeMap<VmId, T>,
+    encode: impl Fn(VmId, &T) -> Result<Vec<u8>, CodecError>,
+) -> Result<(), CodecError> {
     for (vm, value) in next.iter().filter(|(vm, value)| persisted.get(vm) != Some(value)) {
-        batch.insert(key(kind, *vm), record::encode(FORMAT, value)?);
+        batch.insert(key(kind, *vm), encode(*vm, value)?);
     }
     for vm in persisted.keys().filter(|vm| !next.contains_key(vm)) {
         batch.remove(key(kind, *vm));
@@ -273,7 +296,11 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
 ///
 /// Returns the per-VM state, the journal's sequence number and the host's signed VM assignments.
 /// The assignments are not decoded yet.
-fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, SignedDesiredSet), JournalError> {
+fn load(
+    db: &sled::Db,
+    dir: &Path,
+    secret: &SymmetricKey,
+) -> Result<(JournalState, u64, SignedDesiredSet), JournalError> {
     fn decode<T: Decode<()>>(dir: &Path, value: &[u8]) -> Result<T, JournalError> {
         record::decode(FORMAT, value).map_err(|error| bad_record(dir, error))
     }
@@ -286,7 +313,12 @@ fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, SignedDesiredSe
         match (&*key, vm) {
             (HEADER, _) => header = Some(decode(dir, &value)?),
             (SET_HEADER, _) => signed.header = decode(dir, &value)?,
-            ([VM, ..], Some(vm)) => _ = signed.vms.insert(vm, decode(dir, &value)?),
+            ([VM, ..], Some(vm)) => {
+                let bytes: Vec<u8> = decode(dir, &value)?;
+                let plain = encryption::decrypt(secret, vm.as_bytes(), &bytes)
+                    .ok_or_else(|| damaged(dir, format!("{KEY_FILE} does not decrypt VM {vm}")))?;
+                signed.vms.insert(vm, plain);
+            }
             ([COUNTS, ..], Some(vm)) => _ = journal.counts.insert(vm, decode(dir, &value)?),
             ([OVERRIDE, ..], Some(vm)) => _ = journal.overrides.insert(vm, decode(dir, &value)?),
             ([MIGRATION_OUTCOME, ..], Some(vm)) => {
@@ -303,6 +335,20 @@ fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, SignedDesiredSe
             Ok((journal, header.sequence, signed))
         }
         Some(_) => Err(damaged(dir, "records are missing".to_owned())),
+    }
+}
+
+/// Reads the journal's encryption key. A missing key is created only if the journal `is_new`.
+fn load_key(dir: &Path, is_new: bool) -> Result<SymmetricKey, JournalError> {
+    let (path, io) = (dir.join(KEY_FILE), |error| io_error(dir, &error));
+    match files::optional(fs::read(&path)).map_err(io)?.map(<[u8; 32]>::try_from) {
+        Some(Ok(bytes)) => Ok(SymmetricKey(bytes)),
+        None if is_new => {
+            let secret = encryption::generate_key();
+            files::replace(&path, &secret.0, files::Fsync::Yes).map_err(io)?;
+            Ok(secret)
+        }
+        _ => Err(damaged(dir, format!("{KEY_FILE} is missing or has the wrong size"))),
     }
 }
 
@@ -432,6 +478,23 @@ mod tests {
     }
 
     #[test]
+    fn user_data_is_readable_only_with_the_journal_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut change = set(1, &[1]);
+        let desired = Arc::make_mut(change.desired.as_mut().unwrap());
+        desired.vms[0].spec.cloud_init.user_data = Some("root-password".to_owned());
+        persist(&mut open(dir.path()).unwrap().0, &change, SIGNATURE);
+        let stored = fs::read(dir.path().join("store/db")).unwrap();
+        assert!(!String::from_utf8_lossy(&stored).contains("root-password"));
+        assert_eq!(open(dir.path()).unwrap().1.desired, *change.desired.unwrap());
+
+        fs::write(dir.path().join(KEY_FILE), [0; 32]).unwrap();
+        assert!(open(dir.path()).unwrap_err().to_string().contains("does not decrypt"));
+        fs::remove_file(dir.path().join(KEY_FILE)).unwrap();
+        assert!(open(dir.path()).unwrap_err().to_string().contains("journal.key is missing"));
+    }
+
+    #[test]
     fn persisted_changes_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, mut expected) = open(dir.path()).unwrap();
@@ -526,7 +589,7 @@ mod tests {
             bytes[at] ^= 0xff;
             let copy = tempfile::tempdir().unwrap();
             fs::create_dir(copy.path().join("store")).unwrap();
-            for file in [MARK, "store/conf"] {
+            for file in [MARK, KEY_FILE, "store/conf"] {
                 fs::copy(dir.path().join(file), copy.path().join(file)).unwrap();
             }
             fs::write(copy.path().join("store/db"), bytes).unwrap();

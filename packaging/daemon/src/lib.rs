@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod config;
+pub mod encryption;
 pub mod log;
 pub mod systemd;
 
