@@ -6,7 +6,7 @@ pub(crate) mod authorize;
 pub mod bearer;
 pub(crate) mod limits;
 pub(crate) mod caller;
-pub(crate) mod rate_limit;
+mod rate_limit;
 pub mod oidc;
 pub(crate) mod cookies;
 pub(crate) mod jwt;

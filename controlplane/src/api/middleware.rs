@@ -1,7 +1,9 @@
-//! Middleware around every handler: assigns a request id, checks access, and renders errors as
-//! problem documents.
+//! Middleware around every handler: assigns a request id, authenticates, applies rate limits,
+//! authorizes, audits, and renders errors as problem documents.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -10,26 +12,38 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
-use novacron_controlplane_core::store::DEFAULT_PROJECT;
+use novacron_controlplane_core::store::default_project;
+use novacron_protocol::RequestId;
 use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
+use novacron_protocol::identity::audit::RequestOrigin;
+use novacron_protocol::limits::{API_BODY_BYTES_MAX, PUBLIC_BODY_BYTES_MAX};
 use uuid::Uuid;
 
-use super::auth::authenticate::{Caller, actor_of, request_key};
-use super::auth::authorize::{AccessVerb, KindPolicy, authorize};
+use super::auth::audit;
+use super::auth::authenticate::request_key;
+use super::auth::authorize::{RouteAccess, authorize};
+use super::auth::caller::Caller;
+use super::auth::limits::RequestPermit;
 use super::context::{Api, SharedApi};
 use super::http::body;
 use super::http::extract::{BufferedBody, QueryParams, bad_header};
 use super::http::problem::ApiError;
+use super::http::server::ClientConnection;
 use super::random;
+use crate::cluster::Consistency;
+
+/// Time to wait for the latest state before a denial based on the local state becomes final.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A route's required permission and request handling options, which the middleware applies before
 /// it calls the handler.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct AccessRule {
-    /// The kind of access that the route needs, and the policy that gives the minimum role for it.
-    /// `None` for a public route.
-    pub(crate) permission: Option<(AccessVerb, KindPolicy)>,
+    pub(crate) access: RouteAccess,
+    /// Whether `all_projects=true` skips authorization. The handler must then check each item, or
+    /// reject the parameter.
+    pub(crate) spans_projects: bool,
     /// Whether the handler streams the request body instead of having it buffered.
     pub(crate) streams_body: bool,
     /// Whether the handler honours `If-Match`.
@@ -47,9 +61,21 @@ pub(crate) struct GuardedHandler {
 impl GuardedHandler {
     pub(crate) fn new<T>(handler: impl Handler<T, SharedApi>) -> Self {
         Self {
-            rule: AccessRule::default(),
+            rule: AccessRule {
+                access: RouteAccess::Authenticated,
+                spans_projects: false,
+                streams_body: false,
+                conditional: false,
+            },
             handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
         }
+    }
+
+    /// Wraps the handler for requests that match no route. It needs no credentials and no body.
+    pub(crate) fn fallback<T>(handler: impl Handler<T, SharedApi>) -> Self {
+        let mut guarded = Self::new(handler);
+        (guarded.rule.access, guarded.rule.streams_body) = (RouteAccess::Public, true);
+        guarded
     }
 }
 
@@ -68,10 +94,17 @@ async fn handle_request(
 ) -> Response {
     let id = random::uuid(api.clock.timestamp());
     let (mut parts, body) = request.into_parts();
-    let (method, uri) = (parts.method.clone(), parts.uri.clone());
+    let address = ClientConnection::of(&parts).map(|connection| connection.client.ip());
+    let origin = RequestOrigin::new(
+        RequestId::from_uuid(id),
+        address,
+        parts.method.as_str(),
+        parts.uri.path(),
+    );
     let (body, rest) = body::reclaimable(body);
-    let response = match admit(&api, rule, &mut parts, body).await {
-        Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
+    let mut caller = None;
+    let response = match admit(&api, rule, &origin, &mut caller, &mut parts, body).await {
+        Ok((body, _permit)) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
         Err(failure) => {
             // Free the memory of the request headers now. The next step reads and discards the rest
             // of the request body, which may take a long time.
@@ -79,15 +112,20 @@ async fn handle_request(
             failure.into_response()
         }
     };
+    let status = response.status();
+    let failure =
+        (status.is_client_error() || status.is_server_error()).then(|| error_of(&response));
+    // Audit before draining the body, because a client that disconnects cancels this future.
+    audit::finish(&api, &origin, caller.as_ref(), rule.access, status, failure.as_ref());
     rest.drain().await;
-    let mut response = match response.status() {
-        status if status.is_client_error() || status.is_server_error() => {
-            let failure = error_of(&response);
-            let (code, detail) = (&failure.problem.code, &failure.problem.detail);
-            tracing::debug!(%id, %method, path = uri.path(), %code, "request rejected: {detail}");
+    let mut response = match failure {
+        Some(failure) => {
+            // The detail is not logged, because it may quote a secret from the request body.
+            let (code, action) = (&failure.problem.code, &origin.action);
+            tracing::debug!(%id, %action, %code, "request rejected");
             render(failure, id, response)
         }
-        _ => response,
+        None => response,
     };
     api.requests.count(response.status());
     let headers = response.headers_mut();
@@ -105,24 +143,41 @@ async fn handle_request(
     response
 }
 
-/// Authorizes a request, then stores the caller and the query parameters in its extensions. If the
-/// route streams its body, the body is returned unread. Otherwise the body is buffered in the
-/// extensions too. Public routes skip all of these steps.
+/// Authorizes a request, then stores the caller and the query parameters in its extensions; a
+/// public route gets the origin instead. If the route streams its body, the body is returned
+/// unread. Otherwise the body is buffered in the extensions too.
+///
+/// Sets `identified` once the user is known, so that a refusal is audited under their name.
 async fn admit(
     api: &Api,
     rule: AccessRule,
+    origin: &RequestOrigin,
+    identified: &mut Option<Caller>,
     parts: &mut Parts,
     mut body: Body,
-) -> Result<Body, ApiError> {
-    let Some((verb, kind)) = rule.permission else { return Ok(body) };
-    let user = api.authenticator.authenticate(parts).await?;
-    let mut caller = Caller { user: user.meta.id, actor: actor_of(&user), request: None };
+) -> Result<(Body, Option<RequestPermit>), ApiError> {
+    if rule.access == RouteAccess::Public {
+        if !rule.streams_body && parts.method != Method::GET {
+            let bytes = body::buffer(std::mem::take(&mut body), PUBLIC_BODY_BYTES_MAX).await?;
+            parts.extensions.insert(BufferedBody(bytes));
+        }
+        parts.extensions.insert(origin.clone());
+        return Ok((body, None));
+    }
+    let principal = api.authenticator.authenticate(parts).await?;
+    let caller = identified.insert(Caller::new(principal, default_project(), origin.clone()));
+    let permit = api.limits.admit(caller.user)?;
     let mut params = QueryParams::of(&parts.uri)?;
-    let project = params.text("project")?;
-    if let Err(error) = authorize(&user, verb, kind, project.as_deref().unwrap_or(DEFAULT_PROJECT))
-    {
-        api.authenticator.audit(caller.actor, parts, error.problem.detail.clone());
-        return Err(error);
+    if let Some(project) = params.one("project")? {
+        caller.project = project;
+    }
+    if !(rule.spans_projects && params.clone().flag("all_projects")?) {
+        check_access(api, caller, rule.access).await?;
+    }
+    // A dry run changes nothing, so it needs no audit record. Routes without dry runs reject the
+    // parameter.
+    if matches!(params.clone().flag("dry_run"), Ok(true)) {
+        caller.audited.store(true, Ordering::Relaxed);
     }
     // Reject `If-Match` on a write route that does not support it, because a precondition must
     // never be ignored (RFC 9110 section 13.1.1).
@@ -133,12 +188,33 @@ async fn admit(
         return Err(bad_header("If-Match", "is not supported on this route"));
     }
     if !rule.streams_body {
-        let bytes = body::buffer(std::mem::take(&mut body)).await?;
-        caller.request = request_key(&user, parts, &bytes)?;
+        let bytes = body::buffer(std::mem::take(&mut body), API_BODY_BYTES_MAX).await?;
+        caller.request = request_key(caller.user, parts, &bytes)?;
         parts.extensions.insert(BufferedBody(bytes));
     }
-    parts.extensions.insert((caller, params));
-    Ok(body)
+    parts.extensions.insert((caller.clone(), params));
+    Ok((body, Some(permit)))
+}
+
+/// Authorizes a request, and only then charges it to its project's rate limit, so that outsiders
+/// cannot use up that limit.
+async fn check_access(api: &Api, caller: &Caller, access: RouteAccess) -> Result<(), ApiError> {
+    let mut state = api.cluster.state();
+    if let Err(denial) = authorize(&state, caller, access) {
+        // This member may not have applied a new project or binding yet.
+        let latest = Box::pin(api.cluster.read(Consistency::Linearizable));
+        let Ok(Ok(latest)) = tokio::time::timeout(RECHECK_TIMEOUT, latest).await else {
+            return Err(denial);
+        };
+        state = latest.state;
+        authorize(&state, caller, access)?;
+    }
+    if access.in_project()
+        && let Some(project) = state.project(caller.project.as_str())
+    {
+        api.limits.admit_project(project)?;
+    }
+    Ok(())
 }
 
 /// Fallback handler for unknown paths.

@@ -1,8 +1,8 @@
 //! The table of all API routes. The axum router, the OpenAPI document and the list of resource
 //! kinds are all generated from it.
 //!
-//! Every route belongs to a group, whose [`KindPolicy`] sets the roles that users need. A route can
-//! skip authorization only if its group is explicitly public.
+//! Every route belongs to a group, and a group cannot be built without an access rule. A route has
+//! its group's rule unless it declares its own.
 
 use axum::Router;
 use axum::handler::Handler;
@@ -10,10 +10,11 @@ use axum::http::Method;
 use axum::routing::on;
 use novacron_protocol::api::PREFIX;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use serde_json::{Value, json};
 use utoipa::openapi::{OpenApi, RefOr, Schema};
 
-use super::auth::authorize::{AccessVerb, KindPolicy};
+use super::auth::authorize::RouteAccess;
 use super::context::SharedApi;
 use super::middleware::{GuardedHandler, method_not_allowed, no_such_route};
 
@@ -39,7 +40,8 @@ pub(crate) struct Route {
     pub(crate) operation: Value,
     /// The JSON schemas that this route's OpenAPI description refers to, each with its name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
-    verb: AccessVerb,
+    /// Overrides the access rule of the route's group.
+    access: Option<RouteAccess>,
 }
 
 impl Route {
@@ -49,12 +51,7 @@ impl Route {
         handler: GuardedHandler,
         operation: Value,
     ) -> Self {
-        let verb = match method {
-            Method::GET => AccessVerb::Read,
-            Method::DELETE => AccessVerb::Delete,
-            _ => AccessVerb::Write,
-        };
-        Self { method, path, handler, operation, schemas: Vec::new(), verb }
+        Self { method, path, handler, operation, schemas: Vec::new(), access: None }
     }
 
     /// Builds the route for `handler`. The HTTP method and path come from `document`, which must
@@ -87,11 +84,33 @@ impl Route {
     /// Makes the route require permission for VM console access instead of the permission implied
     /// by its HTTP method.
     pub(crate) fn console(self) -> Self {
-        Self { verb: AccessVerb::Connect, ..self }
+        self.needs(Verb::Connect, AccessKind::Vms)
+    }
+
+    /// Makes the route require this permission instead of its group's.
+    pub(crate) fn needs(self, verb: Verb, kind: AccessKind) -> Self {
+        Self { access: Some(RouteAccess::Needs(verb, kind)), ..self }
+    }
+
+    /// Opens the route to every authenticated user. The handler must check permissions itself.
+    pub(crate) fn any_user(self) -> Self {
+        Self { access: Some(RouteAccess::Authenticated), ..self }
+    }
+
+    /// Opens the route to unauthenticated clients.
+    pub(crate) fn public(self) -> Self {
+        Self { access: Some(RouteAccess::Public), ..self }
+    }
+
+    /// Replaces the handler of a generic route, keeping its rule and OpenAPI description.
+    pub(crate) fn handled_by<T>(self, handler: impl Handler<T, SharedApi>) -> Self {
+        let mut handler = GuardedHandler::new(handler);
+        handler.rule = self.handler.rule;
+        Self { handler, ..self }
     }
 }
 
-/// Routes that share an OpenAPI tag and an access policy.
+/// Routes that share an OpenAPI tag and a default access rule.
 pub(crate) struct RouteGroup {
     /// OpenAPI tag of the routes in this group. A resource kind uses its plural name, such as
     /// `vms`.
@@ -99,28 +118,45 @@ pub(crate) struct RouteGroup {
     pub(crate) routes: Vec<Route>,
     /// Singular name of the resource kind that this route group serves, if any.
     kind: Option<String>,
-    policy: Option<KindPolicy>,
+    /// The rule for GET routes. For other methods, the verb becomes `write` or `delete`.
+    access: RouteAccess,
 }
 
 impl RouteGroup {
     /// Creates an empty group for routes that need no authentication.
     pub(crate) fn public(tag: &'static str) -> Self {
-        Self { tag, routes: Vec::new(), kind: None, policy: None }
+        Self { tag, routes: Vec::new(), kind: None, access: RouteAccess::Public }
+    }
+
+    /// Creates an empty group for routes that every authenticated user may call.
+    pub(crate) fn authenticated(tag: &'static str) -> Self {
+        Self { access: RouteAccess::Authenticated, ..Self::public(tag) }
     }
 
     /// Creates an empty group for authenticated routes that do not belong to a resource kind.
-    pub(crate) fn new(tag: &'static str, policy: KindPolicy) -> Self {
-        Self { policy: Some(policy), ..Self::public(tag) }
+    pub(crate) fn new(tag: &'static str, access: AccessKind) -> Self {
+        Self { access: RouteAccess::Needs(Verb::Read, access), ..Self::public(tag) }
     }
 
     /// Creates an empty group for the routes of one resource kind.
-    pub(crate) fn kind(name: &str, plural: &'static str, policy: KindPolicy) -> Self {
-        Self { kind: Some(name.to_owned()), ..Self::new(plural, policy) }
+    pub(crate) fn kind(name: &str, plural: &'static str, access: AccessKind) -> Self {
+        Self { kind: Some(name.to_owned()), ..Self::new(plural, access) }
     }
 
     pub(crate) fn with(mut self, routes: impl IntoIterator<Item = Route>) -> Self {
         for mut route in routes {
-            route.handler.rule.permission = self.policy.map(|policy| (route.verb, policy));
+            let verb = match route.method {
+                Method::GET => Verb::Read,
+                Method::DELETE => Verb::Delete,
+                _ => Verb::Write,
+            };
+            let access = route.access.unwrap_or(match self.access {
+                RouteAccess::Needs(_, kind) => RouteAccess::Needs(verb, kind),
+                other => other,
+            });
+            route.handler.rule.access = access;
+            route.handler.rule.spans_projects =
+                verb == Verb::Read && access.in_project() && !route.path.contains('{');
             self.routes.push(route);
         }
         self
@@ -156,11 +192,11 @@ impl RouteTable {
     }
 
     pub(crate) fn into_router(self) -> Router<SharedApi> {
-        let mut router = Router::new().fallback(GuardedHandler::new(no_such_route));
+        let mut router = Router::new().fallback(GuardedHandler::fallback(no_such_route));
         for route in self.0.into_iter().flat_map(|group| group.routes) {
             let method = route.method.try_into().expect("routes use standard methods");
             router = router.route(&route.path, on(method, route.handler));
         }
-        router.method_not_allowed_fallback(GuardedHandler::new(method_not_allowed))
+        router.method_not_allowed_fallback(GuardedHandler::fallback(method_not_allowed))
     }
 }

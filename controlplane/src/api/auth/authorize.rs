@@ -1,68 +1,56 @@
-//! The single authorization decision for all API requests.
+//! The authorization decision that precedes every handler.
 
-use novacron_controlplane_core::resources::user::{Role, User};
-use novacron_controlplane_core::store::DEFAULT_PROJECT;
+use std::fmt;
+
+use novacron_controlplane_core::State;
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 
-use crate::api::find;
+use super::caller::Caller;
 use crate::api::http::ApiError;
 
-/// The kind of access that an API request needs, such as read or delete. It is used to look up the
-/// minimum role that the user must have.
+/// Who may call a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AccessVerb {
-    Read,
-    /// Create or update an object, or perform an action such as `start`.
-    Write,
-    Delete,
-    /// Open a VM's console. This is separate from `Read`, because a console may show passwords.
-    Connect,
+pub(crate) enum RouteAccess {
+    Public,
+    /// Any authenticated user. The handler decides what they may see or change.
+    Authenticated,
+    Needs(Verb, AccessKind),
 }
 
-/// The minimum roles for the actions on one resource kind.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct KindPolicy {
-    pub(crate) read: Role,
-    pub(crate) write: Role,
-    pub(crate) delete: Role,
-}
-
-impl KindPolicy {
-    /// Access policy under which reading needs the viewer role and changes need the operator role.
-    pub(crate) const WORKLOAD: Self = Self::new(Role::Viewer, Role::Operator);
-    /// Access policy under which reading needs the viewer role and changes need the admin role.
-    pub(crate) const INFRASTRUCTURE: Self = Self::new(Role::Viewer, Role::Admin);
-    /// Access policy under which both reading and changes need the admin role.
-    pub(crate) const CREDENTIALS: Self = Self::new(Role::Admin, Role::Admin);
-
-    const fn new(read: Role, write: Role) -> Self {
-        Self { read, write, delete: write }
+impl RouteAccess {
+    /// Whether the route acts in the project that the request names.
+    pub(crate) const fn in_project(self) -> bool {
+        matches!(self, Self::Needs(_, kind) if kind.in_project())
     }
+}
 
-    pub(crate) const fn required_role(self, verb: AccessVerb) -> Role {
-        match verb {
-            AccessVerb::Read => self.read,
-            AccessVerb::Write | AccessVerb::Connect => self.write,
-            AccessVerb::Delete => self.delete,
+impl fmt::Display for RouteAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Public => f.write_str("public"),
+            Self::Authenticated => f.write_str("authenticated"),
+            Self::Needs(verb, kind) => write!(f, "{verb} {kind}"),
         }
     }
 }
 
-/// Decides whether `user` may perform `verb` on objects of a kind in `project`.
+/// Decides whether `caller` may call a route.
 ///
 /// # Errors
-/// 403 if the user's role is too low, and 404 if the project does not exist.
+/// 404 if the project does not exist or the caller has no permission at all in it, so that project
+/// names cannot be probed. Otherwise 403 if the caller lacks the route's permission.
 pub(crate) fn authorize(
-    user: &User,
-    verb: AccessVerb,
-    kind: KindPolicy,
-    project: &str,
+    state: &State,
+    caller: &Caller,
+    access: RouteAccess,
 ) -> Result<(), ApiError> {
-    let (name, role, required) = (&user.meta.name, user.spec.role, kind.required_role(verb));
-    if role < required {
-        let detail = format!("user {name} has the role {role}; this request needs {required}");
-        let hint = format!("use the token of a user with the role {required}");
-        return Err(ApiError::new(ProblemCode::Forbidden, detail).hint(hint));
+    let RouteAccess::Needs(verb, kind) = access else { return Ok(()) };
+    let project = kind.in_project().then_some(&caller.project);
+    if let Some(project) = project.filter(|it| !state.sees_project(&caller.principal, it)) {
+        return Err(ApiError::new(ProblemCode::NotFound, format!("there is no project {project}"))
+            .hint("list your projects with `novacron project list`, and choose one with --project")
+            .audit_reason(format!("project {project} is missing or hidden from the user")));
     }
-    if project == DEFAULT_PROJECT { Ok(()) } else { Err(find::missing("project", project)) }
+    caller.require(state, verb, kind, project)
 }

@@ -12,7 +12,6 @@ use futures_util::StreamExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use novacron_protocol::ByteCount;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::limits::API_BODY_BYTES_MAX;
 use tokio::sync::oneshot;
 
 use super::problem::ApiError;
@@ -96,16 +95,16 @@ impl HttpBody for ReclaimableBody {
     }
 }
 
-/// Buffers a request body, within size and time limits.
-pub(crate) async fn buffer(body: Body) -> Result<Bytes, ApiError> {
+/// Buffers a request body, up to `bytes_max` and within a time limit.
+pub(crate) async fn buffer(body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
     let read = async {
         let (mut stream, mut bytes) = (body.into_data_stream(), Vec::new());
         while let Some(chunk) = stream.next().await.transpose().map_err(interrupted)? {
-            if bytes.len() + chunk.len() > API_BODY_BYTES_MAX {
-                return Err(too_large(API_BODY_BYTES_MAX));
+            if bytes.len() + chunk.len() > bytes_max {
+                return Err(too_large(bytes_max));
             }
             bytes.extend_from_slice(&chunk);
         }

@@ -6,7 +6,6 @@ use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::HealthStatus;
 use novacron_protocol::api::resource::KindInfo;
 
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::SharedApi;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::routes::{RouteGroup, routes};
@@ -16,7 +15,7 @@ pub(super) fn health_group() -> RouteGroup {
 }
 
 pub(super) fn group() -> RouteGroup {
-    RouteGroup::new("about", KindPolicy::INFRASTRUCTURE).with(routes![openapi, kinds])
+    RouteGroup::authenticated("about").with(routes![openapi, kinds])
 }
 
 /// Get the OpenAPI document.

@@ -5,12 +5,12 @@ mod dwcp;
 pub(super) mod ha;
 mod prometheus;
 
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
 use novacron_protocol::version::SUPPORTED;
 
 use super::view;
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::find;
 use crate::api::http::{ApiError, ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
@@ -18,13 +18,11 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::cluster::counts::counts;
 
 pub(super) fn group() -> RouteGroup {
-    // A backup contains the CA key, so creating one needs the admin role.
-    RouteGroup::new("cluster", KindPolicy::INFRASTRUCTURE).with(routes![
-        show,
-        backup::backup,
-        dwcp::status,
-        prometheus::scrape
-    ])
+    RouteGroup::new("cluster", AccessKind::Cluster)
+        .with(routes![show, dwcp::status])
+        .with(routes![prometheus::scrape].map(|it| it.needs(Verb::Read, AccessKind::Metrics)))
+        // A backup contains the CA key.
+        .with(routes![backup::backup].map(|it| it.needs(Verb::Reveal, AccessKind::Keys)))
 }
 
 /// Show the cluster as this member sees it.

@@ -3,16 +3,15 @@
 mod domain;
 mod drain;
 
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
-use novacron_controlplane_core::resources::user::Role;
 use novacron_protocol::api::host::{
     ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms,
 };
 
 use super::{metrics, view};
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::crud;
 use crate::api::crud::handlers::respond_with_target;
@@ -27,12 +26,13 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain])
-        .with(routes![domain::list, domain::adopt, metrics::of_host])
+        .with(routes![domain::list, metrics::of_host])
+        .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
 
 impl ApiKind for HostSpec {
     const PLURAL: &'static str = "hosts";
-    const POLICY: KindPolicy = KindPolicy { delete: Role::Admin, ..KindPolicy::WORKLOAD };
+    const ACCESS: AccessKind = AccessKind::Hosts;
     type View = HostView;
 
     fn view(_: &Api, _: &State, host: &Host) -> HostView {

@@ -1,5 +1,6 @@
 //! Handlers for `/members`, leadership transfer and autopilot.
 
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::resources::member::{
@@ -13,7 +14,6 @@ use novacron_protocol::api::member::{
 };
 
 use super::view;
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::context::Api;
 use crate::api::crud::ApiKind;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
@@ -30,7 +30,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for MemberSpec {
     const PLURAL: &'static str = "members";
-    const POLICY: KindPolicy = KindPolicy::INFRASTRUCTURE;
+    const ACCESS: AccessKind = AccessKind::Members;
     type View = MemberView;
 
     fn view(api: &Api, _: &State, member: &Member) -> MemberView {

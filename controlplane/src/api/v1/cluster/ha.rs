@@ -1,10 +1,10 @@
 //! Handlers for `/ha`: arming and disarming automatic failover.
 
+use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
-use crate::api::auth::authorize::KindPolicy;
 use crate::api::http::extract::check_reason;
 use crate::api::http::{ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -12,7 +12,7 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
 
 pub(crate) fn group() -> RouteGroup {
-    RouteGroup::new("ha", KindPolicy::WORKLOAD).with(routes![show, disarm, arm])
+    RouteGroup::new("ha", AccessKind::Ha).with(routes![show, disarm, arm])
 }
 
 /// Show whether automatic failover is armed.

@@ -6,6 +6,7 @@ use novacron_controlplane_core::resources::host::{Host, HostSpec};
 use novacron_controlplane_core::resources::vm::migration::MigrationReadiness;
 use novacron_controlplane_core::scheduler::drain;
 use novacron_controlplane_core::{Outcome, State};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
@@ -37,6 +38,10 @@ pub(crate) async fn drain(
     mut ctx: RequestContext,
     OptionalJson(request): OptionalJson<DrainHost>,
 ) -> ApiResult {
+    // The plan and the progress of a drain name the VMs and volumes of all projects.
+    for kind in [AccessKind::Vms, AccessKind::Volumes] {
+        ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, kind, None)?;
+    }
     let dry_run = ctx.params.flag("dry_run")?;
     let reason = request.reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
     check_reason("/reason", &reason)?;

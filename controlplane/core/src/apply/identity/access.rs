@@ -1,0 +1,84 @@
+//! Rules for creating, updating and deleting roles and bindings.
+
+use novacron_protocol::limits::BINDINGS_PER_SCOPE_MAX;
+use novacron_protocol::{Name, UserId};
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Rejection, RejectionCode};
+use crate::rejection::check_limit;
+use crate::resources::identity::access::{
+    Binding, BindingKey, BindingSpec, BuiltInRole, CustomRole, Permissions, RoleSpec, Subject,
+};
+use crate::store::{DEFAULT_PROJECT, Manifest};
+
+impl Lifecycle for RoleSpec {
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        if BuiltInRole::named(new.name.as_str()).is_some() {
+            let message = format!("{} is the name of a built-in role", new.name);
+            return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
+        }
+        tx.create(new, format!("role {} created", new.name))
+    }
+
+    /// Bindings and tokens refer to a role by name, so they must not outlive it: they would get the
+    /// permissions of a later role with that name.
+    fn delete(tx: &mut Transaction<'_>, role: &CustomRole) -> ApplyResult {
+        let name = &role.meta.name;
+        if tx.resources.bindings.iter().any(|binding| binding.spec.role == *name) {
+            return Err(conflict!("cannot delete {role}: a binding uses it"));
+        }
+        if tx.resources.api_tokens.iter().any(|it| it.spec.scope.role.as_ref() == Some(name)) {
+            return Err(conflict!("cannot delete {role}: the scope of an API token uses it"));
+        }
+        Ok(tx.delete(role))
+    }
+}
+
+impl Lifecycle for BindingSpec {
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        let Self { subject, role, cluster_wide } = &new.spec;
+        if *cluster_wide && new.project.as_str() != DEFAULT_PROJECT {
+            let message = format!("a cluster-wide binding must be in project {DEFAULT_PROJECT}");
+            return Err(Rejection::invalid("cluster_wide", message));
+        }
+        let project = (!cluster_wide).then_some(&new.project);
+        let scope = project.map_or("cluster-wide".to_owned(), |it| format!("in project {it}"));
+        let Some(granted) = tx.granted_by(role, project) else {
+            return Err(Rejection::not_found(format!("role {role}")).on("role"));
+        };
+        if granted == Permissions::NONE {
+            return Err(Rejection::invalid("role", format!("role {role} grants nothing {scope}")));
+        }
+        let subject = match subject {
+            Subject::User(id) => tx.resources.users.require(*id)?.to_string(),
+            Subject::Group(name) => format!("group {name}"),
+        };
+        let count = tx.resources.bindings.ids_with_key(&BindingKey::Scope(project.cloned())).len();
+        check_limit(count, BINDINGS_PER_SCOPE_MAX, format_args!("bindings {scope}"))?;
+        tx.create(new, format!("binding {} created: {subject} has role {role} {scope}", new.name))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Binding, new: &Manifest<Self>) -> ApplyResult {
+        tx.relabel(old, new)
+    }
+}
+
+impl Transaction<'_> {
+    /// Deletes the bindings that name `user`.
+    pub(crate) fn remove_bindings_of(&mut self, user: UserId) {
+        self.remove_bindings(&BindingKey::Subject(Subject::User(user)));
+    }
+
+    /// Deletes the bindings of `project`.
+    pub(crate) fn remove_bindings_in(&mut self, project: &Name) {
+        self.remove_bindings(&BindingKey::Scope(Some(project.clone())));
+    }
+
+    fn remove_bindings(&mut self, key: &BindingKey) {
+        let bindings: Vec<Binding> = self.resources.bindings.with_key(key).cloned().collect();
+        for binding in &bindings {
+            self.delete(binding);
+        }
+    }
+}

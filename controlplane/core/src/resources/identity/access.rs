@@ -1,0 +1,109 @@
+//! Roles, their bindings to users and groups, and the identity of a caller.
+
+mod host_powers;
+mod permissions;
+
+use novacron_protocol::identity::access::{PermissionRule, TokenScope};
+use novacron_protocol::limits::{BINDINGS_MAX, ROLES_MAX};
+use novacron_protocol::version::Version;
+use novacron_protocol::{Name, ObjectId, Timestamp, UserId};
+use serde::{Deserialize, Serialize};
+
+use crate::store::{Object, Spec};
+
+pub use self::host_powers::added_host_powers;
+pub use self::permissions::{BuiltInRole, Permissions};
+
+/// A role that an administrator has defined.
+pub type CustomRole = Object<RoleSpec>;
+
+/// The permissions of a custom role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoleSpec {
+    pub rules: Vec<PermissionRule>,
+}
+
+impl Spec for RoleSpec {
+    type Id = ObjectId;
+    type Status = ();
+    type Key = ();
+    const NOUN: &str = "role";
+    const LIMIT: usize = ROLES_MAX;
+    const SINCE: Version = Version::FIRST;
+}
+
+/// The assignment of a role to a user or group.
+pub type Binding = Object<BindingSpec>;
+
+/// The user or group to which a binding gives a role.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    User(UserId),
+    Group(String),
+}
+
+/// The immutable settings of a binding.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BindingSpec {
+    pub subject: Subject,
+    pub role: Name,
+    /// Whether the role applies to the cluster and all projects instead of the binding's project.
+    pub cluster_wide: bool,
+}
+
+/// Index keys of bindings. A project of `None` stands for cluster-wide.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BindingKey {
+    Grant(Subject, Option<Name>),
+    Subject(Subject),
+    Scope(Option<Name>),
+}
+
+impl Spec for BindingSpec {
+    type Id = ObjectId;
+    type Status = ();
+    type Key = BindingKey;
+    const NOUN: &str = "binding";
+    const LIMIT: usize = BINDINGS_MAX;
+    const SINCE: Version = Version::FIRST;
+    const IN_PROJECT: bool = true;
+
+    fn project(binding: &Binding) -> Option<&Name> {
+        binding.applies_in()
+    }
+
+    fn keys(binding: &Binding) -> Vec<BindingKey> {
+        let (subject, project) = (binding.spec.subject.clone(), binding.applies_in().cloned());
+        vec![
+            BindingKey::Grant(subject.clone(), project.clone()),
+            BindingKey::Subject(subject),
+            BindingKey::Scope(project),
+        ]
+    }
+}
+
+impl Binding {
+    /// The project in which the role applies, or `None` if it applies cluster-wide.
+    pub fn applies_in(&self) -> Option<&Name> {
+        (!self.spec.cluster_wide).then_some(&self.meta.project)
+    }
+}
+
+/// The login or API token that authenticated a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    Login(ObjectId),
+    ApiToken(ObjectId),
+}
+
+/// An authenticated user. Permissions are looked up in the state for each request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Principal {
+    pub user: UserId,
+    pub name: Name,
+    pub groups: Vec<String>,
+    pub scope: TokenScope,
+    pub credential: Credential,
+    /// When the presented token expires.
+    pub expires_at: Option<Timestamp>,
+}

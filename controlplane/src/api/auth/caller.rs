@@ -1,0 +1,118 @@
+//! The authenticated user of a request, and the permission checks that handlers make.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::{Actor, RequestKey};
+use novacron_controlplane_core::resources::identity::access::{
+    Permissions, Principal, added_host_powers,
+};
+use novacron_controlplane_core::resources::user::UserSpec;
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
+use novacron_protocol::identity::audit::RequestOrigin;
+use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{Name, UserId};
+
+use crate::api::http::ApiError;
+
+/// The authenticated user of a request.
+#[derive(Debug, Clone)]
+pub(crate) struct Caller {
+    pub(crate) user: UserId,
+    pub(crate) actor: Actor,
+    /// Identifies retries of this request. Derived from the `Idempotency-Key` header.
+    pub(crate) request: Option<RequestKey>,
+    pub(crate) principal: Arc<Principal>,
+    /// The requested project. It is authorized only on routes that act in a project.
+    pub(crate) project: Name,
+    pub(crate) origin: RequestOrigin,
+    /// Whether the handler has written the request's audit record.
+    pub(crate) audited: Arc<AtomicBool>,
+}
+
+impl Caller {
+    pub(crate) fn new(principal: Arc<Principal>, project: Name, origin: RequestOrigin) -> Self {
+        let user = principal.user;
+        let actor = Actor::User { id: user, name: principal.name.clone() };
+        Self { user, actor, request: None, principal, project, origin, audited: Arc::default() }
+    }
+
+    /// Whether the caller has a permission in `project`, or cluster-wide if that is `None`.
+    pub(crate) fn may(
+        &self,
+        state: &State,
+        verb: Verb,
+        kind: AccessKind,
+        project: Option<&Name>,
+    ) -> bool {
+        state.allows(&self.principal, verb, kind, project)
+    }
+
+    /// Fails with 403 unless [`Self::may`] is true.
+    pub(crate) fn require(
+        &self,
+        state: &State,
+        verb: Verb,
+        kind: AccessKind,
+        project: Option<&Name>,
+    ) -> Result<(), ApiError> {
+        if self.may(state, verb, kind, project) {
+            return Ok(());
+        }
+        Err(self
+            .lacks(verb, kind, project)
+            .hint("list your permissions with `novacron auth can-i`"))
+    }
+
+    /// Fails with 403 unless the caller holds all of `granted` in `project`.
+    pub(crate) fn require_grantable(
+        &self,
+        state: &State,
+        granted: Permissions,
+        project: Option<&Name>,
+    ) -> Result<(), ApiError> {
+        let missing = granted.first_missing_in(state.permissions(&self.principal, project));
+        let Some((verb, kind)) = missing else { return Ok(()) };
+        let hint = "you can grant or revoke only permissions that you have";
+        Err(self.lacks(verb, kind, project).hint(hint))
+    }
+
+    /// Fails with 403 unless the caller holds every permission that `user` has with `spec`. The
+    /// error does not name the permission, whose project may be hidden from the caller.
+    pub(crate) fn require_user_rights(
+        &self,
+        state: &State,
+        user: UserId,
+        spec: &UserSpec,
+    ) -> Result<(), ApiError> {
+        if state.holds_rights_of(&self.principal, user, spec) {
+            return Ok(());
+        }
+        let detail = format!("{} cannot manage a user who has more permissions", self.actor);
+        Err(ApiError::new(ProblemCode::Forbidden, detail))
+    }
+
+    /// Fails with 403 unless the caller has each host power that `new` adds to `old`.
+    pub(crate) fn require_host_powers(
+        &self,
+        state: &State,
+        old: Option<&VmSpec>,
+        new: &VmSpec,
+    ) -> Result<(), ApiError> {
+        let hint = "a named bridge, network or VLAN needs host-bridges, a storage pool needs \
+                    host-paths, and CPU passthrough needs host-devices";
+        added_host_powers(old, new)
+            .try_for_each(|kind| self.require(state, Verb::Write, kind, Some(&self.project)))
+            .map_err(|error| error.hint(hint))
+    }
+
+    fn lacks(&self, verb: Verb, kind: AccessKind, project: Option<&Name>) -> ApiError {
+        let is_scoped = self.principal.scope != TokenScope::default();
+        let token = if is_scoped { "this API token of " } else { "" };
+        let scope = project.map_or("cluster-wide".to_owned(), |it| format!("in project {it}"));
+        let detail = format!("{token}{} lacks the permission `{verb} {kind}` {scope}", self.actor);
+        ApiError::new(ProblemCode::Forbidden, detail)
+    }
+}

@@ -1,0 +1,211 @@
+//! Permissions, roles and bindings.
+//!
+//! A permission is a [`Verb`] on an [`AccessKind`]. A role is a set of permissions, and a binding
+//! gives a role to a user or group, in one project or cluster-wide.
+
+use serde::{Deserialize, Serialize};
+use strum::VariantArray;
+
+use crate::api::resource::ResourceMeta;
+use crate::{Name, ObjectId};
+
+/// The action that a permission allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Verb {
+    Read,
+    /// Create or update an object, or perform an action such as `start`.
+    Write,
+    Delete,
+    /// Access a guest: its consoles, commands, files and disk contents.
+    Connect,
+    /// Read a secret value, such as user-data.
+    Reveal,
+}
+
+impl Verb {
+    pub const ALL: &[Self] = Self::VARIANTS;
+}
+
+/// The objects or host power to which a permission applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum AccessKind {
+    Vms,
+    Images,
+    Volumes,
+    Secrets,
+    Operations,
+    Events,
+    Bindings,
+    Projects,
+    Audit,
+    Hosts,
+    Members,
+    Cluster,
+    Ha,
+    Metrics,
+    Users,
+    Roles,
+    JoinTokens,
+    /// The CA, signing keys and encryption keys.
+    Keys,
+    /// Connecting a NIC to a named bridge, libvirt network or VLAN.
+    HostBridges,
+    /// Placing a disk in a named storage pool, which is a directory of the host.
+    HostPaths,
+    /// Passing the host's CPU through to a guest.
+    HostDevices,
+    /// Adopting a host's unmanaged libvirt domains.
+    Adoption,
+}
+
+impl AccessKind {
+    pub const ALL: &[Self] = Self::VARIANTS;
+
+    /// The verbs that apply to this kind.
+    pub const fn verbs(self) -> &'static [Verb] {
+        use Verb::{Delete, Read, Reveal, Write};
+        match self {
+            Self::Vms => Verb::ALL,
+            Self::Secrets => &[Read, Write, Delete, Reveal],
+            Self::Keys => &[Read, Write, Reveal],
+            Self::Images
+            | Self::Volumes
+            | Self::Bindings
+            | Self::Projects
+            | Self::Hosts
+            | Self::Members
+            | Self::Users
+            | Self::Roles
+            | Self::JoinTokens => &[Read, Write, Delete],
+            Self::Operations | Self::Ha => &[Read, Write],
+            Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],
+            Self::HostBridges | Self::HostPaths | Self::HostDevices | Self::Adoption => &[Write],
+        }
+    }
+
+    /// Whether this kind gives a VM access to host resources that projects do not isolate.
+    pub const fn is_host_power(self) -> bool {
+        matches!(self, Self::HostBridges | Self::HostPaths | Self::HostDevices | Self::Adoption)
+    }
+
+    /// Whether a request for this kind acts in a project.
+    pub const fn in_project(self) -> bool {
+        self.is_host_power()
+            || matches!(
+                self,
+                Self::Vms
+                    | Self::Images
+                    | Self::Volumes
+                    | Self::Secrets
+                    | Self::Operations
+                    | Self::Events
+                    | Self::Bindings
+                    | Self::Audit
+            )
+    }
+}
+
+/// Allows each of `verbs` on each of the `kinds` to which it applies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PermissionRule {
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
+    pub verbs: Vec<Verb>,
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
+    pub kinds: Vec<AccessKind>,
+}
+
+/// Restricts an API token to part of its user's permissions. The default has no restriction.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TokenScope {
+    /// The only project in which the token works.
+    pub project: Option<Name>,
+    /// A role whose permissions the token cannot exceed.
+    pub role: Option<Name>,
+}
+
+/// The permissions of a role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RoleInput {
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
+    pub rules: Vec<PermissionRule>,
+}
+
+/// A built-in or custom role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RoleView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: RoleInput,
+    /// Whether the role is predefined and cannot be changed.
+    pub built_in: bool,
+}
+
+/// The user or group to which a binding gives a role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum BindingSubject {
+    User {
+        name: Name,
+    },
+    Group {
+        /// Name of the group. Groups from an OIDC provider start with `oidc:`.
+        #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 256))]
+        #[cfg_attr(feature = "openapi", schema(pattern = r"^[^\x00-\x1f\x7f-\x9f]+$"))]
+        name: String,
+    },
+}
+
+/// The settings of a binding. They cannot change after its creation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BindingInput {
+    pub subject: BindingSubject,
+    pub role: Name,
+    /// Whether the role applies to the cluster and all projects. Such a binding must be created in
+    /// the project `default`.
+    #[serde(default)]
+    pub cluster_wide: bool,
+}
+
+/// The assignment of a role to a user or group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BindingView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: BindingInput,
+}
+
+/// Response to `GET /auth/can-i`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AccessDecision {
+    pub allowed: bool,
+}
+
+/// Response to `GET /auth/permissions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PermissionsView {
+    /// The caller's cluster-wide permissions.
+    pub cluster: Vec<PermissionRule>,
+    /// The caller's permissions in the requested project, including the cluster-wide ones.
+    pub project: Vec<PermissionRule>,
+}
