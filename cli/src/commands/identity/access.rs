@@ -1,0 +1,230 @@
+//! `novacron role`, `novacron binding` and `novacron auth can-i`.
+
+use std::fmt::Display;
+
+use clap::{Args, Subcommand};
+use novacron_protocol::Name;
+use novacron_protocol::api::resource::ResourceManifest;
+use novacron_protocol::identity::access::{
+    AccessDecision, AccessKind, BindingInput, BindingSubject, BindingView, PermissionRule,
+    PermissionsView, RoleInput, RoleView, Verb,
+};
+
+use crate::client::{ApiRequest, JsonResponse};
+use crate::commands::resource;
+use crate::error::{CliError, CliResult};
+use crate::invocation::Invocation;
+use crate::output::age;
+use crate::output::table::{Cell, Table};
+use crate::resolve;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RoleCommand {
+    /// Create a custom role
+    #[command(after_help = "Examples:
+  novacron role create support --allow read,connect:vms --allow read:events,operations
+
+`novacron role show admin` lists all permissions.")]
+    Create(RoleArgs),
+    /// Replace the permissions of a custom role
+    Update(RoleArgs),
+    /// List the built-in and custom roles
+    List,
+    /// Show the permissions of a role
+    Show {
+        /// Name or ID of the role
+        role: String,
+    },
+    /// Delete a custom role that is not in use
+    Delete {
+        /// Name or ID of the role
+        role: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RoleArgs {
+    /// Name of the role
+    name: Name,
+    /// Allow these comma-separated verbs on these kinds (repeatable)
+    #[arg(long, required = true, value_name = "VERBS:KINDS", value_parser = parse_rule)]
+    allow: Vec<PermissionRule>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BindingCommand {
+    /// Give a role to a user or group, in one project or cluster-wide
+    #[command(after_help = "Examples:
+  novacron binding create ann-admin --role admin --user ann --project shop
+  novacron binding create ops --role operator --group oidc:ops --cluster-wide")]
+    Create {
+        /// Name of the binding
+        name: Name,
+        /// Grant this role
+        #[arg(long)]
+        role: Name,
+        /// Grant the role to this user
+        #[arg(long, required_unless_present = "group", conflicts_with = "group")]
+        user: Option<Name>,
+        /// Grant the role to all users in this group
+        #[arg(long)]
+        group: Option<String>,
+        /// Grant the role for the cluster and all projects
+        #[arg(long)]
+        cluster_wide: bool,
+    },
+    /// List bindings
+    List {
+        /// List the bindings of all projects
+        #[arg(short = 'A', long)]
+        all_projects: bool,
+    },
+    /// Delete a binding, which revokes its role
+    Delete {
+        /// Name or ID of the binding
+        binding: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CanIArgs {
+    /// Action to check: read, write, delete, connect or reveal; omit it to list all permissions
+    #[arg(requires = "kind", value_parser = |text: &str| choose(Verb::ALL, text))]
+    verb: Option<Verb>,
+    /// Kind of object or host power, such as vms or host-bridges
+    #[arg(value_parser = |text: &str| choose(AccessKind::ALL, text))]
+    kind: Option<AccessKind>,
+}
+
+pub(crate) fn run_role(invocation: &Invocation, command: RoleCommand) -> CliResult {
+    match command {
+        RoleCommand::Create(RoleArgs { name, allow }) => {
+            let manifest = ResourceManifest::new(name, RoleInput { rules: allow });
+            let role: JsonResponse<RoleView> = invocation.client()?.post("/roles", &manifest)?;
+            invocation.output.print(&role.value, format!("role {} is created\n", manifest.name))
+        }
+        RoleCommand::Update(RoleArgs { name, allow }) => {
+            let client = invocation.client()?;
+            let meta = resolve::find::<RoleView>(client, name.as_str())?.view.meta;
+            let spec = RoleInput { rules: allow };
+            let manifest = ResourceManifest { name: meta.name, labels: meta.labels, spec };
+            let request = ApiRequest::replace(&format!("/roles/{}", meta.id), &manifest, meta.etag);
+            let role: JsonResponse<RoleView> = client.execute(&request)?.json()?;
+            invocation.output.print(&role.value, format!("role {} is updated\n", manifest.name))
+        }
+        RoleCommand::List => resource::list(invocation, "", list_roles),
+        RoleCommand::Show { role } => resource::show(invocation, &role, show_role),
+        RoleCommand::Delete { role } => resource::delete::<RoleView>(invocation, &role),
+    }
+}
+
+pub(crate) fn run_binding(invocation: &Invocation, command: BindingCommand) -> CliResult {
+    match command {
+        BindingCommand::Create { name, role, user, group, cluster_wide } => {
+            let subject = match user {
+                Some(name) => BindingSubject::User { name },
+                None => BindingSubject::Group { name: group.unwrap_or_default() },
+            };
+            let manifest =
+                ResourceManifest::new(name, BindingInput { subject, role, cluster_wide });
+            let created: JsonResponse<BindingView> =
+                invocation.client()?.post("/bindings", &manifest)?;
+            let text = format!("binding {} is created ({})\n", manifest.name, scope(&created.view));
+            invocation.output.print(&created.value, text)
+        }
+        BindingCommand::List { all_projects } => {
+            let query = if all_projects { "?all_projects=true" } else { "" };
+            resource::list(invocation, query, list_bindings)
+        }
+        BindingCommand::Delete { binding } => resource::delete::<BindingView>(invocation, &binding),
+    }
+}
+
+/// Prints `yes`, or prints `no` and exits with status 1. Without a verb, lists all permissions.
+pub(crate) fn can_i(invocation: &Invocation, args: &CanIArgs) -> CliResult {
+    let (client, output) = (invocation.client()?, &invocation.output);
+    if let Some((verb, kind)) = args.verb.zip(args.kind) {
+        let answer =
+            client.get::<AccessDecision>(&format!("/auth/can-i?verb={verb}&kind={kind}"))?;
+        let allowed = answer.view.allowed;
+        output.print(&answer.value, if allowed { "yes\n" } else { "no\n" }.to_owned())?;
+        return if allowed { Ok(()) } else { Err(CliError::silent()) };
+    }
+    let held = client.get::<PermissionsView>("/auth/permissions")?;
+    let mut table = Table::new(&["SCOPE", "VERBS", "KINDS"]);
+    for (scope, rules) in [("cluster", &held.view.cluster), ("project", &held.view.project)] {
+        for PermissionRule { verbs, kinds } in rules {
+            table.row(vec![Cell::new(scope), Cell::new(join(verbs)), Cell::new(join(kinds))]);
+        }
+    }
+    output.show(&held.value, || Ok(output.table_or(&table, "no permissions in this project")))
+}
+
+fn list_roles(invocation: &Invocation, roles: &[RoleView]) -> String {
+    let mut table = Table::new(&["NAME", "TYPE", ">AGE"]);
+    for role in roles {
+        table.row(vec![
+            Cell::new(&role.meta.name),
+            Cell::new(if role.built_in { "built-in" } else { "custom" }),
+            Cell::new(age::since(role.meta.created_at, invocation.now)),
+        ]);
+    }
+    invocation.output.table_or(&table, "no roles")
+}
+
+fn show_role(invocation: &Invocation, role: &RoleView) -> String {
+    let mut table = Table::new(&["VERBS", "KINDS"]);
+    for rule in &role.spec.rules {
+        table.row(vec![Cell::new(join(&rule.verbs)), Cell::new(join(&rule.kinds))]);
+    }
+    invocation.output.table_or(&table, "no permissions")
+}
+
+fn list_bindings(invocation: &Invocation, bindings: &[BindingView]) -> String {
+    let mut table = Table::new(&["NAME", "SUBJECT", "ROLE", "SCOPE", ">AGE"]);
+    for binding in bindings {
+        let subject = match &binding.spec.subject {
+            BindingSubject::User { name } => format!("user {name}"),
+            BindingSubject::Group { name } => format!("group {name}"),
+        };
+        table.row(vec![
+            Cell::new(&binding.meta.name),
+            Cell::new(subject),
+            Cell::new(&binding.spec.role),
+            Cell::new(scope(binding)),
+            Cell::new(age::since(binding.meta.created_at, invocation.now)),
+        ]);
+    }
+    invocation.output.table_or(&table, "no bindings")
+}
+
+fn scope(binding: &BindingView) -> String {
+    match binding.spec.cluster_wide {
+        true => "cluster-wide".to_owned(),
+        false => format!("project {}", binding.meta.project),
+    }
+}
+
+fn parse_rule(text: &str) -> Result<PermissionRule, String> {
+    let (verbs, kinds) =
+        text.split_once(':').ok_or("expected VERBS:KINDS, as in read,write:vms")?;
+    let rule = PermissionRule {
+        verbs: verbs.split(',').map(|it| choose(Verb::ALL, it)).collect::<Result<_, _>>()?,
+        kinds: kinds.split(',').map(|it| choose(AccessKind::ALL, it)).collect::<Result<_, _>>()?,
+    };
+    for kind in &rule.kinds {
+        if !kind.verbs().iter().any(|verb| rule.verbs.contains(verb)) {
+            return Err(format!("only these verbs apply to {kind}: {}", join(kind.verbs())));
+        }
+    }
+    Ok(rule)
+}
+
+fn choose<T: Copy + Display>(choices: &[T], text: &str) -> Result<T, String> {
+    let found = choices.iter().copied().find(|choice| choice.to_string() == text);
+    found.ok_or_else(|| format!("`{text}` is not one of: {}", join(choices)))
+}
+
+fn join(items: &[impl Display]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
