@@ -67,42 +67,6 @@ fn failed_logins_are_rate_limited_but_valid_tokens_are_not() {
     assert!(recorded <= started_at.elapsed().as_secs() + 1, "at most one audit event per second");
 }
 
-/// Calls every route in the OpenAPI document, both without credentials and as users with different
-/// roles.
-#[test]
-fn every_route_enforces_its_role() {
-    let member = TestMember::start();
-    let rank =
-        |role: &str| ["public", "viewer", "operator", "admin"].iter().position(|r| *r == role);
-    let tokens =
-        [("viewer", member.user("vera", "viewer")), ("operator", member.user("olga", "operator"))];
-    let document = member.get("/openapi.json").expect(200).json;
-    let mut checked = 0;
-    for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, operation) in methods.as_object().unwrap() {
-            let needs = operation["x-novacron-role"].as_str().unwrap_or("public");
-            let path = path.replace("{digest}", &"0".repeat(64)).replace(['{', '}'], "");
-            let path = path.strip_prefix("/api/v1").unwrap_or(&path);
-            let method = method.to_uppercase();
-            let anonymous = member.request(&method, path).header("authorization", "").send(None);
-            let admitted = anonymous.status != 401 && anonymous.status != 429;
-            assert_eq!(
-                admitted,
-                needs == "public",
-                "{method} {path} anonymously: {}",
-                anonymous.status
-            );
-            for (role, token) in &tokens {
-                let reply = member.request(&method, path).bearer(token).send(None);
-                let allowed = rank(role) >= rank(needs);
-                assert_eq!(reply.status != 403, allowed, "{method} {path} as {role}");
-                checked += 1;
-            }
-        }
-    }
-    assert!(checked > 60, "{checked}");
-}
-
 #[test]
 fn user_token_is_shown_once_and_revoked_on_delete() {
     let member = TestMember::start();

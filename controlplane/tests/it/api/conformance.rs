@@ -111,7 +111,10 @@ impl KindCheck<'_> {
         let prefix = format!("name_prefix={}", all[0]["name"].as_str().unwrap());
         assert_eq!(self.items(&prefix), all[..1]);
         assert!(self.items("label=no=match").is_empty());
-        self.member.get(&format!("{}?project=other", self.path)).expect(404);
+        // Kinds that belong to the cluster ignore the project.
+        let project_kinds = ["vm", "image", "volume", "secret", "binding", "operation"];
+        let status = if project_kinds.contains(&self.kind.name.as_str()) { 404 } else { 200 };
+        self.member.get(&format!("{}?project=other", self.path)).expect(status);
         self.member.get(&format!("{}?unknown=1", self.path)).expect(400);
         assert_eq!(self.member.get(&self.path_of(&json!("missing"))).problem().code, "not-found");
         all

@@ -1,0 +1,130 @@
+//! A sample request for every route in the served OpenAPI document.
+
+use novacron_protocol::ImageId;
+use serde_json::{Value, json};
+
+use crate::api::fixture::{TestMember, TestResponse};
+
+/// The project and objects that the sample requests name.
+pub(super) struct Targets<'a> {
+    pub(super) project: &'a str,
+    /// The image in VM specs and image manifests.
+    pub(super) image: ImageId,
+    /// Returns the name or id for a path parameter, such as `vm`.
+    pub(super) object: &'a dyn Fn(&str) -> String,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub(super) method: String,
+    /// The path template without `/api/v1`, such as `/vms/{vm}`.
+    pub(super) route: String,
+    /// `public`, `authenticated`, or a permission such as `read vms`.
+    pub(super) permission: String,
+    /// The path and query to request.
+    pub(super) path: String,
+    pub(super) body: Option<Value>,
+}
+
+impl Sample {
+    /// Sends the request, without credentials if `token` is empty.
+    pub(super) fn send(&self, member: &TestMember, token: &str) -> TestResponse {
+        let request = member.request(&self.method, &self.path).header("authorization", "");
+        let request = if token.is_empty() { request } else { request.bearer(token) };
+        request.send(self.body.clone())
+    }
+}
+
+/// Builds one request per route, with the logout last. Panics for a route that has no access rule,
+/// or that needs a body or parameter for which there is no sample.
+pub(super) fn samples(member: &TestMember, targets: &Targets<'_>) -> Vec<Sample> {
+    let document = member.get("/openapi.json").expect(200).json;
+    let mut all = Vec::new();
+    for (route, methods) in document["paths"].as_object().unwrap() {
+        let route = route.strip_prefix("/api/v1").unwrap_or(route);
+        for (method, operation) in methods.as_object().unwrap() {
+            let permission = operation["x-permission"].as_str();
+            let permission = permission.unwrap_or_else(|| panic!("{route} has no access rule"));
+            let (method, request) = (method.to_uppercase(), &operation["requestBody"]);
+            let body = request["content"].get("application/json").map(|content| {
+                body(member, route, targets)
+                    .or_else(|| content.get("example").cloned())
+                    .or_else(|| (request["required"] != true).then(|| json!({})))
+                    .unwrap_or_else(|| panic!("{method} {route} needs a sample body"))
+            });
+            let path = path(route, operation, targets);
+            let (route, permission) = (route.to_owned(), permission.to_owned());
+            all.push(Sample { method, route, permission, path, body });
+        }
+    }
+    all.sort_by_key(|it| (it.route == "/auth/logout", it.route.clone(), it.method.clone()));
+    all
+}
+
+fn parameter(segment: &str) -> Option<&str> {
+    segment.strip_prefix('{')?.strip_suffix('}')
+}
+
+fn path(route: &str, operation: &Value, targets: &Targets<'_>) -> String {
+    let segments = route.split('/').map(|segment| match parameter(segment) {
+        Some("digest") => targets.image.to_string(),
+        Some(name) => (targets.object)(name),
+        None => segment.to_owned(),
+    });
+    let path = segments.collect::<Vec<_>>().join("/");
+    if operation["x-permission"] == "public" {
+        return path;
+    }
+    let parameters = operation["parameters"].as_array().into_iter().flatten();
+    let required = parameters.filter(|it| it["in"] == "query" && it["required"] == true);
+    let query = required.map(|it| match it["name"].as_str().unwrap() {
+        "pid" => "&pid=1",
+        "path" => "&path=/etc/hostname",
+        "verb" => "&verb=read",
+        "kind" => "&kind=vms",
+        other => panic!("{route} needs a sample value for {other}"),
+    });
+    format!("{path}?project={}{}", targets.project, query.collect::<String>())
+}
+
+fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value> {
+    let manifest = |spec: Value| json!({ "name": "sample", "spec": spec });
+    let password = "a sample passphrase";
+    Some(match route {
+        "/vms" | "/vms/{vm}" => member.vm_body("sample", targets.image),
+        "/vms/{vm}/spec" => member.vm_body("sample", targets.image)["spec"].take(),
+        "/vms/{vm}/clone" | "/vms/{vm}/rename" | "/vms/{vm}/snapshots" | "/api-tokens" => {
+            json!({ "name": "sample" })
+        }
+        "/vms/{vm}/exec" => json!({ "program": "true" }),
+        "/vms/{vm}/file" => json!({ "path": "/tmp/sample", "data": "" }),
+        "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
+        "/blobs/missing" => json!({ "digests": [targets.image] }),
+        "/volumes" | "/volumes/{volume}" => {
+            manifest(json!({ "size": 1 << 30, "host": (targets.object)("host") }))
+        }
+        "/volumes/{volume}/resize" => json!({ "size": 4_u64 << 30 }),
+        "/secrets" | "/secrets/{secret}" => manifest(json!({ "value": "sample" })),
+        "/projects" | "/projects/{project}" | "/hosts/{host}" => manifest(json!({})),
+        "/roles" | "/roles/{role}" => {
+            manifest(json!({ "rules": [{ "verbs": ["read"], "kinds": ["vms"] }] }))
+        }
+        "/bindings" | "/bindings/{binding}" => {
+            manifest(json!({ "subject": { "kind": "group", "name": "sample" }, "role": "viewer" }))
+        }
+        "/users" | "/users/{user}" => manifest(json!({ "role": "viewer" })),
+        "/users/{user}/password" => json!({ "password": password }),
+        "/users/{user}/totp" => json!({ "code": "000000" }),
+        "/auth/login" => json!({ "user": "sample", "password": password }),
+        "/auth/refresh" => json!({ "refresh_token": "sample" }),
+        "/auth/oidc/device/token" => json!({ "ticket": "sample" }),
+        "/tokens" => json!({ "role": "host" }),
+        "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
+        "/cluster/autopilot"
+        | "/cluster/leadership"
+        | "/cluster/rotate-ca"
+        | "/hosts/{host}/confirm-down"
+        | "/hosts/{host}/domains/{domain}/adopt" => json!({}),
+        _ => return None,
+    })
+}
