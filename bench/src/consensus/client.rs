@@ -95,7 +95,12 @@ impl LoadTarget {
             |site: &MemberSite| if protocol == ClientProtocol::Quic { site.quic } else { site.api };
         let all = cluster.sites.iter().map(address).collect();
         let first = &cluster.sites[0];
-        let admin = Arc::new(AdminContext::read(&first.data, first.api)?);
+        let admin = AdminContext::read(&first.data, first.api)?;
+        // Each case logs in again, because a whole run can outlast a JWT.
+        let admin = Arc::new(match protocol {
+            ClientProtocol::Quic => admin,
+            _ => admin.log_in(first.api)?,
+        });
         let dialer =
             (protocol == ClientProtocol::Quic).then(|| Dialer::new(&first.data, admin.host));
         let addresses = target_members(kind, all, cluster.leader()?);

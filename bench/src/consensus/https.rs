@@ -8,9 +8,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use novacron_protocol::HostId;
 use novacron_protocol::api::host::HostView;
+use novacron_protocol::identity::login::TokenPair;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -23,11 +25,17 @@ use crate::harness::http::Http;
 /// call.
 type Connection = TlsStream<BufReader<TcpStream>>;
 const READ_BYTES: usize = 64 << 10;
+/// Name of the user that sends the measured requests.
+const USER: &str = "bench";
+/// Number of role bindings in the measured cluster.
+const BINDINGS: usize = 1_000;
 
 /// Credentials for the admin API, and the id of the VM host whose API object the benchmark reads
 /// and updates.
 pub(crate) struct AdminContext {
     pub(super) token: String,
+    /// Client for setup requests, with the admin's token.
+    setup: Http,
     tls: rustls::ClientConfig,
     pub(super) host: HostId,
 }
@@ -57,7 +65,33 @@ impl AdminContext {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { token, tls, host: host.meta.id })
+        Ok(Self { token, setup: http, tls, host: host.meta.id })
+    }
+
+    /// Creates the benchmark's user, who gets their permissions from one of [`BINDINGS`] bindings.
+    /// The admin's token serves as a random password.
+    pub(super) fn create_user(&self, api: SocketAddr) -> Result<()> {
+        let create = |plural: &str, body: Value| {
+            self.setup.post::<Value>(&format!("https://{api}/api/v1/{plural}"), &body)
+        };
+        create("users", json!({ "name": USER, "spec": {}, "password": self.token }))?;
+        for number in 0..BINDINGS {
+            let subject = match number {
+                0 => json!({ "kind": "user", "name": USER }),
+                _ => json!({ "kind": "group", "name": format!("team-{number}") }),
+            };
+            let spec = json!({ "subject": subject, "role": "operator", "cluster_wide": true });
+            create("bindings", json!({ "name": format!("bench-{number}"), "spec": spec }))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the admin's token with a JWT of the user from [`Self::create_user`].
+    pub(super) fn log_in(self, api: SocketAddr) -> Result<Self> {
+        let url = format!("https://{api}/api/v1/auth/login");
+        let tokens: TokenPair =
+            self.setup.post(&url, &json!({ "user": USER, "password": self.token }))?;
+        Ok(Self { token: tokens.access_token, ..self })
     }
 
     /// Opens a TLS connection to a member with the given ALPN `protocol`.

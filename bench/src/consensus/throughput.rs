@@ -13,6 +13,7 @@ use tokio::runtime::Runtime;
 
 use super::ConsensusArguments;
 use super::client::{Client, ClientProtocol, LoadTarget, RequestKind};
+use super::https::AdminContext;
 use crate::fleet::ClusterBench;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::peer::etcd::Etcd;
@@ -79,6 +80,8 @@ pub(super) fn compare(
         .context("start a runtime for clients")?;
     progress("consensus: starting 3 members");
     let cluster = Cluster::start(bench, "consensus", 1)?;
+    let first = &cluster.sites[0];
+    AdminContext::read(&first.data, first.api)?.create_user(first.api)?;
     let etcd = Etcd::start(bench)?;
     for (kind, protocol) in CASES {
         for count in arguments.clients.iter().map(|count| count.get()) {

@@ -170,7 +170,10 @@ impl MemberSite {
         let advertise = switch.map_or(Ok(listen), |switch| switch.connect(listen))?;
         let file = format!(
             "name = \"{name}\"\ndata_dir = \"{data_dir}\"\nlisten = \"{listen}\"\n\
-             advertise = \"{advertise}\"\napi_listen = \"{api}\"\n"
+             advertise = \"{advertise}\"\napi_listen = \"{api}\"\n\
+             [limits]\nuser_requests_per_second = 10000000\n\
+             project_requests_per_second = 10000000\nuser_requests_in_flight = 100000\n\
+             connections_per_address = 100000\n"
         );
         fs::write(&config, file).with_context(|| format!("write {}", config.display()))?;
         Ok(Self { config, data, quic: listen, api })
