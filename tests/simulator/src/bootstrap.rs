@@ -1,10 +1,10 @@
 //! The initial cluster state: one voter, the other members joining, registered hosts and one image.
 
 use novacron_controlplane::raft::{HardState, StoredSnapshot};
+use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::command::{ClusterCommand, ImageCommand, NewImage, Redemption};
 use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
-use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
@@ -110,11 +110,11 @@ fn initialise() -> Command {
             member_name(1),
             MemberSpec { addresses: addresses(1), key: Digest([1; 32]) },
         ),
-        admin: Manifest::new(
-            UserId::from_uuid(Uuid::from_u128(1)),
-            "admin".parse().expect("the name is valid"),
-            UserSpec { role: Role::Admin, secret: SECRET },
-        ),
+        admin: NewUser {
+            id: UserId::from_uuid(Uuid::from_u128(1)),
+            name: "admin".parse().expect("the name is valid"),
+            secret: SECRET,
+        },
     })
 }
 

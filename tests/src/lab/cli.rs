@@ -37,6 +37,12 @@ impl Cli {
         Self { endpoint: Some(endpoint.to_owned()), ..self.clone() }
     }
 
+    /// Returns a copy of this CLI handle that uses another context file.
+    #[must_use]
+    pub fn with_context(&self, context: &Path) -> Self {
+        Self { context: context.to_owned(), ..self.clone() }
+    }
+
     /// Builds the command for `args`, with a timeout of [`CALL_LIMIT`].
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("timeout");

@@ -8,14 +8,13 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::login::NewUser;
 use crate::resources::member::MemberSpec;
 use crate::resources::token::TokenSpec;
-use crate::resources::user::UserSpec;
 use crate::store::Manifest;
 
 pub type NewMember = Manifest<MemberSpec>;
 pub type NewToken = Manifest<TokenSpec>;
-pub type NewUser = Manifest<UserSpec>;
 
 /// A command on the cluster as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

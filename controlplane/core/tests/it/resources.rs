@@ -12,12 +12,10 @@ use novacron_protocol::limits::{OPERATIONS_RETAINED, USERS_MAX};
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Labels, UserId};
 
-use crate::fixture::{
-    self, Fixture, SECRET, code, event_lines, field, host, id, name, operation, vm,
-};
+use crate::fixture::{self, Fixture, code, event_lines, field, host, id, name, operation, vm};
 
 fn user(n: u128, user_name: &str) -> Manifest<UserSpec> {
-    let spec = UserSpec { role: Role::Viewer, secret: SECRET };
+    let spec = UserSpec::local(Some(Role::Viewer));
     Manifest::new(UserId::from_uuid(id(n)), name(user_name), spec)
 }
 
@@ -59,7 +57,7 @@ fn update_and_delete_check_the_generation() {
     lab.apply(Command::create(ann.clone())).unwrap();
     let created = Some(lab.state.applied());
     lab.apply(Command::update(ann.clone(), created)).unwrap();
-    ann.spec.role = Role::Operator;
+    ann.spec.role = Some(Role::Operator);
     lab.apply(Command::update(ann.clone(), created)).expect("a no-op keeps the generation");
     let updated = Some(lab.state.applied());
     assert_eq!(event_lines(&lab.state).matches("user.updated").count(), 1);
@@ -78,7 +76,7 @@ fn update_and_delete_check_the_generation() {
 fn last_admin_cannot_be_demoted_or_deleted() {
     let mut lab = Fixture::new();
     let mut admin = first_manifest::<UserSpec>(&lab);
-    admin.spec.role = Role::Viewer;
+    admin.spec.role = Some(Role::Viewer);
     for command in [Command::delete::<UserSpec>(admin.id, None), Command::update(admin, None)] {
         assert_eq!(code(lab.apply(command)), RejectionCode::Conflict);
     }

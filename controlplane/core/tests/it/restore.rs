@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::apply::RestoreParams;
+use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::command::{ClusterCommand, HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
-use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
@@ -36,11 +36,7 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
         name("m1"),
         MemberSpec { addresses: fixture::addresses(1), key: Digest([21; 32]) },
     );
-    let admin = NewUser {
-        id: UserId::from_uuid(id(77)),
-        name: name("restorer"),
-        secret: SECRET,
-    };
+    let admin = NewUser { id: UserId::from_uuid(id(77)), name: name("restorer"), secret: SECRET };
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
@@ -322,7 +318,10 @@ fn replica_of_a_vm_that_the_backup_lacks_is_retained() {
     let mut lab = restored(&lab.state);
     lab.apply(HostCommand::ResyncReplicas { host: host(1), vms: vec![vm(1)] }).unwrap();
     resync(&mut lab, 1, &held);
-    assert_eq!(lab.state.desired_set(host(1)).unwrap().replicas[0].side, ReplicationSide::Retain(None));
+    assert_eq!(
+        lab.state.desired_set(host(1)).unwrap().replicas[0].side,
+        ReplicationSide::Retain(None)
+    );
 }
 
 #[test]

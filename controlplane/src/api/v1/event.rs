@@ -8,18 +8,20 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
-use futures_util::{Stream, stream};
-use novacron_controlplane_core::resources::identity::access::Principal;
-use novacron_protocol::identity::access::AccessKind;
+use futures_util::{Stream, StreamExt as _, stream};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::event::{Event, EventScope, EventsEvicted};
+use novacron_controlplane_core::resources::identity::access::Principal;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::event::EventPage;
-use novacron_protocol::{Name, LogIndex, UserId};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::{LogIndex, Name};
 use tokio::sync::watch;
 
 use super::view;
+use crate::api::auth::caller::Caller;
 use crate::api::auth::limits::RequestPermit;
+use crate::api::auth::revocation::revoked_unless;
 use crate::api::http::extract::bad_header;
 use crate::api::http::{ApiError, ApiResponse, ShutdownSignal};
 use crate::api::request::RequestContext;
@@ -67,18 +69,26 @@ async fn read(
         // Fail now if some of the requested events have already been evicted from the event log.
         // Once streaming starts, it is too late to send an HTTP error status.
         drop(read.state.events().after(scope, after).map_err(events_expired)?);
+        // A stream of all projects needs no permission, because each event is checked.
+        let spans_projects = filter.project.is_none();
+        let allowed = move |state: &State, caller: &Caller| {
+            spans_projects
+                || caller.may(state, Verb::Read, AccessKind::Events, Some(&caller.project))
+        };
+        let revoked =
+            revoked_unless(ctx.api.cluster.clone(), ctx.api.clock, ctx.caller.clone(), allowed);
         let follower = EventStream {
             states: ctx.api.cluster.watch(),
             stopping,
             filter,
-            user: ctx.caller.user,
             scope,
             after,
             ready: VecDeque::new(),
             _permit: ctx.api.limits.admit_stream(ctx.caller.user)?,
         };
         let alive = KeepAlive::new().interval(KEEP_ALIVE);
-        return Ok(Sse::new(follower.into_stream()).keep_alive(alive).into_response());
+        let events = follower.into_stream().take_until(revoked);
+        return Ok(Sse::new(events).keep_alive(alive).into_response());
     }
     let page = page(&read.state, scope, after, limit, |it| filter.accepts(&read.state, it))?;
     Ok(ApiResponse::ok(&page).read_from(&read).into_response())
@@ -130,7 +140,8 @@ fn page(
         Some(after) => (after, limit),
         None => (log.before_newest_matching(scope, limit, &accepts), usize::MAX),
     };
-    let mut events = log.after(scope, after).map_err(events_expired)?.filter(|it| accepts(it)).peekable();
+    let mut events =
+        log.after(scope, after).map_err(events_expired)?.filter(|it| accepts(it)).peekable();
     let taken = take_whole_entries(&mut events, limit);
     let more = events.peek().is_some();
     // The last page also moves past hidden events, so that their eviction cannot expire the cursor.
@@ -164,7 +175,6 @@ fn take_whole_entries<'a>(
 struct EventStream {
     states: watch::Receiver<Arc<State>>,
     stopping: ShutdownSignal,
-    user: UserId,
     scope: EventScope,
     filter: EventFilter,
     /// Index of the last Raft log entry whose events have been sent to the client or queued in
@@ -193,7 +203,7 @@ impl EventStream {
         Ok(())
     }
 
-    /// Returns the next event. The stream ends when the member stops, the user is deleted, or the
+    /// Returns the next event. The stream ends when the member stops or the
     /// client falls behind the retained events. The client learns the cause when it reconnects.
     async fn next(&mut self) -> Option<SseEvent> {
         loop {
@@ -201,7 +211,6 @@ impl EventStream {
                 return Some(event);
             }
             let state = self.states.borrow_and_update().clone();
-            state.user(self.user)?;
             self.fetch(&state).ok()?;
             if !self.ready.is_empty() {
                 continue;
@@ -232,12 +241,12 @@ fn sse_events(state: &State, events: &[&Event]) -> VecDeque<SseEvent> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use novacron_controlplane_core::command::NewUser;
     use novacron_controlplane_core::command::{Actor, ClusterCommand, Command, Envelope, Manifest};
     use novacron_controlplane_core::resources::member::MemberSpec;
-    use novacron_controlplane_core::command::NewUser;
     use novacron_protocol::limits::EVENTS_RETAINED;
     use novacron_protocol::wire::join::MemberAddresses;
-    use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp};
+    use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp, UserId};
     use uuid::Uuid;
 
     /// Builds a state in which log entry 1 emits two events and each later entry emits one.
@@ -272,7 +281,12 @@ mod tests {
         state
     }
 
-    fn page(state: &State, scope: EventScope, after: Option<LogIndex>, limit: usize) -> Result<EventPage, ApiError> {
+    fn page(
+        state: &State,
+        scope: EventScope,
+        after: Option<LogIndex>,
+        limit: usize,
+    ) -> Result<EventPage, ApiError> {
         super::page(state, scope, after, limit, |_| true)
     }
 

@@ -13,7 +13,7 @@ use novacron_controlplane::raft::{
     RaftHandle, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::command::{
-    ClusterCommand, NewMember, NewToken, NewUser, Redemption, RequestKey,
+    ClusterCommand, Manifest, NewMember, NewToken, NewUser, Redemption, RequestKey,
 };
 use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::resources::token::TokenSpec;
@@ -452,7 +452,7 @@ pub(crate) fn initialise() -> Command {
                 key: Digest([1; 32]),
             },
         ),
-        admin: user(0),
+        admin: NewUser { id: user(0).id, name: user(0).name, secret: Digest([2; 32]) },
     })
 }
 
@@ -490,11 +490,11 @@ pub(crate) fn redeem(id: MemberId) -> Envelope {
     Envelope::system(Timestamp(1), Command::Cluster(ClusterCommand::Redeem(redemption)))
 }
 
-pub(crate) fn user(n: u64) -> NewUser {
-    NewUser::new(
+pub(crate) fn user(n: u64) -> Manifest<UserSpec> {
+    Manifest::new(
         UserId::from_uuid(Uuid::from_u128(u128::from(n) + 10)),
         format!("user-{n}").parse().unwrap(),
-        UserSpec { role: Role::Viewer, secret: Digest([2; 32]) },
+        UserSpec::local(Some(Role::Viewer)),
     )
 }
 

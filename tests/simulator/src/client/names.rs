@@ -6,11 +6,10 @@
 use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
-use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, RejectionCode, State};
-use novacron_protocol::{Digest, Name, UserId};
+use novacron_protocol::{Name, UserId};
 
 use super::{ClientIntent, ClientReply};
 use crate::checks::{RegisterOp, RegisterResult};
@@ -74,9 +73,9 @@ impl NameWorkload {
     }
 }
 
-fn new_user(id: UserId, name: &str) -> NewUser {
+fn new_user(id: UserId, name: &str) -> Manifest<UserSpec> {
     let name: Name = name.parse().expect("the name is valid");
-    Manifest::new(id, name, UserSpec { role: Role::Viewer, secret: Digest([0; 32]) })
+    Manifest::new(id, name, UserSpec::local(Some(Role::Viewer)))
 }
 
 fn owner(state: &State, name: &str) -> Option<UserId> {

@@ -30,12 +30,15 @@ impl Transaction<'_> {
         // Delete all tokens that let control-plane members join. The lost Raft log entries may have
         // recorded that a token was used up. Keeping such a token would allow it to be used again.
         self.resources.tokens.remove_where(|token| token.spec.role == JoinRole::Member);
+        // The lost entries may also have revoked logins.
+        self.resources.logins.remove_where(|_| true);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();
         self.start_resync(RestoreInfo { at: self.clock, from: last, first_member });
         let message = format!(
             "cluster recovered from member {name} at entry {last}; later entries are lost. \
              Revoked members: {lost}"
         );
+        self.audit_system("recover cluster", message.clone());
         self.emit(EventKind::ClusterRecovered, ResourceId::Member(survivor), message);
         Ok(Outcome::Member(survivor))
     }

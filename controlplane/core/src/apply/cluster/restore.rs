@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::{Generation, ImageId, LogIndex, MemberId, Timestamp};
 
-use crate::apply::lifecycle::Lifecycle as _;
 use crate::apply::transaction::Transaction;
 use crate::command::{NewMember, NewUser};
 use crate::outcome::{Rejection, RejectionCode};
@@ -21,7 +20,6 @@ use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
 use crate::resources::restore::RestoreInfo;
-use crate::resources::user::UserSpec;
 use crate::state::State;
 
 /// Parameters of [`State::restored`].
@@ -81,8 +79,10 @@ impl State {
         tx.start_resync(RestoreInfo { at: *at, from, first_member });
         let message = format!("cluster restored as of entry {from}, with member {first_member}");
         tx.emit(EventKind::ClusterRestored, None, message);
-        tx.resources.users.remove_where(|user| user.meta.name == admin.name);
-        UserSpec::create(&mut tx, admin)?;
+        tx.audit_restore();
+        // A login may have been revoked since the backup.
+        tx.resources.logins.remove_where(|_| true);
+        tx.replace_admin(admin)?;
         Ok(self)
     }
 }

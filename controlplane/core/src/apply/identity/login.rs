@@ -9,8 +9,8 @@ use crate::command::{LoginCommand, LoginProof, NewLogin};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, Login, LoginSpec, LoginStatus,
-    OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
+    ACCESS_TOKEN_TTL, AccessTokenKey, Login, LoginSpec, LoginStatus, OIDC_LOGIN_TTL,
+    PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
 };
 use crate::resources::user::{User, UserKind, UserSpec};
 use crate::resources::{ResourceId, ResourceKind};

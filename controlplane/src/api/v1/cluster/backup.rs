@@ -5,8 +5,8 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_backup::ImageInclusion;
 use novacron_controlplane_core::command::ClusterCommand;
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use crate::api::auth::revocation::{revocable_body, revoked};
 use crate::api::http::ApiError;

@@ -14,20 +14,19 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::action;
+use novacron_protocol::HostId;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, SCREENSHOT_BYTES_MAX};
-use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity, VmSpec};
+use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, UserId};
 use novacron_transport::Channel;
-use tokio::sync::watch;
 use tokio::time::{Instant, interval_at, timeout};
 
-use crate::api::auth::authorize::AccessVerb;
-use crate::api::crud::ApiKind as _;
+use crate::api::auth::revocation::revoked;
 use crate::api::find;
 use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};
@@ -171,11 +170,12 @@ async fn open(
         (other, _) => return Err(unexpected_response(&other)),
     };
     ctx.change(VmCommand::RecordConsole { vm: vm.meta.id, port }).await?;
-    let (states, user) = (ctx.api.cluster.watch(), ctx.caller.user);
+    let (cluster, caller) = (ctx.api.cluster.clone(), ctx.caller.clone());
+    let revoked = revoked(cluster, ctx.api.clock, caller, Verb::Connect, AccessKind::Vms);
     Ok(upgrade.max_message_size(MESSAGE_BYTES_MAX).on_upgrade(async move |mut socket| {
         let reason = tokio::select! {
             reason = splice(&mut socket, channel) => reason,
-            () = wait_for_revocation(states, user) => Some("the user was deleted or demoted"),
+            () = revoked => Some("access was revoked, or this member has no leader"),
             () = stopping.cancelled() => Some("this member is shutting down; reconnect"),
         };
         if let Some(reason) = reason {
@@ -185,13 +185,6 @@ async fn open(
         }
         drop((permit, user_permit));
     }))
-}
-
-/// Waits until the user is deleted or loses the role that consoles require.
-async fn wait_for_revocation(mut states: watch::Receiver<Arc<State>>, user: UserId) {
-    let required = VmSpec::POLICY.required_role(AccessVerb::Connect);
-    let _ =
-        states.wait_for(|state| state.user(user).is_none_or(|it| it.spec.role < required)).await;
 }
 
 /// Returns the VM's host, or an error if the host is unreachable or the console selected by `port`

@@ -1,16 +1,17 @@
 //! Handler that streams a copy of a VM's disks from its host.
 
-use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_controlplane_core::command::VmCommand;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::storage::export::{EXPORT_COPY_TIMEOUT, ExportFile};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 
 use super::console::rejected_by_host;
+use crate::api::auth::revocation::{revocable_body, revoked};
 use crate::api::find;
 use crate::api::http::ApiError;
 use crate::api::http::problem::unexpected_response;
@@ -51,5 +52,8 @@ pub(crate) async fn export(mut ctx: RequestContext) -> Result<Response, ApiError
         let chunk = archive.chunk().await;
         chunk.map(|chunk| chunk.map(|bytes| (bytes, archive)))
     });
-    Ok(([(header::CONTENT_TYPE, "application/zstd")], Body::from_stream(chunks)).into_response())
+    let (cluster, caller) = (ctx.api.cluster.clone(), ctx.caller.clone());
+    let revoked = revoked(cluster, ctx.api.clock, caller, Verb::Connect, AccessKind::Vms);
+    let body = revocable_body(chunks, revoked);
+    Ok(([(header::CONTENT_TYPE, "application/zstd")], body).into_response())
 }

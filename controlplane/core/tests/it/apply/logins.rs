@@ -1,0 +1,146 @@
+//! Tests of the rules for logins, API tokens and signing keys.
+
+use novacron_controlplane_core::command::{LoginCommand, LoginProof, Manifest, NewLogin, NewUser};
+use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::identity::access::Credential;
+use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
+use novacron_controlplane_core::resources::identity::login::{
+    ACCESS_TOKEN_TTL, AccessTokenKey, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests,
+};
+use novacron_controlplane_core::state::credentials::CredentialError;
+use novacron_controlplane_core::{Command, Envelope, RejectionCode};
+use novacron_protocol::identity::access::TokenScope;
+use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::limits::LOGINS_PER_USER_MAX;
+use novacron_protocol::{Digest, Millis, ObjectId, UserId};
+
+use crate::fixture::{Fixture, SECRET, code, id, name};
+
+const FIRST: RefreshDigests =
+    RefreshDigests { family: Digest([1; 32]), single_use: Digest([2; 32]) };
+const PASSWORD: LoginProof = LoginProof::Password { revision: 0, totp_step: None };
+
+fn admin() -> UserId {
+    UserId::from_uuid(id(8))
+}
+
+fn object(n: u128) -> ObjectId {
+    ObjectId::from_uuid(id(n))
+}
+
+fn sealed() -> Sealed {
+    Sealed { key: 1, bytes: vec![7; 48] }
+}
+
+fn start(lab: &mut Fixture, n: u128, user: UserId, proof: LoginProof) -> ApplyResult {
+    let new = NewLogin { id: object(n), user, proof, address: None, refresh: FIRST };
+    lab.apply(LoginCommand::Start(Box::new(new)))
+}
+
+fn refresh(presented: RefreshDigests, attempt: Option<u8>) -> Command {
+    let attempt = attempt.map(|byte| Digest([byte; 32]));
+    LoginCommand::Refresh { login: object(1), presented, next: Digest([3; 32]), attempt }.into()
+}
+
+fn is_active(lab: &Fixture, n: u128) -> bool {
+    lab.state.principal(Credential::Login(object(n)), lab.clock()).is_ok()
+}
+
+#[test]
+fn only_an_authentic_reused_refresh_token_ends_the_login() {
+    for (first, second, is_retry) in
+        [(None, None, false), (Some(1), Some(2), false), (Some(1), Some(1), true)]
+    {
+        let mut lab = Fixture::new();
+        start(&mut lab, 1, admin(), PASSWORD).unwrap();
+        let forged = RefreshDigests { family: Digest([9; 32]), single_use: Digest([9; 32]) };
+        assert_eq!(code(lab.apply(refresh(forged, None))), RejectionCode::NotFound);
+        lab.apply(refresh(FIRST, first)).unwrap();
+        assert_eq!(lab.apply(refresh(FIRST, second)).is_ok(), is_retry);
+        assert_eq!(is_active(&lab, 1), is_retry);
+    }
+}
+
+#[test]
+fn expired_login_cannot_be_refreshed_and_is_pruned() {
+    let mut lab = Fixture::new();
+    start(&mut lab, 1, admin(), PASSWORD).unwrap();
+    let end = lab.clock() + PASSWORD_LOGIN_TTL;
+    assert_eq!(
+        lab.state.principal(Credential::Login(object(1)), end),
+        Err(CredentialError::Expired)
+    );
+    assert!(lab.apply_envelope(Envelope::system(end, refresh(FIRST, None))).is_err());
+    start(&mut lab, 2, admin(), PASSWORD).unwrap();
+    assert_eq!(lab.state.logins_of(admin()).count(), 1);
+}
+
+#[test]
+fn login_beyond_the_limit_ends_the_least_recently_refreshed() {
+    let mut lab = Fixture::new();
+    for n in 1..=LOGINS_PER_USER_MAX as u128 {
+        start(&mut lab, n, admin(), PASSWORD).unwrap();
+    }
+    lab.apply_envelope(Envelope::system(lab.clock() + Millis(1), refresh(FIRST, None))).unwrap();
+    start(&mut lab, 99, admin(), PASSWORD).unwrap();
+    assert_eq!([1, 2, 3, 99].map(|n| is_active(&lab, n)), [true, false, true, true]);
+}
+
+#[test]
+fn login_verified_before_a_password_change_is_rejected() {
+    let (mut lab, user) = (Fixture::new(), admin());
+    lab.apply(LoginCommand::SetPassword { user, revision: 0, hash: sealed(), keep: None }).unwrap();
+    assert_eq!(code(start(&mut lab, 1, user, PASSWORD)), RejectionCode::Conflict);
+    start(&mut lab, 1, user, LoginProof::Password { revision: 1, totp_step: None }).unwrap();
+}
+
+#[test]
+fn oidc_user_is_matched_by_subject_and_never_by_name() {
+    let mut lab = Fixture::new();
+    for (n, claimed, group) in [(1, "admin", "oidc:old"), (2, "renamed", "oidc:new")] {
+        let (issuer, subject) = ("https://id.example".to_owned(), "42".to_owned());
+        let proof = LoginProof::Oidc {
+            issuer,
+            subject,
+            name: name(claimed),
+            groups: vec![group.to_owned()],
+        };
+        start(&mut lab, n, UserId::from_uuid(id(100 + n)), proof).unwrap();
+    }
+    assert_eq!(lab.state.users().count(), 2);
+    let first = lab.state.principal(Credential::Login(object(1)), lab.clock()).unwrap();
+    assert!(first.user != admin() && first.name.as_str().starts_with("admin-"), "{first:?}");
+    assert_eq!(first.groups, ["oidc:new"]);
+    assert_eq!(first.expires_at, Some(lab.clock() + OIDC_LOGIN_TTL));
+
+    let (user, scope) = (first.user, TokenScope::default());
+    let token = ApiTokenSpec { user, name: name("t"), secret: SECRET, scope, expires_at: None };
+    let password = LoginCommand::SetPassword { user, revision: 0, hash: sealed(), keep: None };
+    for command in [Command::create(Manifest::unnamed(object(5), token)), password.into()] {
+        assert_eq!(code(lab.apply(command)), RejectionCode::Conflict);
+    }
+}
+
+#[test]
+fn replaced_signing_key_verifies_for_one_token_lifetime() {
+    let mut lab = Fixture::new();
+    let key = |n| AccessTokenKey { id: object(n), public: [0; 32], private: sealed() };
+    lab.apply(LoginCommand::CreateKey(key(1))).unwrap();
+    lab.apply(LoginCommand::CreateKey(key(2))).unwrap();
+    lab.apply(LoginCommand::RotateKey { key: key(3), immediate: false }).unwrap();
+    let keys = lab.state.access_token_keys();
+    let accepted = |at| [1, 2, 3].map(|n| keys.public(object(n), at).is_some());
+    assert_eq!(accepted(lab.clock()), [true, false, true]);
+    assert_eq!(accepted(lab.clock() + ACCESS_TOKEN_TTL), [false, false, true]);
+}
+
+#[test]
+fn recovery_replaces_all_credentials_of_the_admin() {
+    let mut lab = Fixture::new();
+    start(&mut lab, 1, admin(), PASSWORD).unwrap();
+    let new = NewUser { id: UserId::from_uuid(id(70)), name: name("admin"), secret: SECRET };
+    lab.apply(LoginCommand::RecoverAdmin(new)).unwrap();
+    assert_eq!(lab.state.logins_of(admin()).count() + lab.state.api_tokens_of(admin()).count(), 0);
+    let principal = lab.state.principal(Credential::ApiToken(object(70)), lab.clock()).unwrap();
+    assert_eq!(principal.name, name("admin"));
+}

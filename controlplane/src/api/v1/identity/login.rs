@@ -1,0 +1,377 @@
+//! `/auth` and `/logins`: logging in and out, refreshing tokens, and revoking logins.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::State as Shared;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, header};
+use axum::response::{AppendHeaders, IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use novacron_controlplane_core::command::{LoginCommand, LoginProof, NewLogin};
+use novacron_controlplane_core::resources::identity::access::Credential;
+use novacron_controlplane_core::resources::identity::login::{ACCESS_TOKEN_TTL, Login, LoginSpec};
+use novacron_controlplane_core::resources::user::{User, UserKind, UserSpec};
+use novacron_controlplane_core::store::DEFAULT_PROJECT;
+use novacron_controlplane_core::{Actor, Command, Envelope, RejectionCode, State};
+use novacron_protocol::api::{Page, ProblemCode};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::identity::audit::RequestOrigin;
+use novacron_protocol::identity::login::{
+    LoginView, PasswordLogin, RefreshRequest, TokenPair, WhoAmI,
+};
+use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::{Digest, Name, ObjectId, UserId};
+
+use super::owner::{OwnerQuery, may_revoke, require_unscoped};
+use crate::api::auth::authenticate::{client_address, idempotency_key, invalid_token};
+use crate::api::auth::bearer::RefreshToken;
+use crate::api::auth::cookies::{
+    REFRESH_COOKIE, check_origin, cookie_value, cookies, expired_cookies,
+};
+use crate::api::auth::jwt::{self, AccessTokenSigner};
+use crate::api::auth::password;
+use crate::api::context::{Api, SharedApi};
+use crate::api::crud::ApiKind as _;
+use crate::api::http::extract::OptionalJson;
+use crate::api::http::page::PageRequest;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, QueryParams};
+use crate::api::request::RequestContext;
+use crate::api::routes::{Route, RouteGroup, routes};
+use crate::api::{find, random};
+use crate::cluster::Consistency;
+use crate::secrets::SealPurpose;
+
+pub(crate) fn auth_group() -> RouteGroup {
+    RouteGroup::authenticated("auth")
+        .with(routes![log_in, refresh].map(Route::public))
+        .with(routes![log_out, whoami])
+        .with(routes![rotate_key].map(|route| route.needs(Verb::Write, AccessKind::Keys)))
+}
+
+pub(crate) fn group() -> RouteGroup {
+    RouteGroup::authenticated("logins").with(routes![list, revoke])
+}
+
+/// A user whose identity this member has verified.
+#[derive(Debug)]
+pub(crate) enum LoginSubject {
+    Local { user: UserId, name: Name, revision: u64, totp_step: Option<u64> },
+    Oidc { issuer: String, subject: String, name: Name, groups: Vec<String> },
+}
+
+/// Commits a new login and returns its first tokens.
+pub(crate) async fn start_login(
+    api: &Api,
+    who: LoginSubject,
+    origin: &RequestOrigin,
+) -> Result<TokenPair, ApiError> {
+    let (signer, now) = (load_signer(api).await?, api.clock.timestamp());
+    let (user, name, proof) = match who {
+        LoginSubject::Local { user, name, revision, totp_step } => {
+            (user, name, LoginProof::Password { revision, totp_step })
+        }
+        LoginSubject::Oidc { issuer, subject, name, groups } => {
+            let kind = UserKind::Oidc { issuer: issuer.clone(), subject: subject.clone() };
+            let new_id = UserId::from_uuid(random::uuid(now));
+            let (user, unique) = api.cluster.state().oidc_user(&kind, new_id, &name);
+            (user, unique, LoginProof::Oidc { issuer, subject, name, groups })
+        }
+    };
+    let token = RefreshToken::generate(ObjectId::from_uuid(random::uuid(now)));
+    let new = NewLogin {
+        id: token.login,
+        user,
+        proof,
+        address: origin.address,
+        refresh: token.digests(),
+    };
+    let command = LoginCommand::Start(Box::new(new));
+    let state = commit(api, Actor::User { id: user, name }, origin, command).await?;
+    // A concurrent first login of an OIDC user may have created the user with another id.
+    let user = state.store::<LoginSpec>().require(token.login)?.spec.user;
+    token_pair(api, &signer, user, &token)
+}
+
+/// Loads the current signing key, and creates it if the cluster has none.
+async fn load_signer(api: &Api) -> Result<AccessTokenSigner, ApiError> {
+    let mut state = api.cluster.read(Consistency::Linearizable).await?.state;
+    if state.access_token_keys().current.is_none() {
+        let command = LoginCommand::CreateKey(jwt::generate_key(&api.keyring).await?);
+        let envelope = Envelope::system(api.clock.timestamp(), command.into());
+        let written = api.cluster.propose(envelope).await?;
+        written.applied?;
+        state = api.cluster.state_after(written.index).await?;
+    }
+    AccessTokenSigner::load(&state, &api.keyring).await
+}
+
+/// Proposes the start or refresh of a login, and returns the resulting state.
+async fn commit(
+    api: &Api,
+    actor: Actor,
+    origin: &RequestOrigin,
+    command: LoginCommand,
+) -> Result<Arc<State>, ApiError> {
+    let mut envelope = Envelope::from_actor(api.clock.timestamp(), actor, command.into());
+    envelope.origin = Some(origin.clone());
+    let written = api.cluster.propose(envelope).await?;
+    written.applied.map_err(|rejection| match rejection.code {
+        RejectionCode::NotFound | RejectionCode::Conflict | RejectionCode::TokenUsedUp => {
+            ApiError::new(ProblemCode::Unauthenticated, &rejection.message)
+                .audit_reason(rejection.message)
+        }
+        _ => ApiError::from(rejection),
+    })?;
+    Ok(api.cluster.state_after(written.index).await?)
+}
+
+fn token_pair(
+    api: &Api,
+    signer: &AccessTokenSigner,
+    user: UserId,
+    token: &RefreshToken,
+) -> Result<TokenPair, ApiError> {
+    Ok(TokenPair {
+        access_token: signer.sign(user, token.login, api.clock.timestamp())?,
+        refresh_token: token.to_string(),
+        expires_in_s: (ACCESS_TOKEN_TTL.0 / 1000) as u32,
+        device: None,
+    })
+}
+
+/// Sends the tokens in the body, or only as cookies, which scripts cannot read.
+fn respond(tokens: TokenPair, as_cookies: bool) -> Response {
+    if !as_cookies {
+        return ApiResponse::ok(&tokens).into_response();
+    }
+    let values = cookies(&tokens);
+    let body = TokenPair { access_token: String::new(), refresh_token: String::new(), ..tokens };
+    with_cookies(ApiResponse::ok(&body), values)
+}
+
+fn with_cookies(response: ApiResponse, values: [HeaderValue; 2]) -> Response {
+    (AppendHeaders(values.map(|value| (header::SET_COOKIE, value))), response).into_response()
+}
+
+/// Log in with a password.
+///
+/// If the password is correct but a TOTP code is missing, the error code is `totp-required`.
+#[utoipa::path(post, path = "/api/v1/auth/login", operation_id = "login",
+    request_body(content = PasswordLogin,
+        example = json!({ "user": "example", "password": "a long passphrase" })),
+    responses((status = 200, description = "The tokens of the new login", body = TokenPair)))]
+async fn log_in(
+    Shared(api): Shared<SharedApi>,
+    Extension(origin): Extension<RequestOrigin>,
+    Json(body): Json<PasswordLogin>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    check_query(&parts)?;
+    if body.cookie {
+        check_origin(&parts)?;
+    }
+    let known = is_known_device(&api, &body).unwrap_or(false);
+    let permit = api.limits.admit_login(client_address(&parts), &body.user, known).await?;
+    let state = api.cluster.read(Consistency::Linearizable).await?.state;
+    let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &body.user);
+    let matches = password::verify(&api.keyring, permit, user, body.password).await?;
+    let user = match user {
+        // An unknown name is not recorded, because it may be a password in the wrong field.
+        None => return Err(login_refused("unknown user".to_owned())),
+        Some(user) if !matches => return Err(login_refused(format!("wrong password for {user}"))),
+        Some(user) if user.spec.disabled => {
+            return Err(login_refused(format!("{user} is disabled")));
+        }
+        Some(user) => user,
+    };
+    let totp_step = check_totp(&api, user, body.totp.as_deref()).await?;
+    let device = api.keyring.seal(SealPurpose::Cookie, &device_plaintext(user)).await?;
+    let device = Some(format!("{}.{}", device.key, URL_SAFE_NO_PAD.encode(&device.bytes)));
+    let (user, revision) = (user.meta.id, user.status.revision);
+    let who = LoginSubject::Local { user, name: body.user, revision, totp_step };
+    let tokens = start_login(&api, who, &origin).await?;
+    Ok(respond(TokenPair { device, ..tokens }, body.cookie))
+}
+
+/// Refuses all query parameters except `project`, which clients may add to every request.
+fn check_query(parts: &Parts) -> Result<(), ApiError> {
+    let mut params = QueryParams::of(&parts.uri)?;
+    params.text("project")?;
+    params.finish()
+}
+
+fn login_refused(reason: String) -> ApiError {
+    let detail = "cannot log in: wrong user name, password or TOTP code";
+    ApiError::new(ProblemCode::Unauthenticated, detail).audit_reason(reason)
+}
+
+/// Returns the time step of `code`, or `None` if the user needs no code.
+async fn check_totp(api: &Api, user: &User, code: Option<&str>) -> Result<Option<u64>, ApiError> {
+    if user.status.confirmed_totp().is_none() {
+        return Ok(None);
+    }
+    let Some(code) = code else {
+        let detail = format!("cannot log in: {user} needs a TOTP code");
+        return Err(ApiError::new(ProblemCode::TotpRequired, detail));
+    };
+    let step = password::totp_step(&api.keyring, user, code, api.clock.timestamp()).await?;
+    step.map(Some).ok_or_else(|| login_refused(format!("wrong TOTP code for {user}")))
+}
+
+/// The content of a `device` value, which proves an earlier login with the current credentials.
+fn device_plaintext(user: &User) -> Vec<u8> {
+    format!("device {} {}", user.meta.id, user.status.revision).into_bytes()
+}
+
+/// Checks the request's `device` value. Returns `None` if it is absent or cannot be decrypted.
+fn is_known_device(api: &Api, request: &PasswordLogin) -> Option<bool> {
+    let (key, bytes) = request.device.as_deref()?.split_once('.')?;
+    let sealed = Sealed { key: key.parse().ok()?, bytes: URL_SAFE_NO_PAD.decode(bytes).ok()? };
+    let plaintext = api.keyring.open_cached(SealPurpose::Cookie, &sealed).ok()?;
+    let state = api.cluster.state();
+    let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &request.user)?;
+    Some(plaintext == device_plaintext(user))
+}
+
+/// Exchange a refresh token for new tokens.
+///
+/// Using a refresh token twice ends its login. To retry safely after a lost response, send the same
+/// random `Idempotency-Key` with each attempt. A token from the cookie is answered with cookies.
+#[utoipa::path(post, path = "/api/v1/auth/refresh", request_body = Option<RefreshRequest>,
+    responses((status = 200, description = "The new tokens", body = TokenPair)))]
+async fn refresh(
+    Shared(api): Shared<SharedApi>,
+    Extension(origin): Extension<RequestOrigin>,
+    OptionalJson(body): OptionalJson<RefreshRequest>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    check_query(&parts)?;
+    let text =
+        body.refresh_token.as_deref().or_else(|| cookie_value(&parts.headers, REFRESH_COOKIE));
+    let token = text.and_then(RefreshToken::parse);
+    let token = token.ok_or_else(|| invalid_token("the refresh token is missing or malformed"))?;
+    let from_cookie = body.refresh_token.is_none();
+    if from_cookie {
+        check_origin(&parts)?;
+    }
+    let key = idempotency_key(&parts.headers)?;
+    let attempt = key.map(|key| Digest::of(format!("{token} {key}").as_bytes()));
+    let principal = api.authenticator.authenticate_refresh(&parts, &token).await?;
+    let _permit = api.limits.admit(principal.user)?;
+    let (login, presented) = (token.login, token.digests());
+    let token = token.into_next();
+    // Sign first, so that an unavailable key does not use up the client's refresh token.
+    let signer = load_signer(&api).await?;
+    let tokens = token_pair(&api, &signer, principal.user, &token)?;
+    let command =
+        LoginCommand::Refresh { login, presented, next: token.digests().single_use, attempt };
+    commit(&api, Actor::User { id: principal.user, name: principal.name }, &origin, command)
+        .await?;
+    Ok(respond(tokens, from_cookie))
+}
+
+/// End the login that makes this request.
+#[utoipa::path(post, path = "/api/v1/auth/logout", operation_id = "logout",
+    responses((status = 204, description = "The login has ended")))]
+async fn log_out(ctx: RequestContext) -> Result<Response, ApiError> {
+    let Credential::Login(login) = ctx.caller.principal.credential else {
+        let detail = "cannot log out: the request uses an API token, not a login";
+        return Err(ApiError::new(ProblemCode::Conflict, detail).hint("revoke the token instead"));
+    };
+    let change = ctx.change(Command::delete::<LoginSpec>(login, None)).await?;
+    Ok(with_cookies(ApiResponse::empty().after(&change.state), expired_cookies()))
+}
+
+/// Show the caller and their credential.
+#[utoipa::path(get, path = "/api/v1/auth/whoami",
+    responses((status = 200, description = "The caller", body = WhoAmI)))]
+async fn whoami(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    let principal = &ctx.caller.principal;
+    let user = read.state.store::<UserSpec>().require(principal.user)?;
+    let (login, api_token) = match principal.credential {
+        Credential::Login(id) => (Some(id), None),
+        Credential::ApiToken(id) => (None, Some(id)),
+    };
+    let body = WhoAmI {
+        user: UserSpec::view(&ctx.api, &read.state, user),
+        groups: principal.groups.clone(),
+        scope: principal.scope.clone(),
+        login,
+        api_token,
+        expires_at: principal.expires_at.map(Into::into),
+    };
+    Ok(ApiResponse::ok(&body).read_from(&read))
+}
+
+/// Replace the key that signs access tokens.
+///
+/// Logins continue, because refresh tokens do not depend on the key.
+#[utoipa::path(post, path = "/api/v1/auth/rotate-key",
+    params(("immediate" = Option<bool>, Query,
+        description = "Refuse earlier access tokens at once instead of when they expire")),
+    responses((status = 204, description = "The key was replaced")))]
+async fn rotate_key(mut ctx: RequestContext) -> ApiResult {
+    let immediate = ctx.params.flag("immediate")?;
+    let key = jwt::generate_key(&ctx.api.keyring).await?;
+    let change = ctx.change(LoginCommand::RotateKey { key, immediate }).await?;
+    Ok(ApiResponse::empty().after(&change.state))
+}
+
+/// List active logins.
+///
+/// Listing other users' logins needs the permission `read users`.
+#[utoipa::path(get, path = "/api/v1/logins",
+    params(
+        ("user" = Option<String>, Query, description = "Id or name of a user; by default the caller"),
+        ("all_users" = Option<bool>, Query, description = "Without `user`, select every user"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "Page size"),
+        ("page_token" = Option<String>, Query,
+            description = "The `next_page_token` of the previous page"),
+    ),
+    responses((status = 200, description = "A page of logins", body = Page<LoginView>)))]
+async fn list(mut ctx: RequestContext) -> ApiResult {
+    let query = OwnerQuery::take(&mut ctx)?;
+    let page = PageRequest::<ObjectId>::take(&mut ctx.params, format!("logins {query:?}"))?;
+    let read = ctx.read().await?;
+    let (owner, now) = (query.resolve(&ctx, &read.state)?, ctx.api.clock.timestamp());
+    let logins = read.state.store::<LoginSpec>().after(page.after).filter(|login| {
+        now < login.spec.expires_at && owner.is_none_or(|user| user == login.spec.user)
+    });
+    let page = page.collect(logins, |login| login.meta.id, |login| view(&ctx, &read.state, login));
+    Ok(ApiResponse::ok(&page).read_from(&read))
+}
+
+fn view(ctx: &RequestContext, state: &State, login: &Login) -> LoginView {
+    let user = state.user(login.spec.user).expect("logins are deleted with their user");
+    LoginView {
+        id: login.meta.id,
+        user: user.meta.name.clone(),
+        address: login.spec.address,
+        created_at: login.meta.created_at.into(),
+        refreshed_at: login.status.refreshed_at.map(Into::into),
+        expires_at: login.spec.expires_at.into(),
+        current: ctx.caller.principal.credential == Credential::Login(login.meta.id),
+    }
+}
+
+/// Revoke a login.
+///
+/// Closes its consoles and streams. Revoking another user's login needs the permission
+/// `delete users`.
+#[utoipa::path(delete, path = "/api/v1/logins/{login}",
+    responses((status = 204, description = "The login was revoked")))]
+async fn revoke(ctx: RequestContext) -> ApiResult {
+    require_unscoped(&ctx)?;
+    let state = ctx.read_latest().await?.state;
+    if ctx.previous_outcome(&state)?.is_some() {
+        return Ok(ApiResponse::empty().after(&state));
+    }
+    let login = ctx.target.parse().ok().and_then(|id| state.store::<LoginSpec>().get(id));
+    let login = login.filter(|login| may_revoke(&ctx, &state, login.spec.user));
+    let id = login.ok_or_else(|| find::missing("login", &ctx.target))?.meta.id;
+    let change = ctx.change(Command::delete::<LoginSpec>(id, None)).await?;
+    Ok(ApiResponse::empty().after(&change.state))
+}
