@@ -5,10 +5,11 @@
 //! even from an address that is over the limit.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::api::http::concurrency::network_of;
 use crate::clock::Clock;
 
 /// Number of failed logins allowed per client address per minute before the API returns 429. This
@@ -74,18 +75,6 @@ impl FailureTable {
             true => Err(window.since + WINDOW - now),
             false => Ok(()),
         }
-    }
-}
-
-/// Returns the rate limit key: the IPv4 address, or the IPv6 /64 prefix, which one host may own
-/// entirely.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => {
-            let [a, b, c, d, ..] = address.segments();
-            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
-        }
-        address => address,
     }
 }
 

@@ -1,7 +1,8 @@
 //! The HTTPS server: TLS 1.3 with HTTP/2 or HTTP/1.1, with connection limits and timeouts.
 //!
 //! An idle unauthenticated connection is closed after [`HANDSHAKE_TIMEOUT`] plus
-//! [`HEADER_TIMEOUT`]. At the connection limit, new connections wait in the listen backlog.
+//! [`HEADER_TIMEOUT`]. At the connection limit, new connections wait in the listen backlog. Those
+//! beyond the limit of their address are closed at once.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -30,7 +31,10 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::concurrency::{ConcurrencyLimit, network_of};
 use super::cork::corked;
+use crate::config::LimitsConfig;
+use crate::tls::ACME_ALPN;
 
 /// Maximum concurrent connections. Each needs an estimated 30 kB for TLS and 100 kB more for
 /// HTTP/2. A dashboard or CLI opens one to three.
@@ -110,12 +114,11 @@ impl<S: Sync> FromRequestParts<S> for ShutdownSignal {
 }
 
 /// Serves `router` until `shutdown` resolves, then waits briefly for in-flight requests.
-///
-/// `tls` is called for each connection, so a renewed certificate takes effect immediately.
 pub async fn serve(
     listener: TcpListener,
-    tls: impl Fn() -> Arc<rustls::ServerConfig>,
+    tls: Arc<rustls::ServerConfig>,
     router: Router,
+    limits: LimitsConfig,
     shutdown: impl Future<Output = ()>,
 ) {
     let (stopping, high_concurrency) =
@@ -123,18 +126,23 @@ pub async fn serve(
     let server = Arc::new(HttpServer { router, stopping, high_concurrency });
     let mut shutdown = pin!(shutdown);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let per_address = ConcurrencyLimit::new(limits.connections_per_address);
     let connections = TaskTracker::new();
     loop {
         let (stream, address, slot) = tokio::select! {
             connection = next(&listener, &slots) => connection,
             () = &mut shutdown => break,
         };
-        let (server, tls) = (Arc::clone(&server), TlsAcceptor::from(tls()));
+        let Some(permit) = per_address.try_acquire(network_of(address.ip())) else {
+            tracing::debug!(%address, "closing an API connection: too many from this address");
+            continue;
+        };
+        let (server, tls) = (Arc::clone(&server), TlsAcceptor::from(Arc::clone(&tls)));
         connections.spawn(async move {
             if let Err(error) = server.serve(stream, address, tls).await {
                 tracing::debug!("API connection from {address} ended: {error}");
             }
-            drop(slot);
+            drop((slot, permit));
         });
     }
     drop(listener);
@@ -195,6 +203,8 @@ impl HttpServer {
             ConnectionService { router: TowerToHyperService::new(self.router.clone()), connection };
         match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => Box::pin(self.serve_http2(stream, requests)).await,
+            // An ACME validation ends with the handshake (RFC 8737 section 4).
+            Some(ACME_ALPN) => Ok(()),
             _ => self.serve_http1(stream, requests).await,
         }
     }

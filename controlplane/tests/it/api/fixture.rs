@@ -82,6 +82,11 @@ impl Outbound for NoPeers {
 
 impl TestMember {
     pub(crate) fn start() -> Self {
+        Self::with_limits(json!({}))
+    }
+
+    /// Starts a member with `limits` as the `[limits]` section of its configuration.
+    pub(crate) fn with_limits(limits: Value) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -91,6 +96,7 @@ impl TestMember {
             "name": "one",
             "listen": "127.0.0.1:7410",
             "api_listen": address,
+            "limits": limits,
         }))
         .unwrap();
         let clock = Clock::start();

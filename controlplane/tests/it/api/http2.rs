@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use h2::RecvStream;
 use h2::client::SendRequest;
 use novacron_controlplane::api;
+use novacron_controlplane::config::LimitsConfig;
 use novacron_protocol::Digest;
 use novacron_transport::{Identity, IdentityStore};
 use serde_json::{Value, json};
@@ -184,8 +185,14 @@ fn unauthenticated_connections_are_closed() {
     runtime().block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let tls = move || identity.https_server_config();
-        tokio::spawn(api::serve(listener, tls, member.router.clone(), pending()));
+        let tls = identity.https_server_config();
+        tokio::spawn(api::serve(
+            listener,
+            tls,
+            member.router.clone(),
+            LimitsConfig::default(),
+            pending(),
+        ));
         let mut malformed = dial(&member, address).await;
         malformed.write_all(&[0xff; 100]).await.unwrap();
         let _ = timeout(TIMEOUT / 2, malformed.read_to_end(&mut Vec::new())).await.unwrap();
