@@ -3,7 +3,7 @@
 mod access;
 mod backup;
 mod conformance;
-mod fixture;
+pub(crate) mod fixture;
 mod guests;
 mod hosts;
 mod http2;

@@ -6,3 +6,4 @@ mod api;
 mod members;
 mod pre_release;
 mod raft;
+mod tls;
