@@ -13,7 +13,7 @@ use novacron_backup::key::KeyPurpose;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::node::recover::QuorumRecovery;
 use novacron_controlplane::node::run::MemberError;
-use novacron_controlplane::node::{bootstrap, restore, run};
+use novacron_controlplane::node::{bootstrap, recover_admin, restore, run};
 use novacron_daemon::{Clock, log};
 use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::{LogIndex, Name};
@@ -63,6 +63,16 @@ enum MemberCommand {
         /// Confirm the recovery by giving the cluster's name
         #[arg(long, value_name = "CLUSTER")]
         accept_data_loss_in: Option<Name>,
+    },
+    /// Regain access after all administrator credentials are lost
+    ///
+    /// The member must be running and have quorum. Writes a new token to admin.toml in its data
+    /// directory.
+    RecoverAdmin {
+        /// Create this administrator; an existing user of this name is replaced and loses all
+        /// credentials
+        #[arg(long, default_value = "admin")]
+        user: Name,
     },
     /// Restore a lost control plane from a backup, as its first member
     ///
@@ -116,6 +126,7 @@ fn execute(config_path: &Path, command: MemberCommand) -> anyhow::Result<()> {
         MemberCommand::Recover { accept_data_loss_in } => {
             recover(config_path, accept_data_loss_in.as_ref())
         }
+        MemberCommand::RecoverAdmin { user } => recover_admin(config_path, &user),
         MemberCommand::Restore { backup, key_file, to_index } => {
             restore(config_path, &backup, key_file.as_deref(), to_index)
         }
@@ -169,6 +180,18 @@ fn recover(config_path: &Path, confirmed: Option<&Name>) -> anyhow::Result<()> {
     println!("{} is the only voter of {} now. Next:", plan.member, plan.cluster);
     println!("  systemctl start novacron-controlplane");
     println!("  novacron member add        # for each new member, until there are three");
+    Ok(())
+}
+
+fn recover_admin(config_path: &Path, user: &Name) -> anyhow::Result<()> {
+    // Root may run this command too, because it is the member that writes the file.
+    let config = Config::load(config_path)?;
+    let context = runtime()?.block_on(recover_admin::request(&config.data_dir, user));
+    let context = context.with_context(|| format!("cannot recover administrator {user}"))?;
+    println!("user     {user}");
+    println!("context  {}", context.display());
+    println!();
+    println!("Next: novacron --config {} user list", context.display());
     Ok(())
 }
 

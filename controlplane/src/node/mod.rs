@@ -2,6 +2,7 @@
 
 pub mod bootstrap;
 pub mod recover;
+pub mod recover_admin;
 pub mod removal;
 pub mod restore;
 pub mod run;
