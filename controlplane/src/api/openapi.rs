@@ -1,7 +1,11 @@
 //! Generates the OpenAPI 3.1 document from the route table.
 //!
-//! Errors, path parameters, paging, consistency, idempotency and required roles are added here for
-//! all operations.
+//! Errors, path parameters, paging, consistency, idempotency and permissions are added here for all
+//! operations.
+
+mod bounds;
+mod errors;
+mod normalize;
 
 use axum::http::Method;
 use novacron_protocol::api::resource::ResourceVerb;
@@ -10,6 +14,8 @@ use novacron_protocol::limits::{IDEMPOTENCY_KEY_LEN_MAX, PAGE_LIMIT_DEFAULT, PAG
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
+use super::auth::authorize::RouteAccess;
+use super::auth::cookies::ACCESS_COOKIE;
 use super::routes::{Route, RouteGroup, RouteTable};
 
 #[derive(Debug, OpenApi)]
@@ -22,10 +28,18 @@ struct BaseDocument;
 /// Returns the OpenAPI document as JSON text. The output is deterministic.
 pub(crate) fn document(table: &RouteTable) -> String {
     let mut document = json!(BaseDocument::openapi());
-    let description = "A token from `novacron user create`, or the admin token from `init`.";
-    document["security"] = json!([{ "bearer": [] }]);
-    document["components"]["securitySchemes"]["bearer"] =
-        json!({ "type": "http", "scheme": "bearer", "description": description });
+    document["security"] = json!([{ "bearer": [] }, { "cookie": [] }]);
+    document["components"]["securitySchemes"] = json!({
+        "bearer": {
+            "type": "http", "scheme": "bearer",
+            "description": "An API token, or the access token of a login.",
+        },
+        "cookie": {
+            "type": "apiKey", "in": "cookie", "name": ACCESS_COOKIE,
+            "description": "Set by a browser login. Writes also need a matching `Origin` header.",
+        },
+    });
+    document["components"]["responses"] = errors::responses();
     for group in &table.0 {
         for route in &group.routes {
             let method = route.method.as_str().to_lowercase();
@@ -35,6 +49,9 @@ pub(crate) fn document(table: &RouteTable) -> String {
             }
         }
     }
+    normalize::share_manifest_specs(&mut document["components"]["schemas"]);
+    bounds::bound_schemas(&mut document["components"]["schemas"]);
+    normalize::schemas(&mut document);
     format!("{document:#}\n")
 }
 
@@ -45,15 +62,21 @@ fn operation(group: &RouteGroup, route: &Route) -> Value {
     let name = route.operation["operationId"].as_str().unwrap_or_default();
     operation["operationId"] = json!(format!("{}_{name}", group.tag));
     operation["tags"] = json!([group.tag]);
-    let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
-    operation["responses"]["default"] =
-        json!({ "description": "An error", "content": { "application/problem+json": problem } });
-    match route.handler.rule.permission {
-        Some((verb, kind)) => {
-            operation["x-novacron-role"] = json!(kind.required_role(verb).to_string());
-        }
-        None => operation["security"] = json!([]),
+    let access = route.handler.rule.access;
+    operation["x-permission"] = json!(access.to_string());
+    if access == RouteAccess::Public {
+        operation["security"] = json!([]);
     }
+    if let Some(body) = operation.get_mut("requestBody") {
+        normalize::body(body);
+        if let Some(schema) = body.pointer_mut("/content/application~1json/schema") {
+            normalize::not_null(schema);
+        }
+    }
+    if let Some(responses) = operation["responses"].as_object_mut() {
+        responses.values_mut().for_each(normalize::body);
+    }
+    errors::add(group, route, &mut operation["responses"]);
     if route.path.starts_with(PREFIX) {
         operation["parameters"] = json!(parameters(group, route));
     }
@@ -76,19 +99,28 @@ fn parameters(group: &RouteGroup, route: &Route) -> Vec<Value> {
     for name in route.path.split('/').filter_map(|it| it.strip_prefix('{')?.strip_suffix('}')) {
         add("path", name, "Id or name", &string);
     }
-    if route.method == Method::GET {
+    let access = route.handler.rule.access;
+    let is_websocket = route.operation["responses"].get("101").is_some();
+    if route.method == Method::GET && access != RouteAccess::Public && !is_websocket {
         let levels = ["linearizable", "leader", "stale"];
         let schema = json!({ "type": "string", "enum": levels, "default": levels[0] });
         add("query", "consistency", "Read consistency level", &schema);
-    } else if !route.handler.rule.streams_body {
-        let key = json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_LEN_MAX });
+    }
+    if route.method != Method::GET && !route.handler.rule.streams_body {
+        let mut key = bounds::string("[!-~]([ -~]*[!-~])?");
+        key["maxLength"] = json!(IDEMPOTENCY_KEY_LEN_MAX);
         add("header", "Idempotency-Key", "A retry with the same key gets the first result", &key);
     }
     if route.handler.rule.conditional {
-        add("header", "If-Match", "Fail with 412 unless the object has this ETag", &string);
+        let etag = bounds::string(r#"(\*|"[0-9]{1,19}")"#);
+        add("header", "If-Match", "Fail with 412 unless the object has this ETag", &etag);
     }
-    if group.verb_of(route).is_some() {
-        add("query", "project", "The project; only `default` exists", &string);
+    if access.in_project() {
+        add("query", "project", "The project to act in; `default` if omitted", &string);
+    }
+    if access.in_project() && group.verb_of(route) == Some(ResourceVerb::List) {
+        let flag = json!({ "type": "boolean" });
+        add("query", "all_projects", "Include every project that the caller may read", &flag);
     }
     if group.verb_of(route) == Some(ResourceVerb::List) {
         let (max, default) = (PAGE_LIMIT_MAX, PAGE_LIMIT_DEFAULT);
@@ -98,6 +130,12 @@ fn parameters(group: &RouteGroup, route: &Route) -> Vec<Value> {
         add("query", "page_token", "The `next_page_token` of the previous page", &string);
         add("query", "label", "Only objects with all these labels, each as `key=value`", &strings);
         add("query", "name_prefix", "Only objects whose name starts with this prefix", &string);
+    }
+    for parameter in &mut all {
+        normalize::not_null(&mut parameter["schema"]);
+        if parameter["in"] == "query" {
+            bounds::bound_parameter(parameter);
+        }
     }
     all
 }

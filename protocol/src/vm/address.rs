@@ -10,12 +10,10 @@ use super::device::{CdDrive, DiskBus, Nic};
 use super::platform::{Chipset, ScsiController};
 use super::spec::{SpecError, VmSpec};
 use crate::ByteCount;
-use crate::limits::PCI_SLOT_MAX;
+use crate::limits::{DRIVE_SLOT_MAX, PCI_SLOT_MAX};
 
 /// libvirt rounds memory up to this unit.
 const MEMORY_UNIT: ByteCount = ByteCount::mib(1);
-/// Four SATA controllers have six ports each. Other buses share the limit for simplicity.
-const DRIVE_SLOT_MAX: u8 = 23;
 /// Two IDE channels have two drives each.
 const IDE_SLOT_MAX: u8 = 3;
 /// A narrow SCSI bus has eight ids, and the controller takes the last.

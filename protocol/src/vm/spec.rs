@@ -13,8 +13,9 @@ use super::platform::{
 use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
-    CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX,
-    START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
+    CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
+    NETWORKS_MAX, PRIORITY_MAX, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
+    VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
 use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, Millis, VcpuCount};

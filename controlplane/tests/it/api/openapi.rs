@@ -122,7 +122,9 @@ mod integrations {
         let image = member.image("base").to_string();
         let mut generate = Command::new("openapi-python-client");
         generate.args(["generate", "--path=openapi.json", "--meta=none", "--fail-on-warning"]);
-        generate.arg("--output-path=generated").arg(format!("--config={SCRIPTS}/python-client.yaml"));
+        generate
+            .arg("--output-path=generated")
+            .arg(format!("--config={SCRIPTS}/python-client.yaml"));
         run(dir.path(), &mut generate);
         let mut create = Command::new("python");
         create.arg(format!("{SCRIPTS}/create_vm.py")).arg(format!("https://{}", member.address));

@@ -1,0 +1,188 @@
+//! Adds bounds and patterns to the derived OpenAPI schemas.
+//!
+//! utoipa's attributes accept only literals, and none on a field whose type is a newtype. These
+//! tables use the same constants as the validation code.
+
+use novacron_protocol::ByteCount;
+use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
+use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
+use novacron_protocol::limits::{self, DISK_MAX, LABEL_LEN_MAX, TEXT_LEN_MAX};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::telemetry::RETENTION;
+
+const NAME: &str = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?";
+const DNS_LABEL: &str = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?";
+const PRINTABLE: &str = r"[^\x00-\x1f\x7f-\x9f]";
+const DURATION: &str = "[0-9]{1,11}(ms|s|m|h|d)";
+
+/// Adds bounds to the document's `components.schemas`.
+pub(super) fn bound_schemas(schemas: &mut Value) {
+    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()) {
+        for target in targets.split(' ') {
+            let pointer = format!("/{}", target.replace('.', "/properties/"));
+            let derived = schemas.pointer(&pointer).map(|schema| inlined(schema, schemas));
+            debug_assert!(derived.is_some(), "the OpenAPI document has no schema {target}");
+            if let Some((schema, derived)) = schemas.pointer_mut(&pointer).zip(derived) {
+                *schema = derived;
+                extend(schema, &keywords);
+            }
+        }
+    }
+}
+
+/// Adds bounds to a query parameter. A parameter name has the same meaning on all routes.
+pub(super) fn bound_parameter(parameter: &mut Value) {
+    let keywords = match parameter["name"].as_str().unwrap_or_default() {
+        "limit" => range(1, limits::PAGE_LIMIT_MAX),
+        "since_ms" => range(1, RETENTION),
+        "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
+        "project" => pattern(NAME),
+        "since" | "until" => {
+            // The `date-time` format would also allow time zones and years before 1970.
+            let date = "(19[7-9][0-9]|[2-9][0-9]{3})-(0[1-9]|1[0-2])-(0[1-9]|[12][0-9]|3[01])";
+            let time = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]{1,9})?";
+            parameter["schema"] = string(&format!("{date}T{time}Z"));
+            return;
+        }
+        "path" => guest_path(),
+        "only" => pattern(&format!(r"(root\.qcow2|kernel|initrd|data-{NAME}\.qcow2)")),
+        "label" => {
+            let (key, value) = label_patterns();
+            json!({ "maxItems": limits::LABELS_MAX, "items": string(&format!("{key}={value}")) })
+        }
+        _ => return,
+    };
+    extend(&mut parameter["schema"], &keywords);
+}
+
+/// Lists targets, as space-separated `Schema` or `Schema.field`, with the keywords to add to them.
+fn vm_bounds() -> Vec<(&'static str, Value)> {
+    let ssh_key = r"(\s*(#.*\s*)?|(.*\s)?(ssh|ecdsa|sk)-\S*\s+[A-Za-z0-9+/=]{16,}(\s.*)?\s*)";
+    vec![
+        ("VmSpec.cpus VmSpec.cpus_max", range(limits::VCPUS_MIN, limits::VCPUS_MAX)),
+        ("VmSpec.memory VmSpec.memory_max", range(limits::MEMORY_MIN, limits::MEMORY_MAX)),
+        ("VmSpec.disk", range(1, DISK_MAX)),
+        ("VmSpec.priority", range(0, limits::PRIORITY_MAX)),
+        ("VmSpec.start_order", range(0, u16::MAX)),
+        ("VmSpec.start_delay_s", range(0, limits::START_DELAY_S_MAX)),
+        ("VmSpec.boot_order", json!({ "minItems": 1, "uniqueItems": true })),
+        ("VmSpec.cdroms", json!({ "maxItems": limits::CDROMS_MAX })),
+        ("VmSpec.disks", json!({ "maxItems": limits::DISKS_MAX })),
+        ("VmSpec.networks", json!({ "maxItems": limits::NETWORKS_MAX })),
+        ("VmSpec.description", printable(0)),
+        ("VmSpec.stop_timeout VmSpec.replicate", pattern(DURATION)),
+        ("VmSpec.on_disconnect", pattern(&format!("(keep|fence|stop-after {DURATION})"))),
+        ("CpuTopology.cores CpuTopology.threads", range(1, limits::VCPUS_MAX)),
+        ("DataDisk.size VolumeSpec.size", range(ByteCount::mib(1), DISK_MAX)),
+        ("DataDisk.slot DiskOptions.slot CdDrive.slot", range(0, limits::DRIVE_SLOT_MAX)),
+        ("DataDisk.pci_slot DiskOptions.pci_slot Nic.pci_slot", range(1, limits::PCI_SLOT_MAX)),
+        ("IoLimits.iops", range(1, u32::MAX)),
+        ("IoLimits.bytes_per_second", range(limits::IO_RATE_MIN, limits::IO_RATE_MAX)),
+        ("Nic.slot", range(0, u8::MAX)),
+        ("Nic.vlan", range(1, limits::VLAN_MAX)),
+        ("Nic.bridge", json!({ "maxLength": limits::INTERFACE_NAME_LEN_MAX })),
+        // Unicast addresses, except those with the prefix `fe` of libvirt's tap devices.
+        ("MacAddress", pattern("([0-9a-eA-E][02468aceACE]|[fF][02468acAC])(:[0-9a-fA-F]{2}){5}")),
+        ("MacAddress", json!({ "not": { "const": "00:00:00:00:00:00" } })),
+        (
+            "CloudInit.hostname",
+            text(&format!(r"{DNS_LABEL}(\.{DNS_LABEL})*\.?"), limits::GUEST_TEXT_LEN_MAX),
+        ),
+        ("CloudInit.ssh_keys", json!({ "maxItems": limits::SSH_KEYS_MAX })),
+        ("CloudInit.ssh_keys/items", text(ssh_key, limits::SSH_KEY_LEN_MAX)),
+        (
+            "CloudInit.user_data CloudInit.network_config CloneVm.network_config",
+            text(r"[^\x00]*", limits::CLOUD_INIT_BYTES_MAX),
+        ),
+        ("StopVm.within_ms", range(0, limits::STOP_GRACE_MAX)),
+        ("GuestCommand.program", printable(1)),
+        ("GuestCommand.stdin", base64(limits::GUEST_STDIN_BYTES_MAX)),
+        ("GuestFileChunk.data", base64(limits::GUEST_CHUNK_BYTES_MAX)),
+        ("GuestFileChunk.path", guest_path()),
+    ]
+}
+
+fn other_bounds() -> Vec<(&'static str, Value)> {
+    let (key, value) = label_patterns();
+    vec![
+        ("Labels", json!({ "maxProperties": limits::LABELS_MAX })),
+        ("Labels/propertyNames", pattern(&key)),
+        ("Labels/additionalProperties", pattern(&value)),
+        ("ImageId", pattern("[0-9a-f]{64}")),
+        ("MissingBlobs.digests", json!({ "maxItems": BLOB_QUERY_DIGESTS_MAX })),
+        ("AutopilotSettings.remove_dead_after_ms", range(DEAD_AFTER_MIN, DEAD_AFTER_MAX)),
+        ("DisarmHa.reason CordonHost.reason DrainHost.reason HostSpec.cordon", printable(1)),
+        ("DrainHost.parallel", range(1, limits::DRAIN_PARALLEL_MAX)),
+        ("CreateToken.ttl_ms", range(TOKEN_TTL_MIN, TOKEN_TTL_MAX)),
+        ("CreateToken.uses", range(1, TOKEN_USES_MAX)),
+        ("BindingSubject/oneOf/0 BindingSubject/oneOf/1", json!({ "additionalProperties": false })),
+        ("ResizeVolume.size", range(1, DISK_MAX)),
+        ("ResourceManifest_VolumeSpec.labels", json!({ "maxProperties": 0 })),
+    ]
+}
+
+/// Returns `schema` with its reference, which may be nullable, replaced by the referenced schema.
+/// Client generators ignore keywords next to a `$ref`.
+fn inlined(schema: &Value, schemas: &Value) -> Value {
+    let is_nullable = schema["oneOf"][0]["type"] == "null";
+    let reference = if is_nullable { &schema["oneOf"][1] } else { schema };
+    let Some((_, name)) = reference["$ref"].as_str().and_then(|it| it.rsplit_once('/')) else {
+        return schema.clone();
+    };
+    let mut target = schemas[name].clone();
+    if is_nullable {
+        target["type"] = json!([target["type"], "null"]);
+    }
+    if let Some(description) = reference.get("description") {
+        target["description"] = description.clone();
+    }
+    target
+}
+
+fn extend(schema: &mut Value, keywords: &Value) {
+    for (keyword, value) in keywords.as_object().into_iter().flatten() {
+        schema[keyword] = value.clone();
+    }
+}
+
+fn range(min: impl Serialize, max: impl Serialize) -> Value {
+    json!({ "minimum": min, "maximum": max })
+}
+
+fn pattern(regex: &str) -> Value {
+    json!({ "pattern": format!("^{regex}$") })
+}
+
+/// Returns the schema of a string that matches `regex` entirely.
+pub(super) fn string(regex: &str) -> Value {
+    json!({ "type": "string", "pattern": format!("^{regex}$") })
+}
+
+fn text(regex: &str, len_max: usize) -> Value {
+    json!({ "pattern": format!("^{regex}$"), "maxLength": len_max })
+}
+
+fn printable(len_min: usize) -> Value {
+    let mut keywords = text(&format!("{PRINTABLE}*"), TEXT_LEN_MAX);
+    keywords["minLength"] = json!(len_min);
+    keywords
+}
+
+fn base64(bytes_max: usize) -> Value {
+    json!({ "maxLength": bytes_max.div_ceil(3) * 4 })
+}
+
+fn guest_path() -> Value {
+    text(&format!(r"([/\\]|[A-Za-z]:){PRINTABLE}*"), TEXT_LEN_MAX)
+}
+
+/// Returns the patterns of a label's key and value.
+fn label_patterns() -> (String, String) {
+    (
+        format!("[A-Za-z0-9_./-]{{1,{LABEL_LEN_MAX}}}"),
+        format!("[A-Za-z0-9_./:-]{{0,{LABEL_LEN_MAX}}}"),
+    )
+}
