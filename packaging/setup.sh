@@ -17,7 +17,7 @@ BUILD="gcc libc6-dev make libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
 TEST="bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
-INTEGRATIONS="curl pebble python3-venv"
+INTEGRATIONS="curl pebble python3-venv rsyslog"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"

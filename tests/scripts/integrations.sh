@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 
 export NOVACRON_INTEGRATIONS=${NOVACRON_INTEGRATIONS:-$PWD/target/integrations}
 dir=$NOVACRON_INTEGRATIONS
-export PATH=$dir/python/bin:$PATH:$dir/vault/bin
+export PATH=$dir/python/bin:$PATH:$dir/vault/bin:/usr/sbin
 mkdir -p "$dir"
 
 if ! command -v vault >/dev/null; then

@@ -9,13 +9,14 @@
 //!                       '--desired_set(host)--> agent --report--> controllers
 //! ```
 //!
-//! Each layer depends only on earlier ones: [`store`], [`resources`], [`command`], [`state`],
-//! [`scheduler`], and then [`apply`] and [`controllers`].
+//! Each layer depends only on earlier ones: [`store`], [`resources`], [`audit`], [`command`],
+//! [`state`], [`scheduler`], and then [`apply`] and [`controllers`].
 
 #[macro_use]
 mod rejection;
 
 pub mod apply;
+pub mod audit;
 pub mod command;
 pub mod controllers;
 pub mod outcome;

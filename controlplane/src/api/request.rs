@@ -1,24 +1,24 @@
 //! The per-request context through which handlers read and change the state.
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::Method;
 use axum::http::request::Parts;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::RequestKey;
-use novacron_controlplane_core::store::Object;
-use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::project::unless_default;
 use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::store::Object;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::AuditResult;
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Name, HostId, LogIndex, OperationId};
+use novacron_protocol::{HostId, LogIndex, Name, OperationId};
 use uuid::Uuid;
 
 use super::auth::caller::Caller;
@@ -136,7 +136,11 @@ impl RequestContext {
 
     /// Like [`Self::change`], with the idempotency key `request`. Without a key, a retried request
     /// applies the command again.
-    pub(crate) async fn change_with_key(&self, command: Command, request: Option<RequestKey>) -> Result<AppliedChange, ApiError> {
+    pub(crate) async fn change_with_key(
+        &self,
+        command: Command,
+        request: Option<RequestKey>,
+    ) -> Result<AppliedChange, ApiError> {
         self.params.finish()?;
         let origin = Some(self.caller.origin.clone());
         let envelope = Envelope { request, origin, ..self.envelope(command) };
@@ -171,7 +175,8 @@ impl RequestContext {
     ) -> Result<AppliedChange, ApiError> {
         // Resources never move between projects, so a stale state is enough to check an id.
         let is_own = |id: &S::Id| {
-            !S::IN_PROJECT || self.api.cluster.state().project_of(S::resource_id(*id)) == Some(self.project())
+            !S::IN_PROJECT
+                || self.api.cluster.state().project_of(S::resource_id(*id)) == Some(self.project())
         };
         let id = self.target.parse::<S::Id>().ok().filter(is_own);
         if let Some(id) = id {
@@ -187,14 +192,18 @@ impl RequestContext {
         self.change(command(id)).await
     }
 
-    /// Commits an audit record in the request's project. Call this before revealing data.
-    pub(crate) async fn audit(&self, detail: &str) -> Result<(), ApiError> {
+    /// Commits an audit record about `object`. Call this before revealing its secret data.
+    pub(crate) async fn audit_reveal<S: Kind>(
+        &self,
+        object: &Object<S>,
+        detail: &str,
+    ) -> Result<(), ApiError> {
         let entry = AuditEntry {
             at: self.api.clock.timestamp(),
             actor: self.caller.actor.clone(),
             origin: self.caller.origin.clone(),
-            project: Some(self.caller.project.clone()),
-            object: None,
+            project: Some(object.meta.project.clone()),
+            object: Some(S::resource_id(object.meta.id)),
             result: AuditResult::Success,
             detail: detail.to_owned(),
         };
@@ -218,7 +227,8 @@ impl RequestContext {
     }
 
     fn envelope(&self, command: Command) -> Envelope {
-        let envelope = Envelope::from_actor(self.api.clock.timestamp(), self.caller.actor.clone(), command);
+        let envelope =
+            Envelope::from_actor(self.api.clock.timestamp(), self.caller.actor.clone(), command);
         Envelope { project: unless_default(self.project()), ..envelope }
     }
 

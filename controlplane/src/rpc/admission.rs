@@ -1,18 +1,20 @@
 //! Admits hosts and members that present a join token, and renews their certificates.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{ClusterCommand, HostCommand, Redemption};
 use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::resources::member::MemberRole;
-use novacron_controlplane_core::{Actor, Envelope, State};
+use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::wire::join::{
     AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
     MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId, Millis};
+use novacron_protocol::identity::audit::RequestOrigin;
+use novacron_protocol::{RequestId, HostId, MemberId, Millis};
 use novacron_transport::pki::authority::key_digest;
 use novacron_transport::{AuthorityError, JoinExchange, Peer, RevokedSet};
 use uuid::Uuid;
@@ -113,8 +115,7 @@ impl Admission {
         };
         self.check(&redemption).await?;
         let command = ClusterCommand::Redeem(redemption).into();
-        let actor = Actor::Unknown { address: from };
-        let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
+        let envelope = self.audited(from, format!("join {}", request.name), command);
         let written = self.cluster.propose(envelope).await.map_err(|error| match error {
             ClusterError::Unavailable { reason, .. } => JoinRejection::Unavailable(reason),
             other => JoinRejection::Unavailable(other.to_string()),
@@ -171,13 +172,22 @@ impl Admission {
         let certificate =
             authority.sign_host(&request.csr, host, self.certificate_ttl).map_err(invalid)?;
         let command = HostCommand::RecordReenrolment { host }.into();
-        let envelope = Envelope::from_actor(now, Actor::Unknown { address: from }, command);
+        let envelope = self.audited(from, format!("re-enrol host {host}"), command);
         let written = self.cluster.propose(envelope).await.map_err(unavailable)?;
         written.applied.map_err(rejection_to_wire)?;
         tracing::info!(%host, "host re-enrolled");
         let (cluster, trust) = (authority.cluster(), authority.trust().clone());
         let members = addresses(&state);
         Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members }))
+    }
+
+    /// Wraps the command of a node at address `from`, so that applying it writes an audit record.
+    fn audited(&self, from: String, action: String, command: Command) -> Envelope {
+        let request = RequestId::from_uuid(Uuid::now_v7());
+        let address = from.parse().ok().map(|it: SocketAddr| it.ip());
+        let origin = Some(RequestOrigin { request, address, action });
+        let actor = Actor::Unknown { address: from };
+        Envelope { origin, ..Envelope::from_actor(self.clock.timestamp(), actor, command) }
     }
 
     /// Validates a join token before the join is proposed to Raft, so that requests with invalid

@@ -222,7 +222,8 @@ fn recover_admin_replaces_the_lost_token_and_is_audited() {
 
     let recovered = fleet.client_with(1, token.trim_matches('"'));
     recovered.call("GET", "/users", None);
-    assert!(recovered.call("GET", "/audit", None).to_string().contains("recover-admin admin"));
+    let audit = recovered.call("GET", "/audit?all_projects=true", None);
+    assert!(audit.to_string().contains("recover-admin admin"));
     let refusal = fleet.client.try_call("GET", "/users", None, fixture::TIMEOUT).unwrap_err();
     assert!(refusal.contains("401"), "{refusal}");
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bincode::{Decode, Encode};
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
 use jiff::fmt::temporal::DateTimePrinter;
@@ -12,7 +13,7 @@ use crate::Timestamp;
 
 /// A timestamp formatted as `2025-03-01T12:30:05.250Z` (RFC 3339 section 5.6), always in UTC and
 /// with milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Encode, Decode)]
 #[serde(try_from = "String")]
 #[cfg_attr(
     feature = "openapi",

@@ -97,7 +97,7 @@ async fn reveal(mut ctx: RequestContext) -> ApiResult {
     let secret = find::object::<SecretSpec>(&read.state, ctx.project(), &ctx.target)?;
     let purpose = SealPurpose::Project(ctx.project());
     let value = ctx.api.keyring.open_text(purpose, &secret.spec.value).await?;
-    ctx.audit(&format!("{secret} revealed")).await?;
+    ctx.audit_reveal(secret, &format!("{secret} revealed")).await?;
     Ok(ApiResponse::ok(&SecretValue { value }).read_from(&read))
 }
 

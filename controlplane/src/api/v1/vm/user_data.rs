@@ -26,7 +26,7 @@ async fn user_data(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let user_data = open(&ctx, vm).await?;
-    ctx.audit(&format!("user-data of {vm} revealed")).await?;
+    ctx.audit_reveal(vm, &format!("user-data of {vm} revealed")).await?;
     Ok(ApiResponse::ok(&UserDataView { user_data }).read_from(&read))
 }
 

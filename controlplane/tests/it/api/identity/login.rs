@@ -60,7 +60,7 @@ fn set_ann(member: &TestMember, spec: &Value) {
 #[track_caller]
 fn wait_for_denial(member: &TestMember, reason: &str) {
     eventually(|| {
-        let records = member.get("/audit?result=denied").expect(200).json;
+        let records = member.get("/audit?all_projects=true&result=denied").expect(200).json;
         records.to_string().contains(reason).then_some(())
     });
 }
