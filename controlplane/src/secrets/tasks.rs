@@ -98,10 +98,25 @@ impl Keyring {
         let members: Vec<_> = state.members().map(|member| member.meta.id).collect();
         for member in members {
             if self.awaits_root_keys(state, member) {
+                self.complete_key_file(state).await?;
                 let roots = self.roots.in_use(state).await?;
                 if self.roots.store_on(member, roots).await {
                     self.copied.send_modify(|copied| _ = copied.insert(member, newest));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches the root keys that the key file lacks. Fails if a data key exists only in memory,
+    /// because replacing this member would lose it. A key rotation repairs that.
+    async fn complete_key_file(&self, state: &State) -> Result<(), KeyringError> {
+        let keys: Vec<_> = state.data_keys().filter(|key| key.file_root().is_some()).collect();
+        for key in keys {
+            if let Err(error) = self.roots.unwrap_key(state, key).await
+                && self.is_unlocked(key)
+            {
+                return Err(error);
             }
         }
         Ok(())
