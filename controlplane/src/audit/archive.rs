@@ -1,5 +1,6 @@
 //! Stores full blocks of audit records in sled, compressed with zstd.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,8 @@ use novacron_controlplane_core::audit::{AuditLog, BLOCK_RECORDS, BlockSummary};
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::identity::audit::{AuditRecord, ChainError, ChainLink};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use novacron_protocol::{MemberId, Term};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use uuid::Uuid;
 
 use crate::threads::run_blocking;
@@ -37,6 +39,17 @@ pub enum AuditError {
     Chain(#[from] ChainError),
 }
 
+/// The result of one attempt to fetch all audit blocks that this member lacks.
+#[derive(Debug, Default)]
+pub(super) struct BackfillReport {
+    /// The Raft term in which the attempt began, if this member was the leader.
+    pub(super) leader_term: Option<Term>,
+    /// Members that may have a block that is still missing.
+    pub(super) holders: BTreeSet<MemberId>,
+    /// Numbers of the blocks of which no member has an intact copy.
+    pub(super) lost: BTreeSet<u64>,
+}
+
 /// The audit records on this member's disk. Cheap to clone. Methods that can fail block on I/O.
 #[derive(Clone)]
 pub struct AuditArchive {
@@ -46,6 +59,7 @@ pub struct AuditArchive {
     summaries: sled::Tree,
     stored: Arc<AtomicU64>,
     pub(super) missing: Arc<AtomicU64>,
+    pub(super) backfill: watch::Sender<BackfillReport>,
     verifying: Arc<Mutex<()>>,
 }
 
@@ -74,6 +88,7 @@ impl AuditArchive {
             summaries,
             stored: Arc::default(),
             missing: Arc::default(),
+            backfill: watch::Sender::default(),
             verifying: Arc::default(),
         })
     }
@@ -96,6 +111,18 @@ impl AuditArchive {
     /// Number of archived blocks that this member has yet to fetch from the others.
     pub(crate) fn missing_blocks(&self) -> u64 {
         self.missing.load(Ordering::Relaxed)
+    }
+
+    /// Whether `member` may have blocks of `log` that this member, the leader of `term`, lacks.
+    pub(crate) fn depends_on(&self, member: MemberId, log: &AuditLog, term: Term) -> bool {
+        let report = self.backfill.borrow();
+        log.anchor().sequence < log.archived().sequence
+            && (report.leader_term != Some(term) || report.holders.contains(&member))
+    }
+
+    /// Whether all members have reported that they have no intact copy of block `number`.
+    pub(super) fn is_lost(&self, number: u64) -> bool {
+        self.backfill.borrow().lost.contains(&number)
     }
 
     /// Waits for other verifications to end, because each keeps a CPU busy.

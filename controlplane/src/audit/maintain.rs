@@ -13,11 +13,11 @@ use novacron_controlplane_core::{Command, Envelope};
 use novacron_daemon::Clock;
 use novacron_protocol::MemberId;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use tokio::time::{sleep, timeout};
 
-use super::archive::{AuditArchive, AuditError};
+use super::archive::{AuditArchive, AuditError, BackfillReport};
 use crate::cluster::ClusterHandle;
 use crate::peers::PeerSessions;
 use crate::threads::run_blocking;
@@ -98,6 +98,9 @@ impl AuditMaintenance {
     async fn keep_fetching(&self) {
         let (mut checked, mut missing) = (0, Vec::new());
         loop {
+            let status = self.cluster.status();
+            let leader_term = status.ready.then_some(status.term);
+            let mut report = BackfillReport { leader_term, ..BackfillReport::default() };
             let Range { start, end } = self.archived_blocks();
             let unchecked = start.max(checked)..end;
             if !unchecked.is_empty() {
@@ -112,7 +115,7 @@ impl AuditMaintenance {
             let mut flushed = Ok(());
             if !missing.is_empty() {
                 for number in std::mem::take(&mut missing) {
-                    if self.fetch(number).await {
+                    if self.fetch(number, &mut report).await {
                         self.archive.missing.fetch_sub(1, Ordering::Relaxed);
                     } else {
                         missing.push(number);
@@ -120,22 +123,37 @@ impl AuditMaintenance {
                 }
                 flushed = self.on_disk(AuditArchive::flush).await;
             }
+            if flushed.is_ok() {
+                self.archive.backfill.send_replace(report);
+            }
             pause(flushed, FETCH_INTERVAL).await;
         }
     }
 
-    /// Copies a block from any connected member, and returns whether that succeeded.
-    async fn fetch(&self, number: u64) -> bool {
-        let members: Vec<_> = self.cluster.state().members().map(|it| it.meta.id).collect();
-        let request = CallRequest::AuditBlock { number };
-        for member in members {
+    /// Copies a block from any connected member, and returns whether that succeeded. Adds a failure
+    /// to `report`.
+    async fn fetch(&self, number: u64, report: &mut BackfillReport) -> bool {
+        let own = self.cluster.status().member;
+        let others: Vec<_> =
+            self.cluster.state().members().map(|it| it.meta.id).filter(|id| *id != own).collect();
+        let (request, mut holders) = (CallRequest::AuditBlock { number }, Vec::new());
+        for member in others {
             let called = self.peers.call(Peer::Member(member), TrafficClass::Bulk, &request).await;
-            let Ok((CallResponse::AuditBlock(block), _)) = called else { continue };
-            match self.on_disk(move |archive| archive.store_fetched(number, &block)).await {
-                Ok(()) => return true,
-                Err(error) => tracing::warn!(%member, %error, "cannot copy audit records"),
+            match called {
+                Ok((CallResponse::AuditBlock(block), _)) => {
+                    let stored = self.on_disk(move |archive| archive.store_fetched(number, &block));
+                    let Err(error) = stored.await else { return true };
+                    tracing::warn!(%member, %error, "cannot copy audit records");
+                    holders.extend(matches!(error, AuditError::Store(_)).then_some(member));
+                }
+                Ok((CallResponse::Rejected(CallRejection::NotFound(_)), _)) => {}
+                _ => holders.push(member),
             }
         }
+        if holders.is_empty() {
+            report.lost.insert(number);
+        }
+        report.holders.extend(holders);
         false
     }
 

@@ -74,14 +74,23 @@ async fn forward_batch(
 }
 
 /// Returns the messages of the next batch, and the sequence number of its last record.
-fn format_batch(reader: &AuditReader, hostname: Option<&str>) -> io::Result<(Vec<u8>, u64)> {
+pub(super) fn format_batch(
+    reader: &AuditReader,
+    hostname: Option<&str>,
+) -> io::Result<(Vec<u8>, u64)> {
     let (facility, app_name) = (Facility::Authpriv, Some("novacron"));
     let formatter = Config { facility, hostname, app_name, proc_id: None }.into_formatter();
     let after = reader.log.forwarded();
     let start = reader.blocks_after(after).start;
     let mut out = Vec::new();
     for number in start..start + BATCH_BLOCKS {
-        let records = reader.block(number).map_err(io::Error::other)?;
+        let records = match reader.block(number) {
+            Err(error) if reader.archive.is_lost(number) => {
+                tracing::error!(%error, "syslog skips audit records that no member has");
+                continue;
+            }
+            records => records.map_err(io::Error::other)?,
+        };
         for record in records.iter().filter(|record| record.sequence > after) {
             let severity = match record.result {
                 AuditResult::Success => Severity::Info,

@@ -1,12 +1,13 @@
 //! Tests of search and tamper detection on a real archive.
 
 use novacron_controlplane_core::audit::{AuditEntry, AuditLog};
-use novacron_protocol::Timestamp;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::identity::audit::AuditRecord;
+use novacron_protocol::{MemberId, Term, Timestamp};
 
 use super::archive::AuditArchive;
 use super::reader::AuditReader;
+use super::syslog::format_batch;
 
 /// Returns a log of 600 records, whose first two blocks are only on disk.
 fn archived_log() -> (tempfile::TempDir, AuditReader) {
@@ -57,6 +58,29 @@ fn a_wrong_block_from_another_member_is_not_stored() {
     records[5].actor.clear();
     assert!(reader.archive.store_fetched(0, &compress(&records)).is_err());
     assert_eq!(reader.verify().problem, None);
+}
+
+#[test]
+fn a_leader_depends_on_every_member_until_it_has_checked_its_own_archive() {
+    let (_dir, AuditReader { archive, log }) = archived_log();
+    let needed = |term| [1, 2].map(|id| archive.depends_on(MemberId(id), &log, Term(term)));
+    assert_eq!(needed(1), [true, true]);
+    archive.backfill.send_modify(|report| {
+        report.leader_term = Some(Term(1));
+        report.holders.insert(MemberId(2));
+    });
+    assert_eq!(needed(1), [false, true]);
+    assert_eq!(needed(2), [true, true]);
+}
+
+#[test]
+fn syslog_waits_for_a_missing_block_and_skips_a_lost_one() {
+    let (_dir, reader) = archived_log();
+    reader.archive.delete_before(1).unwrap();
+    assert!(format_batch(&reader, None).is_err());
+    reader.archive.backfill.send_modify(|report| _ = report.lost.insert(0));
+    let (messages, through) = format_batch(&reader, None).unwrap();
+    assert_eq!((String::from_utf8_lossy(&messages).lines().count(), through), (600 - 128, 600));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
+use novacron_controlplane_core::controllers::membership::MembershipStep;
 use novacron_controlplane_core::controllers::upgrade;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::audit::AuditArchive;
 use crate::cluster::RaftStatus;
 use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
@@ -78,6 +80,7 @@ pub struct LeaderLoop {
     pub raft: RaftHandle,
     pub peers: PeerSessions,
     pub keyring: Keyring,
+    pub audit: AuditArchive,
     pub clock: Clock,
     /// Provides the key that signs the desired state that is sent to each host's agent.
     pub authority: AuthorityStore,
@@ -304,17 +307,30 @@ impl LeaderTerm<'_> {
     fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
         self.send_desired_sets(state);
-        let awaits_keys = self.leader.raft.progress().borrow().iter().any(|progress| {
-            progress.is_active && self.leader.keyring.awaits_root_keys(state, progress.member)
-        });
-        if !awaits_keys {
-            self.leader.raft.step_membership(state);
-        }
+        self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
         commands.extend(self.autopilot.reconcile(clock.now(), clock.timestamp(), state));
         commands.extend(upgrade::reconcile(state, |member| self.leader.version_of(member)));
         commands
+    }
+
+    /// Whether a membership change keeps the root keys and audit records, which Raft does not copy.
+    /// An unreachable member may always be removed.
+    fn keeps_data(&self, state: &State, step: MembershipStep) -> bool {
+        let LeaderLoop { raft, keyring, audit, .. } = self.leader;
+        let progress = raft.progress();
+        let may_vote = |new: MemberId| !keyring.awaits_root_keys(state, new);
+        let may_leave = |old: MemberId| {
+            let is_active = progress.borrow().iter().any(|it| it.member == old && it.is_active);
+            !is_active || !audit.depends_on(old, state.audit(), self.term)
+        };
+        match step {
+            MembershipStep::Promote(new) => may_vote(new),
+            MembershipStep::Replace { old, new } => may_vote(new) && may_leave(old),
+            MembershipStep::Remove(old) => may_leave(old),
+            MembershipStep::AddLearner(_) | MembershipStep::TransferLeadership(_) => true,
+        }
     }
 
     /// Returns the time until the next reconciliation pass is due, if no event triggers one
@@ -335,7 +351,13 @@ impl LeaderTerm<'_> {
             if self.last_sent.get(&id) == Some(&last_sent) {
                 continue;
             }
-            if send_desired_set(&session, &self.leader.authority.current(), &self.leader.keyring, state, id) {
+            if send_desired_set(
+                &session,
+                &self.leader.authority.current(),
+                &self.leader.keyring,
+                state,
+                id,
+            ) {
                 self.last_sent.insert(id, last_sent);
             }
         }

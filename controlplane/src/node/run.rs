@@ -145,6 +145,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
 
     let leader = LeaderLoop {
+        audit: audit.clone(),
         keyring: keyring.clone(),
         raft: raft.clone(),
         peers: peers.clone(),

@@ -221,9 +221,14 @@ impl RaftHandle {
     /// On the leader, proposes the next change that reconciles the Raft group with the members in
     /// `state`.
     pub fn step_membership(&self, state: &State) {
+        self.step_membership_if(state, |_| true);
+    }
+
+    /// Like [`Self::step_membership`], but does nothing if `is_safe` refuses the step.
+    pub fn step_membership_if(&self, state: &State, is_safe: impl FnOnce(MembershipStep) -> bool) {
         let own = self.status.borrow().member;
         let step = membership::next_step(state, own, &self.progress.borrow());
-        self.change_membership(match step {
+        self.change_membership(match step.filter(|step| is_safe(*step)) {
             None => return,
             Some(MembershipStep::TransferLeadership(id)) => return self.transfer_leadership(id),
             Some(MembershipStep::AddLearner(id)) => MembershipChange::AddLearner(id),

@@ -15,23 +15,24 @@ fn verified_head(fleet: &MemberFleet, number: u8) -> Value {
 }
 
 #[test]
-fn the_audit_log_survives_the_loss_of_each_members_archive() {
+fn the_audit_log_survives_replacing_the_only_member_and_the_loss_of_each_archive() {
     let mut fleet = MemberFleet::begin();
     // Enough records that the oldest leave the Raft state.
     let policy = json!({ "remove_dead_after_ms": 10_000_000_000_u64 });
     for _ in 0..400 {
         fleet.client.call("PUT", "/cluster/autopilot", Some(&policy));
     }
-    fleet.add(2, None);
+    fleet.add(2, Some(1));
     fleet.add(3, None);
-    let head = [1, 2, 3].map(|number| verified_head(&fleet, number))[2].clone();
+    fleet.add(4, None);
+    let head = [2, 3, 4].map(|number| verified_head(&fleet, number))[2].clone();
     let path = format!("/audit?all_projects=true&limit=1000&before={}", head["sequence"]);
     let records = fleet.client.call("GET", &path, None);
     assert!(records["items"].as_array().unwrap().len() >= 400);
-    for lost in 1..=3 {
+    for (lost, other) in [(2, 3), (3, 4), (4, 2)] {
         fleet.kill(lost);
         fleet.delete_audit_archive(lost);
-        fleet.client.only(fleet.api(lost % 3 + 1));
+        fleet.client.only(fleet.api(other));
         assert_eq!(fleet.client.call("GET", &path, None), records);
         fleet.start(lost);
         verified_head(&fleet, lost);
