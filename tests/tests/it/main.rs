@@ -14,8 +14,6 @@ mod lab;
 mod lifecycle;
 mod migration;
 mod networks;
-mod offline;
-mod partition;
 mod rejoin;
 mod replication;
 mod restore;

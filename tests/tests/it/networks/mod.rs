@@ -1,4 +1,6 @@
-//! Host networks: inventory, placement and VLANs.
+//! Host networks: inventory, placement, VLANs, and hosts that are cut off.
 
 mod inventory;
+mod offline;
+mod partition;
 mod vlan;
