@@ -174,13 +174,15 @@ const fn start_policy(choice: StartChoice) -> StartPolicy {
     params(("vm" = String, Path, description = "Id or name of the source VM")),
     request_body = CloneVm,
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
-async fn clone(ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
+async fn clone(mut ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResult {
     let read = ctx.read_latest().await?;
     let mut warnings = Vec::new();
     // A retried request gets its first result, even if the source has changed since.
     if ctx.previous_outcome(&read.state)?.is_none() {
         let source = find::vm(&read.state, ctx.project(), &ctx.target)?;
         ctx.caller.require_host_powers(&read.state, None, &source.spec)?;
+        // A concurrent rename must not substitute a VM that was not checked.
+        ctx.target = source.meta.id.to_string();
         let mut spec = source.spec.clone();
         let config = &mut spec.cloud_init.network_config;
         *config = request.network_config.clone().or(config.take());
