@@ -1,6 +1,7 @@
 //! Logins and named contexts, with the real CLI against real members.
 
 mod integrations;
+mod project;
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
