@@ -58,6 +58,10 @@ impl Agent {
         loop {
             self.act();
             let replicas = self.replication.sync(&self.core);
+            // A finished task may have turned a disk into a volume. Report the volume first.
+            if self.volumes_rx.has_changed().unwrap_or(false) {
+                self.update_volumes();
+            }
             let inventory = self.inventory.as_ref();
             if self.reporter.send_changes(uplink, &self.core, inventory, replicas)
                 == LeaderSession::New
@@ -83,11 +87,7 @@ impl Agent {
                     }
                 },
                 Some(request) = self.migrations_rx.recv() => self.handle_migration(request),
-                Ok(()) = self.volumes_rx.changed() => {
-                    if let Some(inventory) = &mut self.inventory {
-                        inventory.volumes = self.volumes_rx.borrow_and_update().clone();
-                    }
-                }
+                Ok(()) = self.volumes_rx.changed() => self.update_volumes(),
                 Ok(()) = self.mounts_rx.changed(), if !self.executor.calls.is_describing() => {
                     self.describe();
                 }
@@ -110,6 +110,12 @@ impl Agent {
                 }
                 _ = rebalances.tick(), if self.link.is_some() => self.rebalance_link(uplink),
             }
+        }
+    }
+
+    fn update_volumes(&mut self) {
+        if let Some(inventory) = &mut self.inventory {
+            inventory.volumes.clone_from(&self.volumes_rx.borrow_and_update());
         }
     }
 

@@ -82,7 +82,13 @@ impl Reporter {
             }
         };
         reported.send_inventory(&session, inventory);
-        reported.send_report(&session, core);
+        // A report frees the quota of released disks, so it must not overtake the inventory that
+        // lists them as volumes.
+        if inventory.is_none() || reported.inventory.as_ref() == inventory {
+            reported.send_report(&session, core);
+        } else {
+            reported.is_due = false;
+        }
         reported.send_replicas(&session, replicas);
         status
     }

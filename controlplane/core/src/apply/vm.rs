@@ -100,6 +100,11 @@ impl Transaction<'_> {
         operation: OperationId,
         expected: Option<LogIndex>,
     ) -> ApplyResult {
+        if matches!(action, VmAction::Delete { keep_disks: true })
+            && let Some(vm) = self.vm(id).filter(|vm| !vm.status.keeps_disks)
+        {
+            self.check_volume_count(vm, vm.spec.disks.len() + 1)?;
+        }
         let vm = self.resources.vms.require_unchanged(id, expected)?;
         let status = vm.display_status(&self.observed(vm));
         if let Some(reason) = action::rejection(action, vm.status.target, status) {

@@ -133,6 +133,7 @@ impl FleetController {
     pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
         self.reconciled_at = now;
         self.forget_removed(state);
+        // Inventories precede observations, so that a released disk always counts towards a quota.
         let mut commands = self.new_inventories(state);
         let changes = self.liveness.poll_changes(now, state);
         if !changes.is_empty() {

@@ -145,6 +145,9 @@ pub struct StoredVmStatus {
     pub detached: Vec<(Name, Generation)>,
     /// Upper bound on the total size of the `detached` disks. Valid only while there are any.
     pub detached_size: ByteCount,
+    /// The vCPU count before an edit lowered it, or zero. A running guest keeps these vCPUs until
+    /// it restarts, so they count towards the quota.
+    pub held_vcpus: u32,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
 }
@@ -177,6 +180,7 @@ impl Default for StoredVmStatus {
             keeps_disks: false,
             detached: Vec::new(),
             detached_size: ByteCount::ZERO,
+            held_vcpus: 0,
             replicas: ReplicaSet::default(),
         }
     }

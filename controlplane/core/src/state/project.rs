@@ -156,7 +156,8 @@ fn sum<'a>(
     for vm in vms {
         let usage = vm.usage();
         total.vms += 1;
-        total.vcpus = total.vcpus.saturating_add(usage.cpus.0);
+        let held = if vm.needs_restart() { vm.status.held_vcpus } else { 0 };
+        total.vcpus = total.vcpus.saturating_add(usage.cpus.0.max(held));
         total.memory += usage.memory;
         total.disk += vm.root_disk() + vm.detaching_size();
         for disk in &vm.spec.disks {

@@ -75,6 +75,9 @@ impl Transaction<'_> {
             if runs_secure_boot {
                 status.has_secure_boot_keys = Some(true);
             }
+            if report.defined >= status.hardware_revision {
+                status.held_vcpus = 0;
+            }
             status.seen = Some(seen);
             status.detached.retain(|(_, at)| !has_released_disks && report.defined < *at);
         });

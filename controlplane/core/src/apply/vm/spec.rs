@@ -118,8 +118,13 @@ impl Transaction<'_> {
                 changed.status.held_memory = before.memory;
             }
         }
-        let detaching = self.size_as_new_volumes(vm, &detached);
-        self.check_vm_quota(&changed, detaching)?;
+        if changed.usage().cpus.0 < before.cpus.0 {
+            changed.status.held_vcpus = before.cpus.0.max(vm.status.held_vcpus);
+        }
+        self.check_volume_count(vm, detached.len())?;
+        let (detaching, listed) = self.detached_sizes(vm, &detached);
+        self.check_vm_quota(&changed, detaching.saturating_sub(listed))?;
+        // Listed volumes are charged here too, because the host may have just attached them.
         changed.status.detached_size = vm.detaching_size() + detaching;
         self.begin_operation(operation, OperationKind::EditVm, OperationSubject::Vm(id))?;
         let message = format!("{changed}: {} accepted", OperationKind::EditVm);

@@ -3,14 +3,15 @@
 //! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
 //! its spec.
 
+use novacron_protocol::limits::VOLUMES_PER_HOST_MAX;
 use novacron_protocol::vm::{DataDisk, VmSpec};
-use novacron_protocol::{ByteCount, Name, HostId, VolumeId};
+use novacron_protocol::{ByteCount, HostId, Name, VolumeId};
 
-use crate::resources::vm::Vm;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::vm::Vm;
 
 impl Transaction<'_> {
     /// Checks that each volume that `spec` newly attaches exists, is on the VM's `host` and is not
@@ -48,22 +49,45 @@ impl Transaction<'_> {
                     volume.pool.as_ref().map_or("no pool".to_owned(), |it| format!("pool {it}"));
                 return reject("pool", format!("volume {name} is in {pool}"));
             }
-            if disk.size < volume.size {
+            // The host may be growing the volume. Once attached, only the disk's size is charged.
+            let project = self.require_project(&vm.meta.project)?;
+            let size = self.volume_sizes(project).get(&wanted).copied().unwrap_or(volume.size);
+            if disk.size < size {
                 return reject(
                     "size",
-                    format!("a disk cannot shrink; the size of volume {name} is {}", volume.size),
+                    format!("a disk cannot shrink; the size of volume {name} is {size}"),
                 );
             }
         }
         Ok(())
     }
 
-    /// Returns the total size of the volumes that detaching the disks `names` from `vm` creates.
-    pub(crate) fn size_as_new_volumes(&self, vm: &Vm, names: &[Name]) -> ByteCount {
-        let Some(host) = self.host_of(vm) else { return ByteCount::ZERO };
-        let is_volume = |disk: &DataDisk| disk.volume.is_some_and(|id| host.volume(id).is_some());
-        let disks = vm.spec.disks.iter().filter(|disk| names.contains(&disk.name) && !is_volume(disk));
-        disks.map(|disk| disk.size).sum()
+    /// Returns the total size of the disks `names` that `vm` may have on its host, and how much of
+    /// that the host still lists as volumes.
+    pub(crate) fn detached_sizes(&self, vm: &Vm, names: &[Name]) -> (ByteCount, ByteCount) {
+        let Some(host) = self.host_of(vm) else { return (ByteCount::ZERO, ByteCount::ZERO) };
+        let disks = || vm.spec.disks.iter().filter(|disk| names.contains(&disk.name));
+        let listed = disks().filter_map(|disk| host.volume(disk.volume?)).map(|it| it.size).sum();
+        (disks().map(|disk| disk.size).sum(), listed)
+    }
+
+    /// Checks that the host of `vm` can list `added` more volumes, if the VM's project has a disk
+    /// quota. Volumes that do not fit in the inventory would not count towards it.
+    pub(crate) fn check_volume_count(&self, vm: &Vm, added: usize) -> Result<(), Rejection> {
+        let project = self.project(vm.meta.project.as_str());
+        let applies = added > 0 && project.is_some_and(|it| it.spec.quota.disk.is_some());
+        let Some(host) = self.host_of(vm).filter(|_| applies) else { return Ok(()) };
+        let listed = host.status.inventory.as_ref().map_or(0, |it| it.volumes.len());
+        let pending = self.vms_on(host.meta.id).map(|other| {
+            let kept = if other.status.keeps_disks { other.spec.disks.len() + 1 } else { 0 };
+            kept + other.status.detached.len()
+        });
+        if listed + pending.sum::<usize>() + added > VOLUMES_PER_HOST_MAX {
+            return Err(conflict!(
+                "cannot keep the disks of {vm} as volumes: {host} has too many; delete some first"
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn record_volume(

@@ -8,6 +8,7 @@ use novacron_controlplane_core::resources::identity::project::RESERVATION_TIMEOU
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
 use novacron_protocol::identity::project::{ProjectSpec, Quota};
+use novacron_protocol::limits::VOLUMES_PER_HOST_MAX;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, VmState};
 use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount, VolumeId};
@@ -150,6 +151,60 @@ fn volume_counts_once_while_reserved_reported_or_claimed() {
     let mut db = shop_vm(2, "db");
     db.spec.disks[0].volume = Some(VolumeId::from_uuid(id(61)));
     in_shop(&mut lab, VmCommand::Create(db)).unwrap();
+}
+
+#[test]
+fn growing_volume_attaches_only_at_its_new_size() {
+    let mut lab = lab_with(disk_quota(4));
+    report_volume(&mut lab, 60, "shop");
+    let (volume, size) = (VolumeId::from_uuid(id(60)), ByteCount::gib(3));
+    let (host, description, reserved) = (host(1), String::new(), Some((volume, size)));
+    let grow = HostCommand::RecordVolume { host, description, deleted: None, reserved };
+    in_shop(&mut lab, grow).unwrap();
+    let mut db = shop_vm(2, "db");
+    db.spec.disks[0].volume = Some(volume);
+    let refusal = in_shop(&mut lab, VmCommand::Create(db.clone())).unwrap_err();
+    assert!(refusal.message.contains("cannot shrink"), "{refusal:?}");
+    db.spec.disks[0].size = size;
+    in_shop(&mut lab, VmCommand::Create(db)).unwrap();
+}
+
+#[test]
+fn detaching_a_volume_before_its_attachment_is_reported_frees_no_quota() {
+    let mut lab = lab_with(disk_quota(4));
+    report_volume(&mut lab, 60, "shop");
+    let plain = lab.state.vm(vm(1)).unwrap().spec.clone();
+    let (mut attached, volume) = (plain.clone(), Some(VolumeId::from_uuid(id(60))));
+    attached.disks.push(DataDisk { volume, ..DataDisk::new(name("more"), ByteCount::gib(3)) });
+    lab.edit(1, attached, 1).unwrap();
+    lab.edit(1, plain, 2).unwrap();
+    let create = VmCommand::Create(shop_vm(9, "db"));
+    assert_eq!(code(in_shop(&mut lab, create)), RejectionCode::QuotaExceeded);
+}
+
+#[test]
+fn disk_under_a_quota_cannot_become_an_unlisted_volume() {
+    let mut lab = lab_with(disk_quota(1));
+    for n in (1000..).take(VOLUMES_PER_HOST_MAX) {
+        report_volume(&mut lab, n, "other");
+    }
+    let mut spec = lab.state.vm(vm(1)).unwrap().spec.clone();
+    spec.disks.clear();
+    assert_eq!(code(lab.edit(1, spec.clone(), 1)), RejectionCode::Conflict);
+    lab.apply(Command::update(shop(Quota::default()), None)).unwrap();
+    lab.edit(1, spec, 1).unwrap();
+}
+
+#[test]
+fn removed_vcpus_count_while_the_guest_has_them() {
+    let mut lab = lab_with(Quota { vcpus: Some(3), ..Quota::default() });
+    let mut spec = lab.state.vm(vm(1)).unwrap().spec.clone();
+    spec.cpus = VcpuCount(1);
+    lab.edit(1, spec, 1).unwrap();
+    let create = || VmCommand::Create(shop_vm(9, "db"));
+    assert_eq!(code(in_shop(&mut lab, create())), RejectionCode::QuotaExceeded);
+    lab.report(1, VmState::Stopped, "").unwrap();
+    in_shop(&mut lab, create()).unwrap();
 }
 
 #[test]
