@@ -26,6 +26,7 @@ use crate::api::http::extract::bad_header;
 use crate::api::http::{ApiError, ApiResponse, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::clock::Clock;
 
 pub(super) fn group() -> RouteGroup {
     RouteGroup::new("events", AccessKind::Events).with(routes![read])
@@ -80,6 +81,7 @@ async fn read(
         let follower = EventStream {
             states: ctx.api.cluster.watch(),
             stopping,
+            clock: ctx.api.clock,
             filter,
             scope,
             after,
@@ -175,6 +177,7 @@ fn take_whole_entries<'a>(
 struct EventStream {
     states: watch::Receiver<Arc<State>>,
     stopping: ShutdownSignal,
+    clock: Clock,
     scope: EventScope,
     filter: EventFilter,
     /// Index of the last Raft log entry whose events have been sent to the client or queued in
@@ -211,6 +214,8 @@ impl EventStream {
                 return Some(event);
             }
             let state = self.states.borrow_and_update().clone();
+            // `revoked_unless` polls, so it alone would let events from after a revocation pass.
+            state.principal(self.filter.reader.credential, self.clock.timestamp()).ok()?;
             self.fetch(&state).ok()?;
             if !self.ready.is_empty() {
                 continue;
