@@ -9,6 +9,8 @@ pub(crate) mod caller;
 mod rate_limit;
 pub mod oidc;
 pub(crate) mod cookies;
+pub(crate) mod counts;
+mod hash_queue;
 pub(crate) mod jwt;
 pub(crate) mod password;
 pub(crate) mod revocation;

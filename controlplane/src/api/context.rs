@@ -7,6 +7,7 @@ use novacron_protocol::limits::CONSOLES_PER_MEMBER_MAX;
 use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;
+use super::auth::counts::LoginCounts;
 use super::auth::limits::RateLimits;
 use super::auth::oidc::OidcProvider;
 use super::http::counts::RequestCounts;
@@ -58,6 +59,7 @@ pub(crate) struct Api {
     /// The OpenAPI document as JSON, generated on first use.
     pub(crate) openapi: LazyLock<String>,
     pub(crate) requests: RequestCounts,
+    pub(crate) logins: LoginCounts,
     /// Limits the number of open consoles on this member.
     pub(crate) consoles: Arc<Semaphore>,
 }
@@ -76,6 +78,7 @@ impl Api {
             oidc,
             openapi: LazyLock::new(openapi),
             requests: RequestCounts::default(),
+            logins: LoginCounts::default(),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             authority: authority.clone(),
             backups: BackupSource {

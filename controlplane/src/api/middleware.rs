@@ -117,6 +117,9 @@ async fn handle_request(
         (status.is_client_error() || status.is_server_error()).then(|| error_of(&response));
     // Audit before draining the body, because a client that disconnects cancels this future.
     audit::finish(&api, &origin, caller.as_ref(), rule.access, status, failure.as_ref());
+    if let (RouteAccess::Public, Some(failure)) = (rule.access, &failure) {
+        api.logins.count_failure(&origin.action, status, failure);
+    }
     rest.drain().await;
     let mut response = match failure {
         Some(failure) => {

@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use governor::clock::Clock as _;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::{Name, ObjectId, UserId};
+use novacron_protocol::{Digest, Name, ObjectId, UserId};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::hash_queue::{HashQueue, HashTicket};
 use crate::api::http::ApiError;
 use crate::api::http::concurrency::{ConcurrencyLimit, ConcurrencyPermit, network_of};
 use crate::config::{LimitsConfig, nonzero};
@@ -25,11 +24,16 @@ use crate::config::{LimitsConfig, nonzero};
 /// An idle user or project may send this many seconds' worth of requests at once.
 const BURST_S: NonZeroU32 = nonzero(4);
 const PUBLIC_PER_ADDRESS: Quota = per_second(nonzero(20));
+/// A quarter of the calls that a member makes to the OIDC provider at once.
+const PUBLIC_IN_FLIGHT_PER_ADDRESS: NonZeroU32 = nonzero(8);
 const LOGINS_PER_ADDRESS: Quota = per_minute(60, 60);
 const LOGINS_PER_ADDRESS_AND_USER: Quota = per_minute(1, 20);
 /// Several times [`LOGINS_PER_ADDRESS_AND_USER`], so that one address cannot exhaust it.
 const LOGINS_PER_USER: Quota = per_minute(5, 100);
-const KNOWN_DEVICE_LOGINS_PER_USER: Quota = per_minute(5, 30);
+const LOGINS_PER_DEVICE: Quota = per_minute(1, 20);
+/// Several times [`LOGINS_PER_DEVICE`], so that one stolen device cannot exhaust it.
+const KNOWN_DEVICE_LOGINS_PER_USER: Quota = per_minute(5, 100);
+const PASSWORD_CHANGES_PER_USER: Quota = per_minute(1, 20);
 /// Size at which a table of rate limiters is reset. It exceeds both the number of hash slots and
 /// the number of users or projects, so only the entries of deleted objects can fill a table.
 const LIMITERS_MAX: usize = 100_000;
@@ -38,8 +42,8 @@ const BUSY_RETRY: Duration = Duration::from_secs(1);
 
 /// Counts a request or stream as open until it is dropped.
 pub(crate) type RequestPermit = ConcurrencyPermit<UserId>;
-/// Allows its holder to hash passwords, which takes much CPU time and memory.
-pub(crate) type LoginPermit = OwnedSemaphorePermit;
+/// Counts an unauthenticated request as open until it is dropped.
+pub(crate) type PublicPermit = ConcurrencyPermit<IpAddr>;
 
 /// The API limits of one member.
 #[derive(Debug)]
@@ -50,14 +54,17 @@ pub(crate) struct RateLimits {
     requests: ConcurrencyLimit<UserId>,
     streams: ConcurrencyLimit<UserId>,
     public: HashedLimiter,
+    public_requests: ConcurrencyLimit<IpAddr>,
     logins_by_address: HashedLimiter,
     logins_by_address_and_user: HashedLimiter,
     logins_by_user: HashedLimiter,
+    logins_by_device: HashedLimiter,
     known_device_logins: LimiterTable<Name>,
+    password_changes: LimiterTable<UserId>,
     // Separate hashing queues keep a flood of guesses from delaying trusted clients.
-    new_device_hashing: Arc<Semaphore>,
-    known_device_hashing: Arc<Semaphore>,
-    new_password_hashing: Arc<Semaphore>,
+    new_device_hashing: HashQueue,
+    known_device_hashing: HashQueue,
+    new_password_hashing: HashQueue,
     refusals: AtomicU64,
 }
 
@@ -69,13 +76,16 @@ impl RateLimits {
             requests: ConcurrencyLimit::new(config.user_requests_in_flight),
             streams: ConcurrencyLimit::new(config.user_streams),
             public: HashedLimiter::new(PUBLIC_PER_ADDRESS),
+            public_requests: ConcurrencyLimit::new(PUBLIC_IN_FLIGHT_PER_ADDRESS),
             logins_by_address: HashedLimiter::new(LOGINS_PER_ADDRESS),
             logins_by_address_and_user: HashedLimiter::new(LOGINS_PER_ADDRESS_AND_USER),
             logins_by_user: HashedLimiter::new(LOGINS_PER_USER),
+            logins_by_device: HashedLimiter::new(LOGINS_PER_DEVICE),
             known_device_logins: LimiterTable::new(),
-            new_device_hashing: Arc::new(Semaphore::new(1)),
-            known_device_hashing: Arc::new(Semaphore::new(1)),
-            new_password_hashing: Arc::new(Semaphore::new(1)),
+            password_changes: LimiterTable::new(),
+            new_device_hashing: HashQueue::new(),
+            known_device_hashing: HashQueue::new(),
+            new_password_hashing: HashQueue::new(),
             refusals: AtomicU64::new(0),
             config,
         }
@@ -126,45 +136,59 @@ impl RateLimits {
     ///
     /// # Errors
     /// 429 if the address sends too many.
-    pub(crate) fn admit_public(&self, address: IpAddr) -> Result<(), ApiError> {
-        let checked = self.public.check(network_of(address));
-        checked.map_err(|wait| self.refuse(wait, "too many login requests from this address"))
+    pub(crate) fn admit_public(&self, address: IpAddr) -> Result<PublicPermit, ApiError> {
+        let refuse = |wait| self.refuse(wait, "too many login requests from this address");
+        let address = network_of(address);
+        self.public.check(address).map_err(refuse)?;
+        self.public_requests.try_acquire(address).ok_or_else(|| refuse(BUSY_RETRY))
     }
 
-    /// Counts a password attempt, then waits until the password may be hashed. Counting before the
-    /// result is known also limits parallel and cancelled guesses.
+    /// Counts a password attempt. Counting before the result is known also limits parallel and
+    /// cancelled guesses.
     ///
-    /// `known_device` means that the client proved an earlier login as `user`. Such clients share
-    /// no budget with others, as in OWASP's "Slow Down Online Guessing Attacks with Device Cookies".
+    /// `device` identifies a client that proved an earlier login as `user`. Such clients share no
+    /// budget with others, as in OWASP's "Slow Down Online Guessing Attacks with Device Cookies".
     ///
     /// # Errors
     /// 429 after too many attempts, whether or not the user exists.
-    pub(crate) async fn admit_login(
+    pub(crate) fn admit_login(
         &self,
         address: IpAddr,
         user: &Name,
-        known_device: bool,
-    ) -> Result<LoginPermit, ApiError> {
+        device: Option<Digest>,
+    ) -> Result<HashTicket, ApiError> {
         let refuse = |wait| {
             self.refuse(wait, "too many login attempts")
                 .hint("wait, log in from a device that you have used before, or use an API token")
         };
-        if known_device {
+        if let Some(device) = device {
+            self.logins_by_device.check(device.0).map_err(refuse)?;
             let quota = KNOWN_DEVICE_LOGINS_PER_USER;
             self.known_device_logins.check(user.clone(), quota).map_err(refuse)?;
-            return acquire(&self.known_device_hashing).await;
+            return Ok(self.known_device_hashing.ticket(user));
         }
         // Check the user's budget last, so that attempts refused for their address do not drain it.
         let address = network_of(address);
         self.logins_by_address.check(address).map_err(refuse)?;
         self.logins_by_address_and_user.check((address, user)).map_err(refuse)?;
         self.logins_by_user.check(user).map_err(refuse)?;
-        acquire(&self.new_device_hashing).await
+        Ok(self.new_device_hashing.ticket(address))
     }
 
-    /// Waits until an authenticated request may hash a new password.
-    pub(crate) async fn hash_slot(&self) -> Result<LoginPermit, ApiError> {
-        acquire(&self.new_password_hashing).await
+    /// Counts a check of the current password before a change. It has its own budget, so that a
+    /// stolen token cannot block its user's logins.
+    ///
+    /// # Errors
+    /// 429 after too many attempts.
+    pub(crate) fn admit_password_change(&self, user: UserId) -> Result<HashTicket, ApiError> {
+        let checked = self.password_changes.check(user, PASSWORD_CHANGES_PER_USER);
+        checked.map_err(|wait| self.refuse(wait, "too many attempts to change the password"))?;
+        Ok(self.hash_ticket(user))
+    }
+
+    /// Lets the authenticated user `caller` hash a new password.
+    pub(crate) fn hash_ticket(&self, caller: UserId) -> HashTicket {
+        self.new_password_hashing.ticket(caller)
     }
 
     /// Returns the number of requests refused since the member started.
@@ -176,10 +200,6 @@ impl RateLimits {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         ApiError::new(ProblemCode::TooManyRequests, detail).retry_after(wait)
     }
-}
-
-async fn acquire(queue: &Arc<Semaphore>) -> Result<LoginPermit, ApiError> {
-    Arc::clone(queue).acquire_owned().await.map_err(ApiError::internal)
 }
 
 const fn per_second(rate: NonZeroU32) -> Quota {
@@ -239,11 +259,13 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::api::auth::hash_queue::HashPermit;
 
     /// Attempts a login as `admin`. Returns `None` if it is refused or has to wait.
-    fn attempt(limits: &RateLimits, host: u8, known_device: bool) -> Option<LoginPermit> {
+    fn attempt(limits: &RateLimits, host: u8, known_device: bool) -> Option<HashPermit> {
         let (address, user) = (IpAddr::from([192, 0, 2, host]), "admin".parse().unwrap());
-        limits.admit_login(address, &user, known_device).now_or_never()?.ok()
+        let device = known_device.then_some(Digest([host; 32]));
+        limits.admit_login(address, &user, device).ok()?.wait().now_or_never()
     }
 
     #[test]
@@ -265,11 +287,28 @@ mod tests {
     }
 
     #[test]
+    fn one_device_does_not_lock_out_the_users_other_devices() {
+        let limits = RateLimits::new(LimitsConfig::default());
+        let admitted = (0..1_000).filter(|_| attempt(&limits, 1, true).is_some()).count();
+        assert!((20..30).contains(&admitted), "{admitted}");
+        assert!((2..=3).any(|host| attempt(&limits, host, true).is_some()));
+    }
+
+    #[test]
     fn known_devices_do_not_queue_behind_new_ones() {
         let limits = RateLimits::new(LimitsConfig::default());
         let _hashing = attempt(&limits, 1, false).unwrap();
         assert!(attempt(&limits, 2, false).is_none());
         assert!(attempt(&limits, 2, true).is_some());
+    }
+
+    #[test]
+    fn one_address_cannot_occupy_all_calls_to_the_oidc_provider() {
+        let limits = RateLimits::new(LimitsConfig::default());
+        let admit = |host: u8| limits.admit_public(IpAddr::from([192, 0, 2, host])).ok();
+        let open: Vec<_> = (0..32).filter_map(|_| admit(1)).collect();
+        assert!(admit(2).is_some());
+        assert_eq!(open.len(), 8);
     }
 
     #[test]

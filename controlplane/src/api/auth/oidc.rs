@@ -2,7 +2,7 @@
 //! the device flow (RFC 8628) for the CLI.
 //!
 //! The member is the provider's client in both flows, so users never hold the provider's tokens.
-//! Methods that call the provider block; handlers run them through [`OidcProvider::run`].
+//! Methods that call the provider block; handlers run them through [`ProviderCall::run`].
 
 mod claims;
 mod discovery;
@@ -27,6 +27,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::jwt;
+use super::limits::PublicPermit;
 use crate::api::http::ApiError;
 use crate::clock::Clock;
 use crate::config::OidcConfig;
@@ -95,6 +96,32 @@ pub(crate) enum DeviceProgress {
     Approved(OidcUser),
 }
 
+/// One client's permission to call the provider once.
+#[derive(Debug)]
+pub(crate) struct ProviderCall {
+    pub(crate) provider: Arc<OidcProvider>,
+    pub(crate) permit: PublicPermit,
+}
+
+impl ProviderCall {
+    /// Runs `call` on a blocking thread, which keeps the permits even if the request is cancelled.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        call: impl FnOnce(&OidcProvider) -> Result<T, OidcError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let Self { provider, permit } = self;
+        let slot = Arc::clone(&provider.calls).try_acquire_owned().map_err(|_| {
+            ApiError::new(ProblemCode::NotReady, "too many OIDC logins are in progress")
+                .retry_after(Duration::from_secs(1))
+        })?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permits = (permit, slot);
+            call(&provider)
+        });
+        Ok(task.await.map_err(ApiError::internal)??)
+    }
+}
+
 impl OidcProvider {
     /// Creates the client without contacting the provider, so a member can start while it is down.
     ///
@@ -113,22 +140,6 @@ impl OidcProvider {
             cache: Mutex::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
         }))
-    }
-
-    /// Runs `call` on a blocking thread.
-    pub(crate) async fn run<T: Send + 'static>(
-        self: Arc<Self>,
-        call: impl FnOnce(&Self) -> Result<T, OidcError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| {
-            ApiError::new(ProblemCode::NotReady, "too many OIDC logins are in progress")
-                .retry_after(Duration::from_secs(1))
-        })?;
-        let task = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            call(&self)
-        });
-        Ok(task.await.map_err(ApiError::internal)??)
     }
 
     /// Returns the URL to send a browser to, and the secrets needed to finish its login.

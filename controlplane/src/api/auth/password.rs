@@ -11,7 +11,7 @@ use novacron_protocol::limits::{PASSWORD_LEN_MAX, PASSWORD_LEN_MIN};
 use novacron_protocol::{Timestamp, UserId};
 use tokio::task::spawn_blocking;
 
-use super::limits::LoginPermit;
+use super::hash_queue::HashTicket;
 use crate::api::http::ApiError;
 use crate::api::random;
 use crate::secrets::{Keyring, SealPurpose};
@@ -22,7 +22,7 @@ const SEED_BYTES: usize = 20;
 /// Checks the length of a new password, and returns its encrypted hash.
 pub(crate) async fn hash(
     keyring: &Keyring,
-    permit: LoginPermit,
+    ticket: HashTicket,
     user: UserId,
     password: String,
 ) -> Result<Sealed, ApiError> {
@@ -30,6 +30,7 @@ pub(crate) async fn hash(
         let message = format!("must be {PASSWORD_LEN_MIN} to {PASSWORD_LEN_MAX} characters");
         return Err(ApiError::invalid("/password", message));
     }
+    let permit = ticket.wait().await;
     let hashing = spawn_blocking(move || {
         let _permit = permit;
         Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string())
@@ -41,7 +42,7 @@ pub(crate) async fn hash(
 /// Whether `password` is the user's. Takes as long if the user is unknown or has no password.
 pub(crate) async fn verify(
     keyring: &Keyring,
-    permit: LoginPermit,
+    ticket: HashTicket,
     user: Option<&User>,
     password: String,
 ) -> Result<bool, ApiError> {
@@ -50,6 +51,7 @@ pub(crate) async fn verify(
         None => None,
     };
     let hash = hash.map(String::from_utf8).transpose().map_err(ApiError::internal)?;
+    let permit = ticket.wait().await;
     let verifying = spawn_blocking(move || {
         let _permit = permit;
         let Some(hash) = hash else {

@@ -51,6 +51,7 @@ impl Collector for MemberCollector {
         raft_metrics(&mut out, &self.0)?;
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
+        login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
         transport_metrics(&mut out, &self.0)
@@ -128,6 +129,18 @@ fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     total("novacron_vm_disks_kept", EventKind::VmDisksKept, subject)?;
     let subject = "Expired host certificates that were replaced";
     total("novacron_host_reenrolments", EventKind::HostReenrolled, subject)
+}
+
+fn login_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (state, now) = (api.cluster.state(), api.clock.timestamp());
+    let logins = state.users().flat_map(|user| state.logins_of(user.meta.id));
+    let active = logins.filter(|login| now < login.spec.expires_at).count();
+    out.gauge("novacron_logins_active", "Number of unexpired logins in the cluster", active)?;
+    let attempts = api.logins.iter().map(|(method, result, count)| {
+        ([("method", method.to_owned()), ("result", result.to_owned())], ConstCounter::new(count))
+    });
+    let help = "Attempts to log in or refresh a login, by `method` and `result`";
+    out.family("novacron_login_attempts", help, attempts)
 }
 
 fn audit_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

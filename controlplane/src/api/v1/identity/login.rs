@@ -30,6 +30,7 @@ use crate::api::auth::bearer::RefreshToken;
 use crate::api::auth::cookies::{
     REFRESH_COOKIE, check_origin, cookie_value, cookies, expired_cookies,
 };
+use crate::api::auth::counts::LoginMethod;
 use crate::api::auth::jwt::{self, AccessTokenSigner};
 use crate::api::auth::password;
 use crate::api::context::{Api, SharedApi};
@@ -172,11 +173,11 @@ async fn log_in(
     if body.cookie {
         check_origin(&parts)?;
     }
-    let known = is_known_device(&api, &body).unwrap_or(false);
-    let permit = api.limits.admit_login(client_address(&parts), &body.user, known).await?;
+    let device = known_device(&api, &body);
+    let ticket = api.limits.admit_login(client_address(&parts), &body.user, device)?;
     let state = api.cluster.read(Consistency::Linearizable).await?.state;
     let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &body.user);
-    let matches = password::verify(&api.keyring, permit, user, body.password).await?;
+    let matches = password::verify(&api.keyring, ticket, user, body.password).await?;
     let user = match user {
         // An unknown name is not recorded, because it may be a password in the wrong field.
         None => return Err(login_refused("unknown user".to_owned())),
@@ -192,6 +193,7 @@ async fn log_in(
     let (user, revision) = (user.meta.id, user.status.revision);
     let who = LoginSubject::Local { user, name: body.user, revision, totp_step };
     let tokens = start_login(&api, who, &origin).await?;
+    api.logins.count_success(LoginMethod::Password);
     Ok(respond(TokenPair { device, ..tokens }, body.cookie))
 }
 
@@ -225,14 +227,14 @@ fn device_plaintext(user: &User) -> Vec<u8> {
     format!("device {} {}", user.meta.id, user.status.revision).into_bytes()
 }
 
-/// Checks the request's `device` value. Returns `None` if it is absent or cannot be decrypted.
-fn is_known_device(api: &Api, request: &PasswordLogin) -> Option<bool> {
+/// Returns a hash that identifies the request's `device` value, if that is valid for the user.
+fn known_device(api: &Api, request: &PasswordLogin) -> Option<Digest> {
     let (key, bytes) = request.device.as_deref()?.split_once('.')?;
     let sealed = Sealed { key: key.parse().ok()?, bytes: URL_SAFE_NO_PAD.decode(bytes).ok()? };
     let plaintext = api.keyring.open_cached(SealPurpose::Cookie, &sealed).ok()?;
     let state = api.cluster.state();
     let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &request.user)?;
-    Some(plaintext == device_plaintext(user))
+    (plaintext == device_plaintext(user)).then(|| Digest::of(&sealed.bytes))
 }
 
 /// Exchange a refresh token for new tokens.
@@ -269,6 +271,7 @@ async fn refresh(
         LoginCommand::Refresh { login, presented, next: token.digests().single_use, attempt };
     commit(&api, Actor::User { id: principal.user, name: principal.name }, &origin, command)
         .await?;
+    api.logins.count_success(LoginMethod::Refresh);
     Ok(respond(tokens, from_cookie))
 }
 

@@ -4,7 +4,6 @@
 //! expiring ticket, so any member can finish the login.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
@@ -24,7 +23,10 @@ use serde::{Deserialize, Serialize};
 
 use super::login::{LoginSubject, start_login};
 use crate::api::auth::cookies::{cookie_value, cookies};
-use crate::api::auth::oidc::{BrowserSecrets, DeviceProgress, OidcError, OidcProvider, OidcUser};
+use crate::api::auth::counts::LoginMethod;
+use crate::api::auth::oidc::{
+    BrowserSecrets, DeviceProgress, OidcError, OidcProvider, OidcUser, ProviderCall,
+};
 use crate::api::context::{Api, SharedApi};
 use crate::api::http::extract::{bad_param, truncate};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, QueryParams};
@@ -180,16 +182,19 @@ async fn poll_device(
     Ok(ApiResponse::ok(&status))
 }
 
-/// Returns the provider, if one is configured and the client is within its rate limit.
-fn admit(api: &Api, origin: &RequestOrigin) -> Result<Arc<OidcProvider>, ApiError> {
+/// Allows one call to the provider, if one is configured and the client is within its limits.
+fn admit(api: &Api, origin: &RequestOrigin) -> Result<ProviderCall, ApiError> {
     let provider = api.oidc.clone().ok_or(OidcError::Unsupported("no provider is configured"))?;
-    api.limits.admit_public(origin.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()))?;
-    Ok(provider)
+    let address = origin.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    Ok(ProviderCall { provider, permit: api.limits.admit_public(address)? })
 }
 
 async fn log_in(api: &Api, user: OidcUser, origin: &RequestOrigin) -> Result<TokenPair, ApiError> {
     let OidcUser { issuer, subject, name, groups } = user;
-    start_login(api, LoginSubject::Oidc { issuer, subject, name, groups }, origin).await
+    let who = LoginSubject::Oidc { issuer, subject, name, groups };
+    let tokens = start_login(api, who, origin).await?;
+    api.logins.count_success(LoginMethod::Oidc);
+    Ok(tokens)
 }
 
 /// Encrypts `login` into a ticket that is valid for `ttl`.

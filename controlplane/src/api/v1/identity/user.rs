@@ -1,7 +1,6 @@
 //! `/users`: people and service accounts, with their passwords and second factors.
 
 use axum::http::StatusCode;
-use axum::http::request::Parts;
 use novacron_controlplane_core::command::{FirstCredential, LoginCommand, Manifest};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::access::Credential;
@@ -18,7 +17,6 @@ use novacron_protocol::identity::login::{ConfirmTotp, SetPassword, TotpEnrolment
 use novacron_protocol::limits::USER_GROUPS_MAX;
 
 use super::owner::{find_owner, require_unscoped};
-use crate::api::auth::authenticate::client_address;
 use crate::api::auth::bearer::BearerToken;
 use crate::api::auth::password;
 use crate::api::context::Api;
@@ -110,8 +108,8 @@ async fn create(mut ctx: RequestContext, Json(body): Json<CreateUser>) -> ApiRes
     let state = ctx.read_latest().await?.state;
     ctx.caller.require_user_rights(&state, id, &spec)?;
     let (credential, token) = if let Some(text) = body.password {
-        let permit = ctx.api.limits.hash_slot().await?;
-        (FirstCredential::Password(password::hash(&ctx.api.keyring, permit, id, text).await?), None)
+        let ticket = ctx.api.limits.hash_ticket(ctx.caller.user);
+        (FirstCredential::Password(password::hash(&ctx.api.keyring, ticket, id, text).await?), None)
     } else {
         let token = BearerToken::generate(id.as_uuid());
         (FirstCredential::ApiToken(token.secret.digest()), Some(token.to_string()))
@@ -196,11 +194,7 @@ fn find_password_owner<'a>(ctx: &RequestContext, state: &'a State) -> Result<&'a
 #[utoipa::path(put, path = "/api/v1/users/{user}/password",
     request_body(content = SetPassword, example = json!({ "password": "a long passphrase" })),
     responses((status = 204, description = "The password was set")))]
-async fn set_password(
-    ctx: RequestContext,
-    Json(body): Json<SetPassword>,
-    parts: Parts,
-) -> ApiResult {
+async fn set_password(ctx: RequestContext, Json(body): Json<SetPassword>) -> ApiResult {
     let (api, state) = (&ctx.api, ctx.read_latest().await?.state);
     let user = find_password_owner(&ctx, &state)?;
     // In a retry, `current_password` is no longer current.
@@ -208,17 +202,16 @@ async fn set_password(
         return Ok(ApiResponse::empty().after(&state));
     }
     if user.meta.id == ctx.caller.user && user.status.password.is_some() {
-        // Use the budget of known devices, which unauthenticated clients cannot exhaust.
-        let permit = api.limits.admit_login(client_address(&parts), &user.meta.name, true).await?;
+        let ticket = api.limits.admit_password_change(user.meta.id)?;
         let current = body.current_password.unwrap_or_default();
-        if !password::verify(&api.keyring, permit, Some(user), current).await? {
+        if !password::verify(&api.keyring, ticket, Some(user), current).await? {
             let detail = "cannot change the password: the current password is missing or wrong";
             return Err(ApiError::new(ProblemCode::Forbidden, detail));
         }
     }
     let (user, revision) = (user.meta.id, user.status.revision);
-    let permit = api.limits.hash_slot().await?;
-    let hash = password::hash(&api.keyring, permit, user, body.password).await?;
+    let ticket = api.limits.hash_ticket(ctx.caller.user);
+    let hash = password::hash(&api.keyring, ticket, user, body.password).await?;
     let keep = match ctx.caller.principal.credential {
         Credential::Login(login) => Some(login),
         Credential::ApiToken(_) => None,

@@ -23,7 +23,7 @@ fn with_ann() -> TestMember {
     member
 }
 
-fn anonymous<'a>(member: &'a TestMember, method: &str, path: &str) -> TestRequest<'a> {
+pub(super) fn anonymous<'a>(member: &'a TestMember, method: &str, path: &str) -> TestRequest<'a> {
     member.request(method, path).header("authorization", "")
 }
 
@@ -58,7 +58,7 @@ fn set_ann(member: &TestMember, spec: &Value) {
 }
 
 #[track_caller]
-fn wait_for_denial(member: &TestMember, reason: &str) {
+pub(super) fn wait_for_denial(member: &TestMember, reason: &str) {
     eventually(|| {
         let records = member.get("/audit?all_projects=true&result=denied").expect(200).json;
         records.to_string().contains(reason).then_some(())
@@ -81,6 +81,27 @@ fn refused_logins_look_alike_and_are_audited() {
     let sealed = ann.status.password.as_ref().unwrap();
     let hash = member.keyring.open_cached(SealPurpose::User(ann.meta.id), sealed).unwrap();
     assert!(hash.starts_with(b"$argon2id$v=19$m=19456,t=2,p=1$"));
+}
+
+#[test]
+fn throttled_guesses_are_counted_and_spare_a_known_device() {
+    let member = with_ann();
+    let first = log_in(&member);
+    eventually(|| (attempt(&member, "ann", "wrong", None).status == 429).then_some(()));
+    let body = json!({ "user": "ann", "password": PASSWORD, "device": first.device });
+    anonymous(&member, "POST", "/auth/login").send(Some(body)).expect(200);
+    refresh(&member, &first, "").expect(200);
+    refresh(&member, &first, "").expect(401);
+    let metrics = String::from_utf8(member.get("/metrics").expect(200).body).unwrap();
+    for sample in [
+        r#"{method="password",result="success"} 2"#,
+        r#"{method="password",result="throttled"} 1"#,
+        r#"{method="refresh",result="success"} 1"#,
+        r#"{method="refresh",result="refused"} 1"#,
+        "novacron_logins_active 1",
+    ] {
+        assert!(metrics.lines().any(|line| line.ends_with(sample)), "no {sample} in {metrics}");
+    }
 }
 
 #[test]
@@ -277,6 +298,9 @@ fn event_stream_ends_when_access_is_revoked() {
                 _ = member.request("POST", "/auth/logout").bearer(&token).send(None).expect(204)
             }
         }
-        stream.body_mut().read_to_vec().expect("the stream ends before the request times out");
+        let later = format!("later-{}", member.state().applied());
+        member.host(&later);
+        let events = stream.body_mut().read_to_string().expect("the stream ends in time");
+        assert!(!events.contains(&later), "{events}");
     }
 }
