@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use novacron_controlplane::api::auth::oidc::OidcProvider;
 use novacron_controlplane::api::{self, ApiContext};
 use novacron_controlplane::audit::AuditArchive;
 use novacron_controlplane::blobs::{self, BlobStore};
@@ -87,6 +88,11 @@ impl TestMember {
 
     /// Starts a member with `limits` as the `[limits]` section of its configuration.
     pub(crate) fn with_limits(limits: Value) -> Self {
+        Self::with_sections(&limits, &Value::Null)
+    }
+
+    /// Starts a member with these `[limits]` and `[oidc]` sections.
+    pub(crate) fn with_sections(limits: &Value, oidc: &Value) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -97,6 +103,7 @@ impl TestMember {
             "listen": "127.0.0.1:7410",
             "api_listen": address,
             "limits": limits,
+            "oidc": oidc,
         }))
         .unwrap();
         let clock = Clock::start();
@@ -134,7 +141,7 @@ impl TestMember {
             peers,
             blobs: blobs.clone(),
             metrics: metrics.clone(),
-            oidc: None,
+            oidc: config.oidc.clone().map(|it| OidcProvider::new(it, clock).unwrap()),
             audit: audit.clone(),
             auditor: Auditor::new(cluster.clone(), clock),
             clock,

@@ -8,3 +8,4 @@ mod audit;
 mod project;
 mod secret;
 mod login;
+mod oidc;
