@@ -32,7 +32,7 @@ use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationSide};
 use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::{Name, ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId};
+use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Name, Timestamp, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -166,7 +166,10 @@ impl ReplicaStore {
         let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
         let mut state = self.state.lock();
         (state.wanted, state.promoting) = (wanted, promoting);
-        let retaining = set.replicas.iter().filter_map(|it| match &it.side { ReplicationSide::Retain(project) => Some((it.vm, project.clone())), _ => None });
+        let retaining = set.replicas.iter().filter_map(|it| match &it.side {
+            ReplicationSide::Retain(project) => Some((it.vm, project.clone())),
+            _ => None,
+        });
         state.retaining = retaining.collect();
         state.forget_gone();
         self.notify(&state);
@@ -253,7 +256,12 @@ impl ReplicaStore {
         let committed = self.manifest(lock.vm)?.map(|it| it.files).unwrap_or_default();
         for (file, number) in &committed {
             let dir = self.files.replica_dir(lock.vm, file.pool.as_ref())?;
-            self.files.retain_replica_file(lock.vm, project, file, &dir.join(numbered(*number, file)))?;
+            self.files.retain_replica_file(
+                lock.vm,
+                project,
+                file,
+                &dir.join(numbered(*number, file)),
+            )?;
         }
         self.remove(lock).map_err(disk)
     }

@@ -464,7 +464,12 @@ impl VmFiles {
                 in_use.push(name.to_string());
                 continue;
             }
-            self.volumes.detach(&path, pool.as_ref(), vm.project.as_ref(), (&vm.name, name.as_str()))?;
+            self.volumes.detach(
+                &path,
+                pool.as_ref(),
+                vm.project.as_ref(),
+                (&vm.name, name.as_str()),
+            )?;
         }
         match in_use.is_empty() {
             true => self.leave_pools(vm),

@@ -170,7 +170,9 @@ impl VolumeStore {
                 }
             };
             for entry in entries.flatten() {
-                let Some((id, name, project)) = entry.file_name().to_str().and_then(parse) else { continue };
+                let Some((id, name, project)) = entry.file_name().to_str().and_then(parse) else {
+                    continue;
+                };
                 let path = entry.path();
                 let size = match path.is_symlink() {
                     // Read the size with a timeout: a symlinked disk can be on any file system,
@@ -309,7 +311,13 @@ mod tests {
         let all = volumes.watch();
         let id = VolumeId::from_uuid(Uuid::now_v7());
         let (size, pool) = (ByteCount::mib(1), Some(name("fast")));
-        let volume = Volume { id, name: name("data"), size, pool: pool.clone(), project: Some(name("shop")) };
+        let volume = Volume {
+            id,
+            name: name("data"),
+            size,
+            pool: pool.clone(),
+            project: Some(name("shop")),
+        };
         for _ in 0..2 {
             volumes
                 .apply_request(&VolumeRequest::Create(volume.clone()))
@@ -326,7 +334,9 @@ mod tests {
         let gone = volumes.apply_request(&VolumeRequest::Delete { id }).unwrap_err();
         assert!(gone.to_string().contains("there is no volume"), "{gone}");
 
-        volumes.detach(&path, pool.as_ref(), volume.project.as_ref(), (&name("web"), "data")).unwrap();
+        volumes
+            .detach(&path, pool.as_ref(), volume.project.as_ref(), (&name("web"), "data"))
+            .unwrap();
         let detached = all.borrow()[0].clone();
         assert_eq!((detached.name.as_str(), detached.size), ("web-data", ByteCount::mib(2)));
         assert_eq!(detached.project, volume.project);

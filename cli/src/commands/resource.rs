@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 
 use novacron_protocol::Labels;
-use serde::de::DeserializeOwned;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
+use serde::de::DeserializeOwned;
 
-use crate::sanitize;
 use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::output::{age, yaml};
 use crate::resolve::{self, AnyResource, ResourceView};
+use crate::sanitize;
 use crate::wait::{self, Detach};
 
 #[derive(Debug, clap::Args)]
@@ -58,18 +58,23 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
     let query = query(args.label.iter().map(|label| ("label", label.as_str())));
-    print_list(invocation, args.scope, &format!("/{}{query}", kind.plural), |resources: &[AnyResource]| {
-        let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
-        for (resource, id) in resolve::with_short_ids(resources, AnyResource::id) {
-            table.row(vec![
-                Cell::new(&resource.name),
-                Cell::or_dash(Some(&resource.labels)),
-                Cell::or_dash(resource.created_at.map(|at| age::since(at, invocation.now))),
-                Cell::dim(id),
-            ]);
-        }
-        invocation.output.table_or(&table, &format!("no {}", kind.plural))
-    })
+    print_list(
+        invocation,
+        args.scope,
+        &format!("/{}{query}", kind.plural),
+        |resources: &[AnyResource]| {
+            let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
+            for (resource, id) in resolve::with_short_ids(resources, AnyResource::id) {
+                table.row(vec![
+                    Cell::new(&resource.name),
+                    Cell::or_dash(Some(&resource.labels)),
+                    Cell::or_dash(resource.created_at.map(|at| age::since(at, invocation.now))),
+                    Cell::dim(id),
+                ]);
+            }
+            invocation.output.table_or(&table, &format!("no {}", kind.plural))
+        },
+    )
 }
 
 pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResult {
@@ -96,19 +101,30 @@ pub(super) fn list<T: ResourceView>(
 }
 
 /// Like [`list`], for a kind that belongs to projects.
-pub(super) fn list_in<T: ResourceView>(invocation: &Invocation, scope: ProjectScope, query: &str, render: fn(&Invocation, &[T]) -> String) -> CliResult {
+pub(super) fn list_in<T: ResourceView>(
+    invocation: &Invocation,
+    scope: ProjectScope,
+    query: &str,
+    render: fn(&Invocation, &[T]) -> String,
+) -> CliResult {
     let target = format!("/{}{query}", T::PLURAL);
     print_list(invocation, scope, &target, |resources: &[T]| render(invocation, resources))
 }
 
 /// Prints the list at `target`, with one table per project if `scope` covers all of them.
-fn print_list<T: DeserializeOwned>(invocation: &Invocation, scope: ProjectScope, target: &str, render: impl Fn(&[T]) -> String) -> CliResult {
+fn print_list<T: DeserializeOwned>(
+    invocation: &Invocation,
+    scope: ProjectScope,
+    target: &str,
+    render: impl Fn(&[T]) -> String,
+) -> CliResult {
     let suffix = match (scope.all_projects, target.contains('?')) {
         (false, _) => "",
         (true, false) => "?all_projects=true",
         (true, true) => "&all_projects=true",
     };
-    let JsonResponse { value, view } = invocation.client()?.list::<T>(&format!("{target}{suffix}"))?;
+    let JsonResponse { value, view } =
+        invocation.client()?.list::<T>(&format!("{target}{suffix}"))?;
     invocation.output.show(&value, || {
         if !scope.all_projects || view.is_empty() {
             return Ok(render(&view));

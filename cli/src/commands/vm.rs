@@ -309,8 +309,8 @@ pub(crate) enum VmCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct VmFilter {
-        #[command(flatten)]
-        scope: resource::ProjectScope,
+    #[command(flatten)]
+    scope: resource::ProjectScope,
     /// List only VMs on this host
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
@@ -386,7 +386,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             await_operation(invocation, &args.name, import::import(invocation, &args)?, args.detach)
         }
         VmCommand::Export(args) => export::run(invocation, &args),
-        VmCommand::List(filter) => resource::list_in(invocation, filter.scope, &filter.query(), view::list),
+        VmCommand::List(filter) => {
+            resource::list_in(invocation, filter.scope, &filter.query(), view::list)
+        }
         VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(client, &vm)?;
             let runs = vm.view.state == VmStatus::Running;

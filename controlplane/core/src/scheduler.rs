@@ -20,10 +20,10 @@ use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
 
 use self::platform::PlatformMismatch;
-use crate::store::DEFAULT_PROJECT;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::state::State;
+use crate::store::DEFAULT_PROJECT;
 
 /// A reason why a host cannot take a VM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +101,9 @@ impl FilterReason {
             Self::Cpus { .. } => "it has too few free CPUs".to_owned(),
             Self::Memory { .. } => "it has too little free memory".to_owned(),
             Self::Disk { pool, .. } => format!("it has too little free disk{}", in_pool(pool)),
-            Self::VmLimit | Self::ReplicaLimit | Self::DesiredSetFull { .. } => "it is full".to_owned(),
+            Self::VmLimit | Self::ReplicaLimit | Self::DesiredSetFull { .. } => {
+                "it is full".to_owned()
+            }
             other => other.to_string(),
         }
     }

@@ -69,8 +69,19 @@ pub(crate) type SharedApi = Arc<Api>;
 
 impl Api {
     pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
-        let ApiContext { cluster, peers, keyring, blobs, oidc, limits, metrics, auditor, audit, clock, authority } =
-            context;
+        let ApiContext {
+            cluster,
+            peers,
+            keyring,
+            blobs,
+            oidc,
+            limits,
+            metrics,
+            auditor,
+            audit,
+            clock,
+            authority,
+        } = context;
         Self {
             authenticator: Authenticator::new(cluster.clone(), clock),
             limits: RateLimits::new(limits),

@@ -33,7 +33,12 @@ pub(crate) fn between_vms(old: &VmSpec, new: &VmSpec) -> Vec<SpecChange> {
 /// Reports that a write-only field changed, without its values.
 pub(crate) fn redacted(field: &str) -> SpecChange {
     let value = Some(REDACTED.to_owned());
-    SpecChange { field: field.to_owned(), from: value.clone(), to: value, effect: ChangeEffect::Now }
+    SpecChange {
+        field: field.to_owned(),
+        from: value.clone(),
+        to: value,
+        effect: ChangeEffect::Now,
+    }
 }
 
 fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut Vec<SpecChange>) {

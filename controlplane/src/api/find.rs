@@ -7,15 +7,19 @@ use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::store::{DEFAULT_PROJECT, Object};
-use novacron_protocol::{Name, HostId};
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::{HostId, Name};
 
 use super::http::extract::truncate;
 use super::http::problem::ApiError;
 
 /// Finds an object of `project` by id or name. An object of another project counts as missing.
 /// Cluster kinds ignore `project`.
-pub(crate) fn object<'a, S: Kind>(state: &'a State, project: &Name, text: &str) -> Result<&'a Object<S>, ApiError> {
+pub(crate) fn object<'a, S: Kind>(
+    state: &'a State,
+    project: &Name,
+    text: &str,
+) -> Result<&'a Object<S>, ApiError> {
     visible::<S>(state, project.as_str(), text, |object| object.meta.project == *project)
 }
 

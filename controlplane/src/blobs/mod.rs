@@ -15,8 +15,8 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Arc};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::storage::image::ImageManifest;
@@ -101,7 +101,14 @@ impl BlobStore {
             _ => fs::create_dir_all(&temporary).map_err(disk_error)?,
         }
         let slots = Arc::new(Semaphore::new(UPLOADS_MAX));
-        Ok(Self { inner: Arc::new(BlobDir { root, uploads: AtomicU64::new(0), slots, recent: Mutex::default() }) })
+        Ok(Self {
+            inner: Arc::new(BlobDir {
+                root,
+                uploads: AtomicU64::new(0),
+                slots,
+                recent: Mutex::default(),
+            }),
+        })
     }
 
     /// Returns a blob's size on disk, or `None` if it is not stored.

@@ -211,7 +211,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
 
     if let Some(schedule) = &config.backup {
         let backups = BackupSource {
-        keyring: keyring.clone(),
+            keyring: keyring.clone(),
             cluster: cluster.clone(),
             blobs: blobs.clone(),
             authority: authority.clone(),
@@ -226,7 +226,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         peers,
         blobs,
         limits: config.limits,
-        metrics, oidc,
+        metrics,
+        oidc,
         auditor,
         audit,
         clock,

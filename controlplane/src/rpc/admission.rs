@@ -8,13 +8,13 @@ use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_daemon::Clock;
+use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::wire::join::{
     AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
     MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::identity::audit::RequestOrigin;
-use novacron_protocol::{RequestId, HostId, MemberId, Millis};
+use novacron_protocol::{HostId, MemberId, Millis, RequestId};
 use novacron_transport::pki::authority::key_digest;
 use novacron_transport::{AuthorityError, JoinExchange, Peer, RevokedSet};
 use uuid::Uuid;

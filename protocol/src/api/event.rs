@@ -7,8 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Name, LogIndex};
 use crate::api::common::time::UtcTime;
+use crate::{LogIndex, Name};
 
 /// A page of events, oldest first. Events of one log entry are never split, so a page can exceed
 /// the requested limit.

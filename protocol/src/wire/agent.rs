@@ -208,7 +208,13 @@ mod tests {
         let names = |count: usize| (0..count).map(|n| format!("{n:063}"));
         let (name, size): (crate::Name, _) = ("x".repeat(63).parse().unwrap(), ByteCount(u64::MAX));
         let id = VolumeId::from_uuid(Uuid::nil());
-        let volume = Volume { id, name: name.clone(), size, pool: Some(name.clone()), project: Some(name.clone()) };
+        let volume = Volume {
+            id,
+            name: name.clone(),
+            size,
+            pool: Some(name.clone()),
+            project: Some(name.clone()),
+        };
         let pool = PoolCapacity { file_system: u32::MAX, disk: size };
         let local = |count| names(count).map(|name| name.parse::<LocalName>().unwrap());
         let platform = Box::new(HostPlatform {

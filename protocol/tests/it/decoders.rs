@@ -305,7 +305,8 @@ fn largest_desired_set_fits_in_a_frame() {
     let address = (std::net::Ipv6Addr::from(u128::MAX), u16::MAX).into();
     let replica = |side| DesiredReplica { vm: samples::vm(), side };
     let sent = vec![replica(ReplicationSide::Sender { to, address }); VMS_PER_HOST_MAX];
-    let stored = vec![replica(ReplicationSide::Retain("p".repeat(63).parse().ok())); REPLICAS_PER_HOST_MAX];
+    let stored =
+        vec![replica(ReplicationSide::Retain("p".repeat(63).parse().ok())); REPLICAS_PER_HOST_MAX];
     let set = DesiredSet { replicas: [sent, stored].concat(), ..DesiredSet::default() };
     let signed = SignedDesiredSet { signature: vec![0; 512], ..SignedDesiredSet::unsigned(&set) };
     let without_vms = codec::encode(&ToAgent::Desired(signed)).unwrap().len();

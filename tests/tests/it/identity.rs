@@ -1,6 +1,6 @@
 //! End-to-end tests of logins, projects, auditing, secrets and certificates.
 
-mod pki;
 mod cli_login;
-mod secret;
 mod login;
+mod pki;
+mod secret;

@@ -52,8 +52,11 @@ impl FakeMembers {
             let file = ImageFile { role: *role, digest, size, virtual_size: ByteCount(0) };
             ManifestFile { file, chunks }
         });
-        let manifest =
-            ImageManifest { project: None, files: files.collect(), cmdline: "console=ttyS0".to_owned() };
+        let manifest = ImageManifest {
+            project: None,
+            files: files.collect(),
+            cmdline: "console=ttyS0".to_owned(),
+        };
         let (image, bytes) = manifest.to_blob().unwrap();
         self.put(&bytes);
         manifest.boot(image)

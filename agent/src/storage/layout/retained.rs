@@ -46,7 +46,12 @@ impl VmFiles {
                 disk.name == name && disk.pool == pool && is_deleted_with_vm(vm, disk)
             };
             if keeps_all || !vm.spec.disks.iter().any(is_deleted) {
-                self.volumes.detach(&path, pool.as_ref(), vm.project.as_ref(), (&vm.name, name.as_str()))?;
+                self.volumes.detach(
+                    &path,
+                    pool.as_ref(),
+                    vm.project.as_ref(),
+                    (&vm.name, name.as_str()),
+                )?;
             }
         }
         // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.

@@ -8,8 +8,8 @@ use novacron_protocol::identity::pki::{CaPhase, CaView, RotateCa};
 use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::table::{Cell, Fields, Tone};
 use crate::output;
+use crate::output::table::{Cell, Fields, Tone};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of node names on one line of output.

@@ -18,7 +18,7 @@ use novacron_protocol::limits::{CHUNK_BYTES, CHUNKS_MAX};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
-use novacron_protocol::{Name, ByteCount, Digest, ImageId};
+use novacron_protocol::{ByteCount, Digest, ImageId, Name};
 
 use crate::error::{CliError, CliResult};
 pub(crate) use upload::{UploadError, upload, upload_ahead};

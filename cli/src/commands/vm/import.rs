@@ -9,10 +9,10 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Value, json};
 
-use crate::invocation::Invocation;
 use crate::client::{Client, JsonResponse};
 use crate::commands::image::{self, SourceFile, SourceRole, WorkDir};
 use crate::error::{CliError, CliResult};
+use crate::invocation::Invocation;
 use crate::output;
 use crate::wait::{self, Detach};
 
@@ -76,7 +76,10 @@ pub(super) fn parse_network(target: &str) -> Result<NetworkTarget, &'static str>
 }
 
 /// Uploads the disks as one image and requests the VM. Deletes a new image if the VM is refused.
-pub(super) fn import(invocation: &Invocation, args: &ImportVmArgs) -> CliResult<JsonResponse<VmAccepted>> {
+pub(super) fn import(
+    invocation: &Invocation,
+    args: &ImportVmArgs,
+) -> CliResult<JsonResponse<VmAccepted>> {
     let client = invocation.client()?;
     match client.get::<VmView>(&format!("/vms/{}", args.name)) {
         Ok(_) => return Err(CliError::new(format!("VM {} already exists", args.name))),

@@ -58,8 +58,11 @@ impl Transaction<'_> {
         let project = self.target_project();
         self.require_project(&project)?;
         let is_name_free = self.resources.images.by_name(project.as_str(), &new.name).is_none();
-        let manifest =
-            Manifest { project, labels: new.labels.clone(), ..Manifest::new(id, new.name.clone(), spec) };
+        let manifest = Manifest {
+            project,
+            labels: new.labels.clone(),
+            ..Manifest::new(id, new.name.clone(), spec)
+        };
         match self.image(id).filter(|image| image.meta.project == manifest.project) {
             Some(image) if image.meta.name == new.name => {}
             Some(image) if is_name_free => {

@@ -18,7 +18,7 @@ use crate::resources::operation::{
 use crate::resources::vm::{ObservedState, Vm};
 use crate::scheduler::{self, drain};
 use crate::state::State;
-use crate::store::{default_project, Manifest};
+use crate::store::{Manifest, default_project};
 
 impl Lifecycle for OperationSpec {
     const UNSUPPORTED: Option<&str> =

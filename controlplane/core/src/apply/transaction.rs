@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{Name, HostId, VmId};
+use novacron_protocol::{HostId, Name, VmId};
 
 use crate::outcome::Rejection;
 use crate::resources::actor::Actor;
@@ -12,7 +12,7 @@ use crate::resources::host::{Host, HostSpec, HostStatus};
 use crate::resources::vm::StoredVmStatus;
 use crate::resources::{Kind, ResourceId};
 use crate::state::State;
-use crate::store::{default_project, Manifest, Metadata, Object};
+use crate::store::{Manifest, Metadata, Object, default_project};
 
 /// Mutable access to the cluster state while one Raft log entry is applied. `actor` is the user or
 /// node that issued the entry's command.

@@ -1,11 +1,11 @@
 //! The content of a Raft log entry: a bincode header followed by the command in CBOR.
 
 use bincode::{Decode, Encode};
-use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::encoding::codec::{self, CodecError};
+use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::{Name, Digest, RequestId, Timestamp};
+use novacron_protocol::{Digest, Name, RequestId, Timestamp};
 
 use super::Command;
 use crate::resources::actor::Actor;
@@ -55,7 +55,15 @@ impl Envelope {
 
     /// Builds the Raft log entry content for a command that `actor` issued at time `at`.
     pub fn from_actor(at: Timestamp, actor: Actor, command: Command) -> Self {
-        Self { version: command.version(), at, actor, request: None, project: None, origin: None, command }
+        Self {
+            version: command.version(),
+            at,
+            actor,
+            request: None,
+            project: None,
+            origin: None,
+            command,
+        }
     }
 
     /// Adds an idempotency key, so that the command is executed at most once.

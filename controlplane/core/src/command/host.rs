@@ -52,7 +52,12 @@ pub enum HostCommand {
     /// Adds an audit event for a request to create, grow or delete a volume. For a deletion,
     /// `deleted` is the volume's id, and VMs can no longer attach the volume. Otherwise,
     /// `reserved` is its id and new size, which are charged to the project's quota.
-    RecordVolume { host: HostId, description: String, deleted: Option<VolumeId>, reserved: Option<(VolumeId, ByteCount)> },
+    RecordVolume {
+        host: HostId,
+        description: String,
+        deleted: Option<VolumeId>,
+        reserved: Option<(VolumeId, ByteCount)>,
+    },
     /// Records that a host replaced its expired certificate.
     RecordReenrolment { host: HostId },
 }

@@ -3,7 +3,7 @@
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::{Name, HostId, ImageId, LogIndex, Millis, OperationId, Timestamp, VmId};
+use novacron_protocol::{HostId, ImageId, LogIndex, Millis, Name, OperationId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;

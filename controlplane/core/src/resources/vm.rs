@@ -6,9 +6,9 @@ pub mod replica;
 
 use std::sync::Arc;
 
-use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::ImageBoot;
@@ -39,15 +39,19 @@ impl Spec for VmSpec {
 
     fn keys(vm: &Vm) -> Vec<VmKey> {
         let nics = vm.spec.networks.iter().enumerate();
-        [VmKey::State(vm.indexed_state()), vm.sibling_key(), VmKey::Project(vm.meta.project.clone())]
-            .into_iter()
-            .chain(vm.hosts().map(VmKey::Host))
-            .chain(vm.status.domain_name.clone().map(VmKey::DomainName))
-            .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
-            .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
-            .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
-            .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
-            .collect()
+        [
+            VmKey::State(vm.indexed_state()),
+            vm.sibling_key(),
+            VmKey::Project(vm.meta.project.clone()),
+        ]
+        .into_iter()
+        .chain(vm.hosts().map(VmKey::Host))
+        .chain(vm.status.domain_name.clone().map(VmKey::DomainName))
+        .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
+        .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
+        .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
+        .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
+        .collect()
     }
 }
 
@@ -74,7 +78,11 @@ pub enum VmKey {
 
 /// Builds a VM's manifest, copying the labels from the spec into the resource metadata.
 pub(crate) fn vm_manifest(id: VmId, project: Name, name: &Name, spec: &VmSpec) -> Manifest<VmSpec> {
-    Manifest { project, labels: spec.labels.clone(), ..Manifest::new(id, name.clone(), spec.clone()) }
+    Manifest {
+        project,
+        labels: spec.labels.clone(),
+        ..Manifest::new(id, name.clone(), spec.clone())
+    }
 }
 
 /// The control plane's record of a VM: its placement, pending requests and latest report.

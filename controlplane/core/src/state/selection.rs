@@ -3,7 +3,7 @@
 use imbl::OrdSet;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::VmState;
-use novacron_protocol::{Name, HostId, VmId};
+use novacron_protocol::{HostId, Name, VmId};
 
 use super::State;
 use crate::resources::host::Host;

@@ -8,8 +8,9 @@ use std::fmt::Write as _;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{AuditCommand, KeyCommand, ResealedValue};
 use novacron_controlplane_core::command::{
-    ClusterCommand, FailoverScope, HostCommand, ImageCommand, LoginCommand, NewClone, NewToken, NewUser,
-    OperationCommand, PkiCommand, Redemption, RequestKey, StartPolicy, VmAction, VmCommand,
+    ClusterCommand, FailoverScope, HostCommand, ImageCommand, LoginCommand, NewClone, NewToken,
+    NewUser, OperationCommand, PkiCommand, Redemption, RequestKey, StartPolicy, VmAction,
+    VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,

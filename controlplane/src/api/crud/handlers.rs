@@ -5,12 +5,12 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::http::StatusCode;
-use novacron_protocol::identity::access::Verb;
 use novacron_controlplane_core::command::Manifest;
-use novacron_controlplane_core::store::{default_project, Object};
+use novacron_controlplane_core::store::{Object, default_project};
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
+use novacron_protocol::identity::access::Verb;
 use novacron_protocol::{Labels, Name};
 use serde_json::json;
 
@@ -40,7 +40,8 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
         let labels = labels.map_err(|error| bad_param("label", error))?;
         let name_prefix = params.text("name_prefix")?.unwrap_or_default();
         let all_projects = params.flag("all_projects")?;
-        let page = PageRequest::take(params, format!("{list} {labels} {name_prefix:?} {all_projects}"))?;
+        let page =
+            PageRequest::take(params, format!("{list} {labels} {name_prefix:?} {all_projects}"))?;
         Ok(Self { labels, name_prefix, all_projects, page })
     }
 
@@ -87,8 +88,11 @@ pub(super) async fn create<S: Creatable>(
     let NewObject { id, spec, token } = S::create(ctx.new_id(), body.spec)?;
     S::authorize(&ctx, None, &spec)?;
     let project = if S::IN_PROJECT { ctx.project().clone() } else { default_project() };
-    let command =
-        Command::create(Manifest { project, labels: body.labels, ..Manifest::new(id, body.name, spec) });
+    let command = Command::create(Manifest {
+        project,
+        labels: body.labels,
+        ..Manifest::new(id, body.name, spec)
+    });
     let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
     // Use the resource id from the command's outcome: for a retried request, it is the id that the
     // first attempt generated.

@@ -1,9 +1,9 @@
 //! The traits that expose a stored resource kind through the API.
 
-use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::store::Object;
+use novacron_protocol::identity::access::AccessKind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;

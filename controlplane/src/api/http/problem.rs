@@ -26,7 +26,11 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
-        Self { problem: Box::new(Problem::new(code, detail)), retry_after: None, audit_reason: None }
+        Self {
+            problem: Box::new(Problem::new(code, detail)),
+            retry_after: None,
+            audit_reason: None,
+        }
     }
 
     /// Builds the 422 error for the field at the JSON `pointer` of the request body.
@@ -127,7 +131,9 @@ const fn hint_for(code: RejectionCode) -> Option<&'static str> {
             Some("read the object again and retry with its new ETag")
         }
         RejectionCode::KeyReused => Some("use a new key for a new request"),
-        RejectionCode::QuotaExceeded => Some("free resources in the project, or ask an administrator to raise its quota"),
+        RejectionCode::QuotaExceeded => {
+            Some("free resources in the project, or ask an administrator to raise its quota")
+        }
         RejectionCode::NameTaken => Some("choose another name"),
         _ => None,
     }

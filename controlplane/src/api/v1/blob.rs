@@ -8,11 +8,11 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
 use novacron_controlplane_core::resources::identity::project::Project;
-use novacron_protocol::identity::access::{Verb, AccessKind};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::blob::{
     BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse,
 };
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::{ByteCount, Digest};
 
@@ -50,7 +50,10 @@ async fn missing(ctx: RequestContext, Json(request): Json<MissingBlobs>) -> ApiR
 }
 
 /// Lists the `digests` whose blobs this member lacks or the caller may not use.
-pub(super) async fn missing_for_caller(ctx: &RequestContext, digests: Vec<Digest>) -> Result<Vec<Digest>, ApiError> {
+pub(super) async fn missing_for_caller(
+    ctx: &RequestContext,
+    digests: Vec<Digest>,
+) -> Result<Vec<Digest>, ApiError> {
     let (blobs, state) = (&ctx.api.blobs, ctx.api.cluster.state());
     Ok(match restricted_to(ctx)? {
         Some(project) => blobs.missing_in(&state, &project, digests).await?,

@@ -5,9 +5,9 @@ mod dwcp;
 pub(super) mod ha;
 mod prometheus;
 
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::version::SUPPORTED;
 
 use super::view;

@@ -3,13 +3,13 @@
 mod domain;
 mod drain;
 
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
 use novacron_protocol::api::host::{
     ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms,
 };
+use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use super::{metrics, view};
 use crate::api::context::Api;

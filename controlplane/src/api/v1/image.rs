@@ -1,9 +1,6 @@
 //! Handlers for `/images`.
 
 use axum::http::StatusCode;
-use novacron_protocol::storage::image::{ImageManifest, ImageBoot};
-use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
 use novacron_controlplane_core::resources::image::{Image, ImageSpec};
 use novacron_controlplane_core::{Outcome, State};
@@ -13,8 +10,10 @@ use novacron_protocol::api::image::{
     CreateImage, ImageAccepted, ImageSpec as ImageInput, ImageView,
 };
 use novacron_protocol::api::resource::ResourceManifest;
+use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::storage::image::{ImageBoot, ImageManifest};
 
-use crate::threads::run_blocking;
 use super::{blob, view};
 use crate::api::context::Api;
 use crate::api::crud;
@@ -25,6 +24,7 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{RouteGroup, routes};
 use crate::blobs::BlobError;
+use crate::threads::run_blocking;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<ImageSpec>()
@@ -119,7 +119,11 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateImage>) -> Ap
 
 /// Returns the boot data of an image with the files of `manifest` in the request's project. If the
 /// manifest names another project, stores a copy, whose digest becomes the image's id.
-async fn assign_to_project(ctx: &RequestContext, id: ImageId, manifest: ImageManifest) -> Result<ImageBoot, ApiError> {
+async fn assign_to_project(
+    ctx: &RequestContext,
+    id: ImageId,
+    manifest: ImageManifest,
+) -> Result<ImageBoot, ApiError> {
     let project = unless_default(ctx.project());
     if manifest.project == project {
         return Ok(manifest.boot(id));

@@ -1,6 +1,5 @@
 //! Handlers for `/members`, leadership transfer and autopilot.
 
-use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::resources::member::{
@@ -12,6 +11,7 @@ use novacron_protocol::api::member::{
     AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberRole,
     MemberView, TransferLeadership,
 };
+use novacron_protocol::identity::access::AccessKind;
 
 use super::view;
 use crate::api::context::Api;

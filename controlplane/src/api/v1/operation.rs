@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::OperationCommand;
 use novacron_controlplane_core::resources::operation::{
@@ -11,16 +10,17 @@ use novacron_controlplane_core::resources::operation::{
 use novacron_protocol::OperationId;
 use novacron_protocol::api::Page;
 use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
+use novacron_protocol::identity::access::AccessKind;
 
 use super::view;
 use super::vm::migration;
 use crate::api::context::{Api, SharedApi};
+use crate::api::crud;
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::http::{ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
-use crate::api::crud;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<OperationSpec>().with(routes![list, get, cancel])

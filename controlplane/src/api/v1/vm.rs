@@ -12,7 +12,6 @@ mod side_effects;
 mod snapshot;
 mod user_data;
 
-use novacron_protocol::identity::access::AccessKind;
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
@@ -24,6 +23,7 @@ use novacron_protocol::api::vm::{
     CloneVm, CreateVm, PlacementExplanation, RenameVm, StartChoice, VmAccepted, VmDryRun, VmStatus,
     VmView,
 };
+use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::PAGE_LIMIT_DEFAULT;
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::{Labels, Name, VmId};
@@ -141,7 +141,12 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
         return accepted_with(&change, warnings);
     }
     let vm = change.state.store().require(id)?;
-    let explanation = explain::explain(&change.state, vm, PAGE_LIMIT_DEFAULT as usize, ctx.sees_hosts(&change.state));
+    let explanation = explain::explain(
+        &change.state,
+        vm,
+        PAGE_LIMIT_DEFAULT as usize,
+        ctx.sees_hosts(&change.state),
+    );
     let best = explanation.hosts.first().filter(|best| best.filter_reasons.is_empty());
     Ok(ApiResponse::ok(&VmDryRun {
         host: best.map(|best| best.host.clone()),
@@ -302,5 +307,6 @@ async fn explain(mut ctx: RequestContext) -> ApiResult {
     let limit = ctx.params.limit()?;
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
-    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, limit, ctx.sees_hosts(&read.state))).read_from(&read))
+    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, limit, ctx.sees_hosts(&read.state)))
+        .read_from(&read))
 }

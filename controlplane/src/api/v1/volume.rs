@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use novacron_controlplane_core::store::default_project;
-use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::store::default_project;
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::api::{Page, ProblemCode};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::DISK_MAX;
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -139,7 +139,8 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
 async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let state = ctx.read_latest().await?.state;
-    let ((host, known), size) = (by_id_or_name(&state, ctx.project(), &ctx.target)?, body.spec.size);
+    let ((host, known), size) =
+        (by_id_or_name(&state, ctx.project(), &ctx.target)?, body.spec.size);
     check_unlabelled(&body.labels)?;
     check_unchanged("/name", &known.name, &body.name)?;
     check_unchanged("/spec/host", &host.meta.id, &find::host(&state, &body.spec.host)?.meta.id)?;
@@ -197,7 +198,12 @@ async fn delete(ctx: RequestContext) -> ApiResult {
 }
 
 /// Checks that the pool on `host` has `additional` bytes free.
-fn check_capacity(ctx: &RequestContext, host: &Host, pool: Option<&Name>, additional: ByteCount) -> Result<(), ApiError> {
+fn check_capacity(
+    ctx: &RequestContext,
+    host: &Host,
+    pool: Option<&Name>,
+    additional: ByteCount,
+) -> Result<(), ApiError> {
     let (name, infeasible) =
         (&host.meta.name, |detail| ApiError::new(ProblemCode::Infeasible, detail));
     let location = pool.map(|pool| format!(" in pool {pool}")).unwrap_or_default();
@@ -208,14 +214,22 @@ fn check_capacity(ctx: &RequestContext, host: &Host, pool: Option<&Name>, additi
     }
     let free = host.free_disk(pool, &host.status.allocated, None);
     if additional > free {
-        let detail = match ctx.sees_hosts(&ctx.api.cluster.state()) { true => format!("host {name} has {free} of disk free{location}"), false => format!("host {name} has too little free disk{location}") };
+        let detail = match ctx.sees_hosts(&ctx.api.cluster.state()) {
+            true => format!("host {name} has {free} of disk free{location}"),
+            false => format!("host {name} has too little free disk{location}"),
+        };
         return Err(infeasible(detail).on("/size", "not enough free space"));
     }
     Ok(())
 }
 
 /// Checks that the project's quota allows `volume` to have `size`, without reserving it.
-async fn check_quota(ctx: &RequestContext, host: HostId, volume: VolumeId, size: ByteCount) -> Result<(), ApiError> {
+async fn check_quota(
+    ctx: &RequestContext,
+    host: HostId,
+    volume: VolumeId,
+    size: ByteCount,
+) -> Result<(), ApiError> {
     let (description, reserved) = (String::new(), Some((volume, size)));
     let command = HostCommand::RecordVolume { host, description, deleted: None, reserved };
     ctx.submit(command, true).await.map(drop)
@@ -241,7 +255,8 @@ async fn change_volume(
     let reserved = size.map(|size| (id, size));
     let command = HostCommand::RecordVolume { host, description, deleted, reserved };
     // A retry must pass the quota again, because its first reservation may have ended.
-    let reserves_again = size.is_some() && ctx.previous_outcome(&ctx.api.cluster.state())?.is_some();
+    let reserves_again =
+        size.is_some() && ctx.previous_outcome(&ctx.api.cluster.state())?.is_some();
     ctx.change_with_key(command.into(), ctx.caller.request.filter(|_| !reserves_again)).await?;
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {
@@ -275,12 +290,23 @@ fn check_unlabelled(labels: &Labels) -> Result<(), ApiError> {
     labels.is_empty().then_some(()).ok_or_else(error)
 }
 
-fn by_id<'a>(state: &'a State, project: &Name, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
-    text.parse().ok().and_then(|id| state.volume_in(project, id)).ok_or_else(|| find::missing("volume", text))
+fn by_id<'a>(
+    state: &'a State,
+    project: &Name,
+    text: &str,
+) -> Result<(&'a Host, &'a Volume), ApiError> {
+    text.parse()
+        .ok()
+        .and_then(|id| state.volume_in(project, id))
+        .ok_or_else(|| find::missing("volume", text))
 }
 
 /// Finds a volume by id, or by name if no other volume in `project` has that name.
-fn by_id_or_name<'a>(state: &'a State, project: &Name, text: &str) -> Result<(&'a Host, &'a Volume), ApiError> {
+fn by_id_or_name<'a>(
+    state: &'a State,
+    project: &Name,
+    text: &str,
+) -> Result<(&'a Host, &'a Volume), ApiError> {
     by_id(state, project, text).or_else(|missing| {
         let mut named = state.volumes();
         named.retain(|_, (_, volume)| volume.is_in(project) && volume.name.as_str() == text);

@@ -1,11 +1,11 @@
 //! Tests of logins, projects, access control, auditing, secrets and certificates.
 
-mod matrix;
-mod requests;
 mod access;
-mod limits;
 mod audit;
-mod project;
-mod secret;
+mod limits;
 mod login;
+mod matrix;
 mod oidc;
+mod project;
+mod requests;
+mod secret;

@@ -321,7 +321,8 @@ impl RetryingClient {
             ImageFile { role: FileRole::Kernel, digest, size, virtual_size: ByteCount::ZERO };
         let chunks = vec![ImageChunk { digest, len: u32::try_from(kernel.len()).unwrap() }];
         let files = vec![ManifestFile { file, chunks }];
-        let (image, manifest) = ImageManifest { project: None, files, cmdline: String::new() }.to_blob().unwrap();
+        let (image, manifest) =
+            ImageManifest { project: None, files, cmdline: String::new() }.to_blob().unwrap();
         self.upload(&kernel);
         self.upload(&manifest);
         self.call("POST", "/images", Some(&json!({ "name": name, "spec": { "manifest": image } })));

@@ -22,7 +22,7 @@ use crate::resources::host::{HostSpec, HostStatus};
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
-use crate::store::{default_project, Manifest, name_with_id_suffix};
+use crate::store::{Manifest, default_project, name_with_id_suffix};
 
 impl Transaction<'_> {
     /// Re-registers a host that joined after the restored backup was taken. The host needs no join

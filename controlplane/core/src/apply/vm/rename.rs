@@ -48,7 +48,8 @@ impl Transaction<'_> {
     /// never can, so the result reveals nothing about the names in other projects.
     pub(super) fn substitute_domain_name(&self, id: VmId, name: &Name) -> Option<Name> {
         let is_default = self.target_project().as_str() == DEFAULT_PROJECT;
-        (!is_default || self.is_domain_name_taken(name)).then(|| name_with_id_suffix(name, id.as_bytes()))
+        (!is_default || self.is_domain_name_taken(name))
+            .then(|| name_with_id_suffix(name, id.as_bytes()))
     }
 
     /// Whether the libvirt domain of a VM in any project is called `name`.

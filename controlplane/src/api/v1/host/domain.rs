@@ -3,10 +3,10 @@
 use axum::extract::Path;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{NewVm, StartPolicy, VmCommand};
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::{AdoptDomain, DomainView};
 use novacron_protocol::api::vm::VmAccepted;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};

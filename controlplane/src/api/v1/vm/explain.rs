@@ -12,7 +12,12 @@ use crate::api::v1::view;
 /// Explains the current or prospective placement of `vm`, with details for at most `limit` hosts.
 ///
 /// Unless the caller `sees_hosts`, omits free capacities and the scores derived from them.
-pub(crate) fn explain(state: &State, vm: &Vm, limit: usize, sees_hosts: bool) -> PlacementExplanation {
+pub(crate) fn explain(
+    state: &State,
+    vm: &Vm,
+    limit: usize,
+    sees_hosts: bool,
+) -> PlacementExplanation {
     let explained = scheduler::explain(state, vm);
     let is_feasible = |(_, evaluation): &&(HostId, scheduler::HostEvaluation)| {
         matches!(evaluation, scheduler::HostEvaluation::Feasible(_))
@@ -25,7 +30,10 @@ pub(crate) fn explain(state: &State, vm: &Vm, limit: usize, sees_hosts: bool) ->
     });
     let hosts: Vec<HostEvaluation> = evaluations.take(limit).collect();
     let placed_on = explained.placed_on.and_then(|id| state.host(id)).map(view::host_ref);
-    let best = hosts.first().filter(|evaluation| evaluation.filter_reasons.is_empty()).map(|best| &best.host);
+    let best = hosts
+        .first()
+        .filter(|evaluation| evaluation.filter_reasons.is_empty())
+        .map(|best| &best.host);
     PlacementExplanation {
         summary: summary(placed_on.as_ref(), best, feasible, explained.hosts.len()),
         placed_on,
@@ -86,7 +94,9 @@ fn host_evaluation(host: HostRef, evaluation: &scheduler::HostEvaluation) -> Hos
 fn eligibility(host: HostRef, evaluation: &scheduler::HostEvaluation) -> HostEvaluation {
     let filter_reasons: Vec<String> = match evaluation {
         scheduler::HostEvaluation::Feasible(_) => Vec::new(),
-        scheduler::HostEvaluation::Infeasible(reasons) => reasons.iter().map(FilterReason::without_host_details).collect(),
+        scheduler::HostEvaluation::Infeasible(reasons) => {
+            reasons.iter().map(FilterReason::without_host_details).collect()
+        }
     };
     let summary = match filter_reasons.is_empty() {
         true => format!("host {} is eligible", host.name),
