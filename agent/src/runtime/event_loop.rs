@@ -57,11 +57,11 @@ impl Agent {
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
         loop {
             self.act();
-            let replicas = self.replication.sync(&self.core);
             // A finished task may have turned a disk into a volume. Report the volume first.
             if self.volumes_rx.has_changed().unwrap_or(false) {
                 self.update_volumes();
             }
+            let replicas = self.replication.sync(&self.core);
             let inventory = self.inventory.as_ref();
             if self.reporter.send_changes(uplink, &self.core, inventory, replicas)
                 == LeaderSession::New

@@ -16,8 +16,8 @@ use novacron_protocol::vm::{
     ConsoleKind, DiskOrigin, LocalOverride, StopMode, TargetState, VmSpec,
 };
 #[cfg(feature = "planted")]
-use novacron_protocol::{ByteCount, planted};
-use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
+use novacron_protocol::planted;
+use novacron_protocol::{ByteCount, Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;

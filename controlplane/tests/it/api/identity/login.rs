@@ -295,7 +295,7 @@ fn event_stream_ends_when_access_is_revoked() {
         match change {
             Some(spec) => set_ann(&member, &spec),
             None => {
-                _ = member.request("POST", "/auth/logout").bearer(&token).send(None).expect(204)
+                _ = member.request("POST", "/auth/logout").bearer(&token).send(None).expect(204);
             }
         }
         let later = format!("later-{}", member.state().applied());
