@@ -1,8 +1,8 @@
 //! Generic list, get, create, update and delete routes for resources, with their OpenAPI
 //! descriptions.
 //!
-//! A resource kind with no special behaviour uses [`plain_kind`]. Other kinds combine individual
-//! generic routes with hand-written ones. The conformance test checks that all kinds behave alike.
+//! Each resource kind combines the generic routes that fit it with hand-written ones. The
+//! conformance test checks that all kinds behave alike.
 
 pub(crate) mod handlers;
 mod kind;
@@ -21,11 +21,6 @@ use super::middleware::GuardedHandler;
 use super::routes::{Route, RouteGroup};
 
 pub(crate) use kind::{ApiKind, Creatable, NewObject, Updatable};
-
-/// Returns the generic list, get, create, update and delete routes for resource kind `S`.
-pub(crate) fn plain_kind<S: Creatable>() -> RouteGroup {
-    group::<S>().with([list::<S>(), get::<S>(), create::<S>(), update::<S>(), delete::<S>()])
-}
 
 /// Creates an empty route group with the name and access policy of resource kind `S`.
 pub(crate) fn group<S: ApiKind>() -> RouteGroup {
