@@ -6,18 +6,19 @@
 use std::fmt::Write as _;
 
 use novacron_controlplane_core::audit::AuditEntry;
-use novacron_controlplane_core::command::{AuditCommand, KeyCommand, ResealedValue};
 use novacron_controlplane_core::command::{
-    ClusterCommand, FailoverScope, HostCommand, ImageCommand, LoginCommand, NewClone, NewToken,
-    NewUser, OperationCommand, PkiCommand, Redemption, RequestKey, StartPolicy, VmAction,
-    VmCommand,
+    AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand, KeyCommand,
+    LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser, OperationCommand, PkiCommand,
+    Redemption, RequestKey, ResealedValue, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
 };
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::host::HostSpec;
-use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
+use novacron_controlplane_core::resources::identity::access::{BindingSpec, RoleSpec, Subject};
+use novacron_controlplane_core::resources::identity::login::RefreshDigests;
+use novacron_controlplane_core::resources::identity::secret::{DataKey, SecretSpec, WrappedKey};
 use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::resources::operation::{
     OperationKind, OperationStatus, OperationSubject,
@@ -29,7 +30,9 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
+use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
@@ -38,8 +41,8 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, ClusterId, Digest, Generation, LogIndex, MemberId, Millis, RequestId, Timestamp,
-    TokenId, UserId, VcpuCount, VolumeId,
+    ByteCount, ClusterId, Digest, Generation, LogIndex, MemberId, Millis, ObjectId, RequestId,
+    Timestamp, TokenId, UserId, VcpuCount, VolumeId,
 };
 
 use crate::fixture::{
@@ -140,7 +143,7 @@ samples!(commands: Command {
     "reseal": Command::Key(KeyCommand::Reseal(_)) => Command::Key(KeyCommand::Reseal(vec![ResealedValue {
         holder: None,
         old: Digest([1; 32]),
-        new: novacron_protocol::identity::secret::Sealed { key: 2, bytes: vec![3] },
+        new: Sealed { key: 2, bytes: vec![3] },
     }])),
     "retire-key": Command::Key(KeyCommand::Retire { .. }) => Command::Key(KeyCommand::Retire { key: 1 }),
     "cancel-operation": Command::Operation(OperationCommand::Cancel { .. }) => Command::Operation(OperationCommand::Cancel {
@@ -505,7 +508,32 @@ fn whole_lab() -> Fixture {
     let used = lab.token_for(71, host(1));
     lab.apply(ClusterCommand::Redeem(crate::fixture::redemption(used, 9))).unwrap();
     lab.token_for(72, host(1));
+    add_identity_objects(&mut lab);
     lab
+}
+
+fn add_identity_objects(lab: &mut Fixture) {
+    let object = |n| ObjectId::from_uuid(id(n));
+    let sealed = || Sealed { key: 1, bytes: vec![3] };
+    let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
+    let key = DataKey { id: 1, fingerprint: Digest([1; 32]), wrapped, created_at: lab.clock() };
+    let rules = vec![PermissionRule { verbs: vec![Verb::Read], kinds: vec![AccessKind::Vms] }];
+    let binding =
+        BindingSpec { subject: Subject::User(user()), role: name("support"), cluster_wide: false };
+    let proof = LoginProof::Password { revision: 0, totp_step: None };
+    let refresh = RefreshDigests { family: Digest([1; 32]), single_use: Digest([2; 32]) };
+    let login = NewLogin { id: object(83), user: user(), proof, address: None, refresh };
+    let entry = AuditEntry::system(lab.clock(), "restore cluster", "detail".to_owned());
+    for command in [
+        Command::Key(KeyCommand::Add(key)),
+        Command::create(Manifest::new(object(80), name("support"), RoleSpec { rules })),
+        Command::create(Manifest::new(object(81), name("on-call"), binding)),
+        Command::create(Manifest::new(object(82), name("init"), SecretSpec { value: sealed() })),
+        Command::Login(LoginCommand::Start(Box::new(login))),
+        Command::Audit(AuditCommand::Append(vec![entry])),
+    ] {
+        lab.apply(command).unwrap();
+    }
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn rotating() -> Fixture {
     fixture.add_host(1, 8, 16);
     fixture.run_vm(1, "web", 1);
     add_key(&mut fixture, 1).unwrap();
-    set_user_data(&mut fixture, 1, 500).unwrap();
+    set_user_data(&mut fixture, 1, 600).unwrap();
     fixture.report(1, VmState::Running, "").unwrap();
     add_key(&mut fixture, 2).unwrap();
     fixture
@@ -49,8 +49,8 @@ fn no_stored_value_ever_loses_its_key() {
     }
     reseal(&mut fixture, b"stored");
     fixture.apply(KeyCommand::Retire { key: 1 }).unwrap();
-    assert!(set_user_data(&mut fixture, 1, 501).unwrap_err().message.contains("rotated"));
-    set_user_data(&mut fixture, 2, 502).unwrap();
+    assert!(set_user_data(&mut fixture, 1, 601).unwrap_err().message.contains("rotated"));
+    set_user_data(&mut fixture, 2, 602).unwrap();
 }
 
 #[test]
