@@ -1,4 +1,4 @@
-//! The cluster's event log, which also serves as the audit log.
+//! The cluster's event log.
 //!
 //! Events are kept in two ring buffers: one for user actions and one for all other events. A flood
 //! of system events or denied requests therefore cannot evict the record of user actions.
@@ -196,7 +196,7 @@ pub enum EventKind {
     VmResynced,
 }
 
-/// Selects all events or only the audit log.
+/// Selects all events or only user actions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventScope {
     Everything,
@@ -337,8 +337,7 @@ impl EventRing {
 }
 
 impl Event {
-    /// Whether the event records a user's action, and so belongs in the audit log. A request that
-    /// was denied access does not count as a user action.
+    /// Whether the event records a user's action. A request that was denied access does not count.
     fn is_user_action(&self) -> bool {
         match self.kind {
             EventKind::AccessRefused => false,

@@ -14,7 +14,7 @@ fn events_page_is_current() {
          <!-- Generated from `EventKind`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
          An event records one change to the cluster, with its time, object, actor and message.\n\
          Read events with `novacron event list` or `GET /api/v1/events`. The cluster retains the latest\n\
-         {EVENTS_RETAINED} user actions as its audit log, and as many other events.\n\n\
+         {EVENTS_RETAINED} user actions and as many other events. The [audit log](../how-to/identity/audit.md) is kept for longer.\n\n\
          | Event | Meaning |\n|---|---|\n"
     );
     let mut description = String::new();
