@@ -6,6 +6,7 @@ pub mod ca_rotation;
 pub mod fleet;
 pub mod lease;
 pub mod liveness;
+pub mod locked_keys;
 pub mod membership;
 mod replica;
 pub mod upgrade;

@@ -9,7 +9,7 @@ pub mod failover;
 pub mod platform;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use novacron_protocol::host::{Connectivity, HostNetworks, PoolCapacity};
@@ -209,10 +209,18 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
 
 /// The best host for `vm`, or `None` when no host can take it. Ties go to the lowest id.
 pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
+    choose_except(state, vm, &BTreeSet::new())
+}
+
+/// Like [`choose`], but never returns one of the `excluded` hosts.
+pub(crate) fn choose_except(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>) -> Option<HostId> {
     if state.may_run_already(vm) {
         return None;
     }
-    best(state, vm, |host| reasons_against_start(vm, host, &host.status.allocated))
+    best(state, vm, |host| {
+        !excluded.contains(&host.meta.id)
+            && reasons_against_start(vm, host, &host.status.allocated).is_empty()
+    })
 }
 
 /// Whether some host can take `vm` now.
@@ -238,7 +246,7 @@ pub fn reasons_against_move(state: &State, vm: &Vm, host: &Host) -> Vec<FilterRe
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
-    best(state, vm, |host| reasons_against_move(state, vm, host))
+    best(state, vm, |host| reasons_against_move(state, vm, host).is_empty())
 }
 
 /// Returns every reason why `host` cannot store a replica of `vm`. The host must meet the VM's
@@ -290,11 +298,11 @@ pub fn why_no_replica(state: &State, vm: &Vm) -> String {
     rejections(state, vm, |host| reasons_against_replica(state, vm, host))
 }
 
-/// Returns the highest-scoring host for `vm` among those for which `reasons` returns no reason to
-/// reject the host. Hosts that offer the VM's pinned hardware come first.
-fn best(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> Option<HostId> {
+/// Returns the highest-scoring feasible host for `vm`. Hosts that offer the VM's pinned hardware
+/// come first.
+fn best(state: &State, vm: &Vm, is_feasible: impl Fn(&Host) -> bool) -> Option<HostId> {
     let siblings = state.siblings(vm);
-    let feasible = state.hosts().filter(|host| reasons(host).is_empty());
+    let feasible = state.hosts().filter(|host| is_feasible(host));
     let scored = feasible.map(|host| {
         let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
         let score = score(vm, host, &host.status.allocated, siblings);

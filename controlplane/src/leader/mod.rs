@@ -306,6 +306,7 @@ impl LeaderTerm<'_> {
     /// Runs one reconciliation pass and returns the commands to propose.
     fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
+        self.fleet.handle_locked_keys(self.leader.keyring.locked_keys(state));
         self.send_desired_sets(state);
         self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::KeyCommand;
+use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::identity::secret::DataKey;
 use novacron_controlplane_core::state::sealed::SealPurpose;
 use novacron_controlplane_core::{Envelope, State};
@@ -168,8 +169,20 @@ impl Keyring {
         Ok(DataKey { id: state.next_key_id(), fingerprint, wrapped, created_at })
     }
 
+    /// Waits a few seconds until the current data key, if the cluster has one, is unlocked.
+    pub(crate) async fn wait_for_current_key(&self) -> Result<(), KeyringError> {
+        let Some(key) = self.cluster.state().current_key().cloned() else { return Ok(()) };
+        self.wait_for(&key).await.map(drop)
+    }
+
     pub(crate) fn is_unlocked(&self, key: &DataKey) -> bool {
         self.cached(key).is_ok()
+    }
+
+    pub(crate) fn locked_keys(&self, state: &State) -> LockedKeys {
+        LockedKeys(
+            state.data_keys().filter(|key| !self.is_unlocked(key)).map(|key| key.id).collect(),
+        )
     }
 
     /// Returns the content of the key file for a backup of `state`.

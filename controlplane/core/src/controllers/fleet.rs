@@ -17,6 +17,7 @@ use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 use crate::command::{Command, HostCommand, OperationCommand, VmCommand};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
+use crate::controllers::locked_keys::LockedKeys;
 use crate::controllers::replica::ReplicaPlacer;
 use crate::resources::host::Host;
 use crate::resources::vm::{Vm, VmReport};
@@ -62,6 +63,7 @@ pub struct FleetController {
     /// Hosts that have reported on their disk replicas since the last call to `reconcile`.
     new_replica_reports: BTreeSet<HostId>,
     replica_placer: ReplicaPlacer,
+    locked_keys: LockedKeys,
 }
 
 impl FleetController {
@@ -128,6 +130,11 @@ impl FleetController {
         self.new_replica_reports.insert(host);
     }
 
+    /// Records which data keys the leader lacks. No VM moves to or from a host that needs one.
+    pub fn handle_locked_keys(&mut self, keys: LockedKeys) {
+        self.locked_keys = keys;
+    }
+
     /// Returns the commands to propose. `now` is monotonic; `at` is wall-clock time, for operation
     /// deadlines.
     pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
@@ -143,10 +150,11 @@ impl FleetController {
         commands.extend(self.new_overrides(state));
         commands.extend(self.new_replicas(now, state));
         let mut plan = state.clone();
-        commands.extend(self.failovers(now, &mut plan));
-        commands.extend(placements(state, &mut plan));
+        let withheld = self.locked_keys.withheld_hosts(state);
+        commands.extend(self.failovers(now, &mut plan, &withheld));
+        commands.extend(placements(state, &mut plan, &self.locked_keys, &withheld));
         commands.extend(self.replica_placer.placements(now, &mut plan));
-        commands.extend(drains(state, at));
+        commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
         commands
     }
@@ -173,8 +181,14 @@ impl FleetController {
     }
 
     /// Returns commands that move VMs from failed hosts to healthy ones. Reserves capacity for
-    /// those VMs in `plan`, a scratch copy of the cluster state.
-    fn failovers(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
+    /// those VMs in `plan`, a scratch copy of the cluster state. Skips the `withheld` hosts, which
+    /// cannot be sent their desired state.
+    fn failovers(
+        &mut self,
+        now: Duration,
+        plan: &mut State,
+        withheld: &BTreeSet<HostId>,
+    ) -> Vec<Command> {
         self.leases.settle(plan);
         let is_armed = plan.disarmed().is_none();
         let is_lost = |host: &Host| match host.status.connectivity {
@@ -186,8 +200,11 @@ impl FleetController {
             Connectivity::Joining | Connectivity::Connected => false,
         };
         let known = plan.clone();
-        let lost: Vec<&Host> = known.hosts().filter(|host| is_lost(host)).collect();
-        let mut moves = failover::moves(plan, &lost);
+        let lost: Vec<&Host> = known
+            .hosts()
+            .filter(|host| is_lost(host) && !withheld.contains(&host.meta.id))
+            .collect();
+        let mut moves = failover::moves(plan, &lost, withheld);
         let mut commands = Vec::new();
         for host in known.hosts() {
             let moves = moves.remove(&host.meta.id).unwrap_or_default();
@@ -249,7 +266,7 @@ impl FleetController {
                     continue;
                 };
                 // An operator started or stopped this VM directly on its host. Propose each such
-                // request at least once, so that it reaches the audit log. Propose it again for as
+                // request at least once, so that it reaches the event log. Propose it again for as
                 // long as it would still change the VM.
                 if self.adopted.insert((id, request.revision)) || vm.accepts_override(&request) {
                     commands.push(VmCommand::AdoptOverride { host, vm: id, request }.into());
@@ -307,7 +324,12 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
 
 /// Chooses hosts for the VMs that have none: highest priority first, then oldest first. Reserves
 /// capacity for them in `plan`, a scratch copy of the cluster state.
-fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
+fn placements<'a>(
+    state: &'a State,
+    plan: &mut State,
+    locked_keys: &LockedKeys,
+    withheld: &BTreeSet<HostId>,
+) -> Vec<Command> {
     // VMs that did not fit on any host. Placement is skipped for later VMs that have the same
     // constraints and need at least as many resources.
     let mut unplaceable: Vec<&Vm> = Vec::new();
@@ -318,7 +340,7 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
         if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
             return None;
         }
-        let Some(host) = scheduler::choose(plan, vm) else {
+        let Some(host) = scheduler::choose_except(plan, vm, withheld) else {
             if !has_specific_constraints(plan, vm) {
                 unplaceable.push(vm);
             }
@@ -327,7 +349,9 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
         plan.assume_placed(vm.meta.id, host);
         Some(VmCommand::Place { vm: vm.meta.id, host }.into())
     };
-    let mut waiting: Vec<&Vm> = state.unplaced().collect();
+    // A VM that needs a locked key would block all changes to its new host.
+    let mut waiting: Vec<&Vm> =
+        state.unplaced().filter(|vm| !locked_keys.are_needed_by(&vm.spec)).collect();
     waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
     waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
 }
@@ -356,8 +380,8 @@ fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
 }
 
 /// Returns commands that start the next migrations of each host drain, or end a drain that is
-/// complete or blocked.
-fn drains(state: &State, at: Timestamp) -> Vec<Command> {
+/// complete or blocked. A migration waits while the desired state of either host is `withheld`.
+fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Command> {
     let mut commands = Vec::new();
     for host in state.hosts() {
         let Some(drain) = &host.status.drain else { continue };
@@ -367,6 +391,9 @@ fn drains(state: &State, at: Timestamp) -> Vec<Command> {
                 commands.push(HostCommand::EndDrain { host: host.meta.id }.into());
             }
             DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(vm, to)| {
+                if withheld.contains(&host.meta.id) || withheld.contains(&to) {
+                    return None;
+                }
                 let operation = drain::operation_id(host.meta.id, state.vm(vm)?, at);
                 let (to, expected) = (Some(to), None);
                 Some(VmCommand::Migrate { vm, to, auto_converge: true, operation, expected }.into())

@@ -7,7 +7,7 @@
 //! disks. Without such a replica, a failover loses the VM's data, so an operator must approve it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::TargetState;
@@ -25,8 +25,13 @@ const MOVES_MAX: usize = 256;
 pub type FailoverMoves = Vec<(VmId, Option<HostId>)>;
 
 /// Plans the failover of the VMs on the `lost` hosts, and reserves capacity on their destinations
-/// in `plan`. VMs of all lost hosts are placed in order of priority, then age.
-pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves> {
+/// in `plan`. VMs of all lost hosts are placed in order of priority, then age. The `excluded` hosts
+/// receive no VM.
+pub fn moves(
+    plan: &mut State,
+    lost: &[&Host],
+    excluded: &BTreeSet<HostId>,
+) -> BTreeMap<HostId, FailoverMoves> {
     let off_on = |host: &Host| -> Vec<Vm> {
         let is_there = |vm: &&Vm| plan.is_sole_owner(host.meta.id, vm);
         plan.vms_on(host.meta.id)
@@ -42,7 +47,7 @@ pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves
     for (vm, host) in off {
         let moves = all.entry(host.meta.id).or_default();
         if moves.len() < MOVES_MAX {
-            moves.extend(move_of(plan, &vm, host));
+            moves.extend(move_of(plan, &vm, host, excluded));
         }
     }
     all
@@ -50,12 +55,17 @@ pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves
 
 /// Chooses the failover destination for one VM of a lost `host`. Returns `None` if the VM stays
 /// assigned to that host.
-fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostId>)> {
+fn move_of(
+    plan: &mut State,
+    vm: &Vm,
+    host: &Host,
+    excluded: &BTreeSet<HostId>,
+) -> Option<(VmId, Option<HostId>)> {
     match vm.status.target {
         TargetState::Absent => Some((vm.meta.id, None)),
         TargetState::Running if vm.is_only_on(host) => None,
         TargetState::Running if vm.spec.ha.fails_over() || host.status.given_up => {
-            let to = scheduler::choose(plan, vm)?;
+            let to = scheduler::choose_except(plan, vm, excluded)?;
             plan.assume_placed(vm.meta.id, to);
             Some((vm.meta.id, Some(to)))
         }

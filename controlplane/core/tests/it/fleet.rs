@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, Envelope, scheduler};
 use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState, lease};
@@ -284,14 +286,91 @@ fn failover_assigns_remaining_capacity_by_priority() {
     }
     lab.add_host(3, 4, 8);
     for n in 1..=2 {
-        let hosts = vec![(host(n), Connectivity::Disconnected)];
-        lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
-        let vms = FailoverScope::Protected;
-        lab.apply(HostCommand::ConfirmDown { host: host(n), vms }).unwrap();
+        confirm_down(&mut lab, n);
     }
     settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(1));
     let homes = [1, 2, 3, 4].map(|n| lab.state.vm(vm(n)).unwrap().status.host.unwrap());
     assert_eq!(homes, [1, 3, 2, 3].map(host), "two fit, from whichever host they come");
+}
+
+/// Creates VM `n` with user-data that is encrypted with data key 1.
+fn create_with_user_data(lab: &mut Fixture, n: u128) {
+    let mut new = fixture::new_vm(n, "sealed");
+    new.spec.cloud_init.sealed_user_data = Some(Sealed { key: 1, bytes: b"text".to_vec() });
+    lab.apply(VmCommand::Create(new)).unwrap();
+}
+
+/// Builds two hosts. Host 1 runs the HA VM 1, and host `withheld` runs a VM that needs data key 1.
+fn with_user_data_on(withheld: u128) -> Fixture {
+    let mut lab = Fixture::new();
+    let mut new = fixture::new_vm(1, "db");
+    new.spec.ha = HaPolicy::Recreate;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    create_with_user_data(&mut lab, 2);
+    for (n, home) in [(1, 1), (2, withheld)] {
+        lab.add_host(n, 64, 64);
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(home) }).unwrap();
+        lab.report(n, VmState::Running, "").unwrap();
+    }
+    lab
+}
+
+fn settle_without_key(lab: &mut Fixture, key: u32) -> Vec<Command> {
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
+    fleet.handle_locked_keys(LockedKeys([key].into()));
+    settle(lab, &mut fleet, at(1))
+}
+
+fn confirm_down(lab: &mut Fixture, n: u128) {
+    let hosts = vec![(host(n), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::ConfirmDown { host: host(n), vms: FailoverScope::Protected }).unwrap();
+}
+
+#[test]
+fn failover_waits_while_either_host_needs_a_locked_key() {
+    for withheld in [1, 2] {
+        let mut lab = with_user_data_on(withheld);
+        confirm_down(&mut lab, 1);
+        assert_eq!(settle_without_key(&mut lab, 1), []);
+        settle_without_key(&mut lab, 2);
+        assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+    }
+}
+
+#[test]
+fn failover_and_placement_take_a_smaller_host_that_needs_no_locked_key() {
+    for (key, destination) in [(1, 3), (2, 2)] {
+        let mut lab = with_user_data_on(2);
+        lab.add_host(3, 4, 4);
+        confirm_down(&mut lab, 1);
+        lab.create_vm(3, "web").unwrap();
+        settle_without_key(&mut lab, key);
+        let homes = [1, 3].map(|n| lab.state.vm(vm(n)).unwrap().status.host);
+        assert_eq!(homes, [Some(host(destination)); 2]);
+    }
+}
+
+#[test]
+fn drain_waits_while_either_host_needs_a_locked_key() {
+    for withheld in [1, 2] {
+        let mut lab = with_user_data_on(withheld);
+        let (reason, operation) = ("new disks".to_owned(), fixture::operation(900));
+        lab.apply(HostCommand::Drain { host: host(1), reason, parallel: 2, operation }).unwrap();
+        assert_eq!(settle_without_key(&mut lab, 1), []);
+        settle_without_key(&mut lab, 2);
+        assert!(lab.state.vm(vm(1)).unwrap().status.migration.is_some());
+    }
+}
+
+#[test]
+fn vm_that_needs_a_locked_key_stays_pending() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    create_with_user_data(&mut lab, 1);
+    assert_eq!(settle_without_key(&mut lab, 1), []);
+    settle_without_key(&mut lab, 2);
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)));
 }
 
 fn running(vm: &Vm) -> ObservedVm {

@@ -47,6 +47,13 @@ pub(crate) async fn start(
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?.meta.id;
     let to = find::host_id(&read.state, request.to.as_deref())?;
+    // The destination may not be chosen yet, so every host must be able to get its desired state.
+    // Members share their keys, so this member's locked keys stand for the leader's.
+    if !ctx.api.keyring.locked_keys(&read.state).withheld_hosts(&read.state).is_empty() {
+        let detail = "cannot migrate VMs while the encryption key is unavailable";
+        return Err(ApiError::new(ProblemCode::Unavailable, detail)
+            .hint("see this member's log for the cause"));
+    }
     let (operation, auto_converge) = (ctx.new_operation(), request.auto_converge);
     let command = VmCommand::Migrate { vm, to, auto_converge, operation, expected: ctx.expected };
     let change = ctx.submit(command, dry_run).await?;

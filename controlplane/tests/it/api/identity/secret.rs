@@ -4,8 +4,14 @@ use std::fs;
 use std::path::Path;
 
 use novacron_controlplane::secrets::{KeyringError, SealPurpose};
+use novacron_controlplane_core::command::{KeyCommand, ResealedValue};
+use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
+use novacron_protocol::Digest;
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::SECRET_BYTES_MAX;
+use novacron_protocol::vm::VmState;
 use serde_json::{Value, json};
 
 use crate::api::fixture::{TestMember, TestResponse, eventually};
@@ -172,4 +178,24 @@ fn backup_fails_rather_than_omit_the_root_key() {
     member.call("POST", "/keys/rotate", None).expect(200);
     eventually(|| member.state().data_key(1).is_none().then_some(()));
     member.call("POST", "/cluster/backup", None).expect(200);
+}
+
+#[test]
+fn migration_is_refused_while_user_data_needs_a_locked_key() {
+    let member = populated();
+    let vm = member.state().vms().next().unwrap().clone();
+    member.run_vm(vm.meta.id, member.host("h1"), VmState::Running);
+    let migrate = || member.post("/vms/web/migrate", json!({}));
+    // This member has no Vault, so it cannot unlock the new key.
+    let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
+    let created_at = member.clock.timestamp();
+    let key = DataKey { id: 2, fingerprint: Digest([1; 32]), wrapped, created_at };
+    member.propose(KeyCommand::Add(key).into());
+    assert!(contains(&migrate().body, "no host can take"), "no VM needs the key yet");
+
+    let bytes = vm.spec.cloud_init.sealed_user_data.unwrap().bytes;
+    let (holder, old) = (Some(ResourceId::Vm(vm.meta.id)), Digest::of(&bytes));
+    let value = ResealedValue { holder, old, new: Sealed { key: 2, bytes } };
+    member.propose(KeyCommand::Reseal(vec![value]).into());
+    assert!(contains(&migrate().expect(503).body, "encryption key is unavailable"));
 }
