@@ -7,6 +7,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::pki::{CaPhase, CaView};
+use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
@@ -33,8 +34,8 @@ fn ca_rotation_fails_no_request_touches_no_vm_and_refuses_old_certificates() -> 
         let (stop_tx, stop_rx) = mpsc::channel::<()>();
         let load = thread::spawn(move || -> Result<()> {
             for member in members.iter().cycle() {
-                member.vms()?;
-                member.cli.run(&["host", "uncordon", "h1"])?;
+                run_without_retry(&member.cli, &["vm", "list"])?;
+                run_without_retry(&member.cli, &["host", "uncordon", "h1"])?;
                 if stop_rx.recv_timeout(LOAD_PAUSE) != Err(RecvTimeoutError::Timeout) {
                     break;
                 }
@@ -98,6 +99,14 @@ mod long {
             fleet.create("web-2", "tiny")
         })
     }
+}
+
+/// Runs a CLI command, and fails also if it succeeded only by repeating a request.
+fn run_without_retry(cli: &Cli, args: &[&str]) -> Result<()> {
+    let output = cli.output(args)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success() && !stderr.contains("trying again"), "{args:?}: {stderr}");
+    Ok(())
 }
 
 fn switch_off(lab: &mut Lab, at: usize) -> Result<()> {
