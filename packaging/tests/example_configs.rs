@@ -68,7 +68,10 @@ fn examples_document_every_key() {
         let text = uncommented(daemon);
         let root: Table = text.parse().unwrap();
         let sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
-        let sections = sections.map(|name| (format!("{name}__"), root[name].as_table().unwrap()));
+        let sections = sections.map(|name| {
+            let table = name.split('.').fold(&root, |table, key| table[key].as_table().unwrap());
+            (format!("{}__", name.replace('.', "__")), table)
+        });
         for (prefix, table) in sections.chain([(String::new(), &root)]) {
             // To learn the valid keys of a configuration section, set an unknown key. The daemon's
             // error message lists the valid ones.
