@@ -40,16 +40,23 @@ pub(crate) async fn hash(
 }
 
 /// Whether `password` is the user's. Takes as long if the user is unknown or has no password.
+///
+/// Errors must not reveal who has a password. A locked current data key therefore fails the check
+/// for everyone, and a hash that still cannot be decrypted counts as missing.
 pub(crate) async fn verify(
     keyring: &Keyring,
     ticket: HashTicket,
     user: Option<&User>,
     password: String,
 ) -> Result<bool, ApiError> {
-    let hash = match user.and_then(|user| Some((user.meta.id, user.status.password.as_ref()?))) {
-        Some((id, sealed)) => Some(keyring.open(SealPurpose::User(id), sealed).await?),
-        None => None,
-    };
+    keyring.wait_for_current_key().await?;
+    let hash = user.and_then(|user| {
+        let (name, sealed) = (&user.meta.name, user.status.password.as_ref()?);
+        keyring
+            .open_cached(SealPurpose::User(user.meta.id), sealed)
+            .inspect_err(|error| tracing::warn!(user = %name, %error, "cannot decrypt a password"))
+            .ok()
+    });
     let hash = hash.map(String::from_utf8).transpose().map_err(ApiError::internal)?;
     let permit = ticket.wait().await;
     let verifying = spawn_blocking(move || {
