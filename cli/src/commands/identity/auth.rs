@@ -4,8 +4,9 @@ use clap::Subcommand;
 use novacron_protocol::identity::login::{
     ConfirmTotp, LoginView, SetPassword, TotpEnrolment, WhoAmI,
 };
+use novacron_protocol::limits::PASSWORD_LEN_MIN;
 use novacron_protocol::{Name, ObjectId};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::access;
 use super::user::UserFilter;
@@ -50,7 +51,7 @@ pub(crate) enum AuthCommand {
 pub(crate) enum TotpCommand {
     /// Set up an authenticator app, and require its code for your logins
     Enable,
-    /// Stop requiring a code
+    /// Stop requiring a code; asks for your password or a current code
     Disable {
         /// Disable TOTP for this user instead of yourself
         #[arg(long)]
@@ -95,11 +96,12 @@ pub(crate) fn run(invocation: &Invocation, command: AuthCommand) -> CliResult {
             done("TOTP is enabled")
         }
         AuthCommand::Totp(TotpCommand::Disable { user }) => {
-            let user = match user {
-                Some(user) => user,
-                None => whoami(client)?.view.user.meta.name,
-            };
-            client.delete(&format!("/users/{user}/totp"))?;
+            let own = whoami(client)?.view.user;
+            let user = user.unwrap_or_else(|| own.meta.name.clone());
+            let needs_proof = user == own.meta.name && own.has_totp;
+            let body = if needs_proof { read_password_or_code()? } else { json!({}) };
+            let path = format!("/users/{user}/totp/disable");
+            client.execute(&ApiRequest::post_json(&path, &body))?;
             done(&format!("TOTP is disabled for {user}"))
         }
         AuthCommand::RotateKey { immediate } => {
@@ -109,6 +111,16 @@ pub(crate) fn run(invocation: &Invocation, command: AuthCommand) -> CliResult {
             done("the signing key is replaced")
         }
     }
+}
+
+/// Reads one answer, which is a TOTP code if it is too short for a password.
+fn read_password_or_code() -> CliResult<Value> {
+    let answer = prompt::secret("Password or TOTP code")?;
+    Ok(if answer.len() < PASSWORD_LEN_MIN {
+        json!({ "code": answer.replace(' ', "") })
+    } else {
+        json!({ "password": answer })
+    })
 }
 
 fn whoami(client: &Client) -> JsonResult<WhoAmI> {

@@ -118,8 +118,8 @@ impl Transaction<'_> {
         Ok(self.change_credentials(id, message, |status| status.totp = Some(totp)))
     }
 
-    pub(super) fn remove_totp(&mut self, id: UserId) -> ApplyResult {
-        let user = self.local_user(id, None)?;
+    pub(super) fn remove_totp(&mut self, id: UserId, revision: u64) -> ApplyResult {
+        let user = self.local_user(id, Some(revision))?;
         if user.status.totp.is_none() {
             return Ok(Outcome::Done);
         }

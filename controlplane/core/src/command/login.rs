@@ -43,6 +43,7 @@ pub enum LoginCommand {
     },
     RemoveTotp {
         user: UserId,
+        revision: u64,
     },
     Start(Box<NewLogin>),
     /// Replaces the single-use secret of a login's refresh token by `next`.

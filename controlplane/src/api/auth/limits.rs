@@ -33,7 +33,7 @@ const LOGINS_PER_USER: Quota = per_minute(5, 100);
 const LOGINS_PER_DEVICE: Quota = per_minute(1, 20);
 /// Several times [`LOGINS_PER_DEVICE`], so that one stolen device cannot exhaust it.
 const KNOWN_DEVICE_LOGINS_PER_USER: Quota = per_minute(5, 100);
-const PASSWORD_CHANGES_PER_USER: Quota = per_minute(1, 20);
+const CREDENTIAL_CHANGES_PER_USER: Quota = per_minute(1, 20);
 /// Size at which a table of rate limiters is reset. It exceeds both the number of hash slots and
 /// the number of users or projects, so only the entries of deleted objects can fill a table.
 const LIMITERS_MAX: usize = 100_000;
@@ -60,7 +60,7 @@ pub(crate) struct RateLimits {
     logins_by_user: HashedLimiter,
     logins_by_device: HashedLimiter,
     known_device_logins: LimiterTable<Name>,
-    password_changes: LimiterTable<UserId>,
+    credential_changes: LimiterTable<UserId>,
     // Separate hashing queues keep a flood of guesses from delaying trusted clients.
     new_device_hashing: HashQueue,
     known_device_hashing: HashQueue,
@@ -82,7 +82,7 @@ impl RateLimits {
             logins_by_user: HashedLimiter::new(LOGINS_PER_USER),
             logins_by_device: HashedLimiter::new(LOGINS_PER_DEVICE),
             known_device_logins: LimiterTable::new(),
-            password_changes: LimiterTable::new(),
+            credential_changes: LimiterTable::new(),
             new_device_hashing: HashQueue::new(),
             known_device_hashing: HashQueue::new(),
             new_password_hashing: HashQueue::new(),
@@ -175,14 +175,14 @@ impl RateLimits {
         Ok(self.new_device_hashing.ticket(address))
     }
 
-    /// Counts a check of the current password before a change. It has its own budget, so that a
-    /// stolen token cannot block its user's logins.
+    /// Counts a check of the password or a TOTP code before a change. It has its own budget, so
+    /// that a stolen token cannot block its user's logins.
     ///
     /// # Errors
     /// 429 after too many attempts.
-    pub(crate) fn admit_password_change(&self, user: UserId) -> Result<HashTicket, ApiError> {
-        let checked = self.password_changes.check(user, PASSWORD_CHANGES_PER_USER);
-        checked.map_err(|wait| self.refuse(wait, "too many attempts to change the password"))?;
+    pub(crate) fn admit_credential_change(&self, user: UserId) -> Result<HashTicket, ApiError> {
+        let checked = self.credential_changes.check(user, CREDENTIAL_CHANGES_PER_USER);
+        checked.map_err(|wait| self.refuse(wait, "too many attempts to change credentials"))?;
         Ok(self.hash_ticket(user))
     }
 

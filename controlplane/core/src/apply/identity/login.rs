@@ -49,7 +49,7 @@ impl Transaction<'_> {
             }
             C::BeginTotp { user, seed } => self.begin_totp(*user, seed),
             C::ConfirmTotp { user, revision, step } => self.confirm_totp(*user, *revision, *step),
-            C::RemoveTotp { user } => self.remove_totp(*user),
+            C::RemoveTotp { user, revision } => self.remove_totp(*user, *revision),
             C::Start(new) => self.start_login(new),
             C::Refresh { login, presented, next, attempt } => {
                 self.refresh_login(*login, presented, *next, *attempt)

@@ -15,6 +15,8 @@ use novacron_protocol::api::user::{
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::login::{ConfirmTotp, SetPassword, TotpEnrolment};
 use novacron_protocol::limits::USER_GROUPS_MAX;
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 use super::owner::{find_owner, require_unscoped};
 use crate::api::auth::bearer::BearerToken;
@@ -23,6 +25,7 @@ use crate::api::context::Api;
 use crate::api::crud::handlers::{self, check_unchanged, secret_already_returned};
 use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::find;
+use crate::api::http::extract::OptionalJson;
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -38,7 +41,7 @@ pub(crate) fn group() -> RouteGroup {
             crud::update::<UserSpec>().handled_by(update),
             crud::delete::<UserSpec>().handled_by(delete),
         ])
-        .with(routes![set_password, begin_totp, confirm_totp, remove_totp].map(Route::any_user))
+        .with(routes![set_password, begin_totp, confirm_totp, disable_totp].map(Route::any_user))
 }
 
 impl ApiKind for UserSpec {
@@ -202,7 +205,7 @@ async fn set_password(ctx: RequestContext, Json(body): Json<SetPassword>) -> Api
         return Ok(ApiResponse::empty().after(&state));
     }
     if user.meta.id == ctx.caller.user && user.status.password.is_some() {
-        let ticket = api.limits.admit_password_change(user.meta.id)?;
+        let ticket = api.limits.admit_credential_change(user.meta.id)?;
         let current = body.current_password.unwrap_or_default();
         if !password::verify(&api.keyring, ticket, Some(user), current).await? {
             let detail = "cannot change the password: the current password is missing or wrong";
@@ -262,12 +265,46 @@ async fn confirm_totp(ctx: RequestContext, Json(body): Json<ConfirmTotp>) -> Api
     Ok(ApiResponse::empty().after(&change.state))
 }
 
-/// Remove a user's TOTP seed.
-#[utoipa::path(delete, path = "/api/v1/users/{user}/totp",
+/// Proof of identity. Users who disable their own TOTP must send one of the fields.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct DisableTotp {
+    #[schema(max_length = 256)]
+    password: Option<String>,
+    /// A current code that has not been used. Ignored if `password` is present.
+    #[schema(pattern = "^[0-9]{6}$")]
+    code: Option<String>,
+}
+
+/// Disable TOTP and remove the user's seed.
+///
+/// Disabling your own TOTP needs your password or an unused code. Disabling another user's needs
+/// the permission `write users`.
+#[utoipa::path(post, path = "/api/v1/users/{user}/totp/disable", request_body = Option<DisableTotp>,
     responses((status = 204, description = "Password logins need no code")))]
-async fn remove_totp(ctx: RequestContext) -> ApiResult {
+async fn disable_totp(
+    ctx: RequestContext,
+    OptionalJson(body): OptionalJson<DisableTotp>,
+) -> ApiResult {
     let state = ctx.read_latest().await?.state;
-    let user = find_password_owner(&ctx, &state)?.meta.id;
-    let change = ctx.change(LoginCommand::RemoveTotp { user }).await?;
+    let user = find_password_owner(&ctx, &state)?;
+    if user.meta.id == ctx.caller.user && !may_disable_own_totp(&ctx.api, user, body).await? {
+        let detail = "cannot disable TOTP: the password or code is missing, wrong or already used";
+        return Err(ApiError::new(ProblemCode::Forbidden, detail));
+    }
+    let (user, revision) = (user.meta.id, user.status.revision);
+    let change = ctx.change(LoginCommand::RemoveTotp { user, revision }).await?;
     Ok(ApiResponse::empty().after(&change.state))
+}
+
+/// Checks the password or code, so that a stolen token is not enough to remove the second factor.
+async fn may_disable_own_totp(api: &Api, user: &User, body: DisableTotp) -> Result<bool, ApiError> {
+    let Some(factor) = user.status.confirmed_totp() else { return Ok(true) };
+    let ticket = api.limits.admit_credential_change(user.meta.id)?;
+    if let Some(text) = body.password {
+        return password::verify(&api.keyring, ticket, Some(user), text).await;
+    }
+    let Some(code) = body.code else { return Ok(false) };
+    let step = password::totp_step(&api.keyring, user, &code, api.clock.timestamp()).await?;
+    Ok(step > factor.last_step)
 }

@@ -5,7 +5,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::dangerous::insecure_decode;
 use jsonwebtoken::{Algorithm, EncodingKey};
 use novacron_controlplane::secrets::SealPurpose;
+use novacron_controlplane_core::command::{KeyCommand, LoginCommand};
+use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
+use novacron_protocol::Digest;
 use novacron_protocol::identity::login::TokenPair;
+use novacron_protocol::identity::secret::Sealed;
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
@@ -81,6 +85,30 @@ fn refused_logins_look_alike_and_are_audited() {
     let sealed = ann.status.password.as_ref().unwrap();
     let hash = member.keyring.open_cached(SealPurpose::User(ann.meta.id), sealed).unwrap();
     assert!(hash.starts_with(b"$argon2id$v=19$m=19456,t=2,p=1$"));
+}
+
+#[test]
+fn locked_data_key_does_not_reveal_who_has_a_password() {
+    let member = with_ann();
+    // Store ann's password under a data key whose root key no member has.
+    let lost = Digest::of(b"lost");
+    let wrapped = WrappedKey::File { root: lost, ciphertext: vec![0; 72] };
+    let key = DataKey { id: 2, fingerprint: lost, wrapped, created_at: member.clock.timestamp() };
+    member.propose(KeyCommand::Add(key).into());
+    let state = member.state();
+    let ann = state.users().find(|user| user.meta.name.as_str() == "ann").unwrap();
+    let (user, revision) = (ann.meta.id, ann.status.revision);
+    let hash = Sealed { key: 2, bytes: vec![0; 72] };
+    member.propose(LoginCommand::SetPassword { user, revision, hash, keep: None }.into());
+    let refusal = |user: &str, status: u16| {
+        attempt(&member, user, PASSWORD, None).expect(status).problem().detail
+    };
+    assert_eq!(refusal("ann", 503), refusal("nobody", 503));
+
+    member.call("POST", "/keys/rotate", None).expect(200);
+    assert_eq!(refusal("ann", 401), refusal("nobody", 401));
+    member.call("PUT", "/users/ann/password", Some(json!({ "password": PASSWORD }))).expect(204);
+    log_in(&member);
 }
 
 #[test]
@@ -201,8 +229,38 @@ fn totp_applies_once_confirmed_and_each_code_works_once() {
     let next = code_in(30);
     attempt(&member, "ann", PASSWORD, Some(&next)).expect(200);
     attempt(&member, "ann", PASSWORD, Some(&next)).expect(401);
-    member.call("DELETE", "/users/ann/totp", None).expect(204);
+    member.call("POST", "/users/ann/totp/disable", None).expect(204);
     log_in(&member);
+}
+
+#[test]
+fn disabling_own_totp_needs_the_password_or_an_unused_code() {
+    let member = with_ann();
+    let token = log_in(&member).access_token;
+    // Returns the code that confirmed the seed, the next code, and one that is not valid yet.
+    let enable = || {
+        let enrolment = member.call("POST", "/users/ann/totp", None).expect(200).json;
+        let app = totp_rs::Totp::from_url(enrolment["uri"].as_str().unwrap()).unwrap();
+        let now_s = member.clock.timestamp().0 / 1000;
+        let codes = [0, 30, 3600].map(|s| json!({ "code": app.generate(now_s + s).to_string() }));
+        member.call("PUT", "/users/ann/totp", Some(codes[0].clone())).expect(204);
+        codes
+    };
+    let disable = |body: Value| {
+        member.request("POST", "/users/ann/totp/disable").bearer(&token).send(Some(body))
+    };
+    let [used, next, early] = enable();
+    for proof in [json!({}), json!({ "password": "wrong" }), used, early] {
+        disable(proof).expect(403);
+    }
+    assert_eq!(member.get("/users/ann").json["has_totp"], true);
+    disable(next).expect(204);
+    enable();
+    disable(json!({ "password": PASSWORD })).expect(204);
+    assert_eq!(member.get("/users/ann").json["has_totp"], false);
+
+    let [.., early] = enable();
+    eventually(|| (disable(early.clone()).status == 429).then_some(()));
 }
 
 #[test]
