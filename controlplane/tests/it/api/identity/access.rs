@@ -1,5 +1,8 @@
 //! Tests of roles, bindings, token scopes and host powers.
 
+use novacron_controlplane_core::command::HostCommand;
+use novacron_protocol::ByteCount;
+use novacron_protocol::host::PoolCapacity;
 use serde_json::{Value, json};
 
 use crate::api::fixture::{TestMember, TestResponse};
@@ -157,7 +160,11 @@ fn bindings_are_deleted_with_their_user_or_project() {
 #[test]
 fn host_powers_are_needed_only_for_what_a_spec_adds() {
     let member = TestMember::start();
-    let image = member.image("tiny");
+    let (image, host) = (member.image("tiny"), member.host("h1"));
+    let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
+    let pool = PoolCapacity { file_system: 1, disk: ByteCount::gib(10) };
+    inventory.pools.insert("ssd".parse().unwrap(), pool);
+    member.propose(HostCommand::SetInventory { host, inventory }.into());
     let ann = member.project_user("ann", "default", "admin");
     let call = |line: &str, body: &Value| send(&member, &ann, line, Some(body.clone()));
     for (name, power, field, value) in [
