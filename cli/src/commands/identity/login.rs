@@ -51,11 +51,12 @@ pub(crate) fn login(invocation: &Invocation, args: LoginArgs) -> CliResult {
     fs::set_permissions(&path, Permissions::from_mode(0o600))
         .map_err(|error| context::unwritable(&path, &error))?;
     if args.api_token {
-        save_api_token(context)?;
+        save_api_token(&context)?;
     } else {
         // Do not hold the file's lock while waiting for the user.
         let device = ContextEditor::open(&path)?.get("device").map(str::to_owned);
         let tokens = obtain_tokens(&Client::new(&context), args.user, device)?;
+        end_replaced_login(&context);
         let mut file = ContextEditor::open(&path)?;
         file.set_login(&tokens)?;
         file.save()?;
@@ -71,12 +72,7 @@ pub(crate) fn logout(invocation: &Invocation) -> CliResult {
             .hint("revoke the token with `novacron api-token revoke`"));
     }
     if context.token.is_some() {
-        // A login that has expired or was revoked needs only to be removed from the file.
-        if let Err(error) = invocation.client()?.execute(&ApiRequest::post_empty("/auth/logout"))
-            && !error.is(ProblemCode::Unauthenticated)
-        {
-            return Err(error.into());
-        }
+        end_login(invocation.client()?)?;
         let mut file = ContextEditor::open(&context.path)?;
         file.clear_credentials();
         file.save()?;
@@ -84,13 +80,32 @@ pub(crate) fn logout(invocation: &Invocation) -> CliResult {
     invocation.output.print(&json!({}), "logged out\n".to_owned())
 }
 
+/// Ends the client's login. Succeeds if it has already expired or been revoked.
+fn end_login(client: &Client) -> CliResult {
+    match client.execute(&ApiRequest::post_empty("/auth/logout")) {
+        Err(error) if !error.is(ProblemCode::Unauthenticated) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Ends the context's login, if any, which would otherwise stay valid after the next `logout`.
+fn end_replaced_login(context: &Context) {
+    if context.refresh_at.is_some()
+        && let Err(error) = end_login(&Client::new(context))
+    {
+        output::warn([format!("cannot end the previous login: {error}")]);
+    }
+}
+
 /// Reads an API token, and saves it if the cluster accepts it.
-fn save_api_token(mut context: Context) -> CliResult {
+fn save_api_token(context: &Context) -> CliResult {
     let text = prompt::secret("API token")?;
     let invalid = || CliError::new("the API token is empty or has invalid characters");
-    context.token = Some(BearerToken::parse(&text).ok_or_else(invalid)?);
-    context.refresh_at = None;
-    Client::new(&context).get::<WhoAmI>("/auth/whoami")?;
+    let mut candidate = context.clone();
+    candidate.token = Some(BearerToken::parse(&text).ok_or_else(invalid)?);
+    candidate.refresh_at = None;
+    Client::new(&candidate).get::<WhoAmI>("/auth/whoami")?;
+    end_replaced_login(context);
     let mut file = ContextEditor::open(&context.path)?;
     file.clear_credentials();
     file.set("token", text.trim());
