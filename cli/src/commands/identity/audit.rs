@@ -91,6 +91,10 @@ pub(crate) fn run(invocation: &Invocation, command: AuditCommand) -> CliResult {
 fn list(invocation: &Invocation, args: ListArgs) -> CliResult {
     let time = |text: Option<String>| text.map(|it| parse_time(&it, invocation.now)).transpose();
     let all_projects = args.all_projects || invocation.project()?.is_none();
+    let when_empty = match args.object {
+        Some(_) => "no audit records; --object takes a kind or a full ID, not a name",
+        None => "no audit records",
+    };
     let filters = [
         ("all_projects", all_projects.then(|| "true".to_owned())),
         ("actor", args.actor),
@@ -115,9 +119,9 @@ fn list(invocation: &Invocation, args: ListArgs) -> CliResult {
         next = page.next_before.filter(|next| *next < before);
     }
     records.reverse();
-    invocation.output.show(&json!(records), || {
-        Ok(invocation.output.table_or(&table(&records), "no audit records"))
-    })
+    invocation
+        .output
+        .show(&json!(records), || Ok(invocation.output.table_or(&table(&records), when_empty)))
 }
 
 fn table(records: &[AuditRecord]) -> Table {
@@ -147,8 +151,16 @@ fn parse_time(text: &str, now: Timestamp) -> CliResult<UtcTime> {
 }
 
 fn export(invocation: &Invocation, after: u64) -> CliResult {
+    let client = invocation.client()?;
+    // Read the end of the log first, because the export appends a record.
+    let newest = client.get::<AuditPage>("/audit?all_projects=true&limit=1")?.view.items.pop();
     let request = ApiRequest::get(&format!("/audit/export?after={after}"));
-    let mut reader = invocation.client()?.open(&request.accept("application/x-ndjson"))?.reader;
+    let mut reader = client.open(&request.accept("application/x-ndjson"))?.reader;
+    if let Some(last) = newest.map(|record| record.sequence).filter(|last| *last < after) {
+        let cause = format!("cannot export after record {after}: the audit log ends at {last}");
+        return Err(CliError::new(cause)
+            .hint("if the cluster was restored, export to a new file without --after"));
+    }
     let mut buffer = vec![0; 64 << 10];
     loop {
         let len = reader.read(&mut buffer).map_err(|error| {
