@@ -118,7 +118,7 @@ fn new_file(
     let (endpoints, ca_pem) = if urls.is_empty() {
         invocation.context().map(|current| (current.endpoints, current.ca_pem))?
     } else {
-        (urls, ca_file.map(read).transpose()?)
+        (urls, ca_file.map(read_ca).transpose()?)
     };
     let mut file = DocumentMut::new();
     file["endpoints"] = value(endpoints.iter().map(ToString::to_string).collect::<Array>());
@@ -160,6 +160,15 @@ fn list(invocation: &Invocation, contexts: &NamedContexts) -> CliResult {
     invocation
         .output
         .show(&Value::Array(items), || Ok(invocation.output.table_or(&table, when_empty)))
+}
+
+fn read_ca(path: &Path) -> CliResult<String> {
+    let pem = read(path)?;
+    if context::trusted_roots(Some(&pem)).is_none() {
+        let cause = format!("cannot add the context: {} is not a PEM certificate", path.display());
+        return Err(CliError::new(cause));
+    }
+    Ok(pem)
 }
 
 fn read(path: &Path) -> CliResult<String> {

@@ -13,7 +13,7 @@ use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table, Tone};
-use crate::resolve;
+use crate::{output, resolve};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProjectCommand {
@@ -117,7 +117,27 @@ pub(crate) fn run(invocation: &Invocation, command: ProjectCommand) -> CliResult
             client.execute(&ApiRequest::replace(&target, &manifest, meta.etag))?.json()?
         }
     };
+    output::warn(quota_warnings(&project.view));
     invocation.output.print(&project.value, show(invocation, &project.view))
+}
+
+fn quota_warnings(ProjectView { spec, usage, .. }: &ProjectView) -> Vec<String> {
+    let warnings = [
+        quota_warning("VM", usage.vms, spec.quota.vms),
+        quota_warning("vCPU", usage.vcpus, spec.quota.vcpus),
+        quota_warning("memory", usage.memory, spec.quota.memory),
+        quota_warning("disk", usage.disk, spec.quota.disk),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+fn quota_warning<T: Copy + Ord + Display>(
+    name: &str,
+    usage: T,
+    quota: Option<T>,
+) -> Option<String> {
+    let quota = quota.filter(|quota| *quota < usage)?;
+    Some(format!("the {name} quota of {quota} is below the current usage of {usage}"))
 }
 
 fn list(invocation: &Invocation, projects: &[ProjectView]) -> String {
@@ -153,4 +173,15 @@ fn show(invocation: &Invocation, ProjectView { meta, spec, usage }: &ProjectView
 fn used<T: Copy + Ord + Display>(usage: T, quota: Option<T>) -> Cell {
     let Some(quota) = quota else { return Cell::new(usage) };
     Cell::toned(format!("{usage} of {quota}"), if usage < quota { Tone::Plain } else { Tone::Warn })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quota_below_the_usage_causes_a_warning() {
+        let warns = |quota| quota_warning("VM", 2, quota).is_some();
+        assert_eq!([None, Some(1), Some(2)].map(warns), [false, true, false]);
+    }
 }
