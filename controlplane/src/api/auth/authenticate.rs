@@ -135,7 +135,7 @@ impl From<AuthFailure> for ApiError {
 
 /// Builds the 401 error for any unusable token. `reason` goes only to the audit log.
 pub(crate) fn invalid_token(reason: impl Into<String>) -> ApiError {
-    ApiError::new(ProblemCode::Unauthenticated, "a valid bearer token is required")
+    ApiError::new(ProblemCode::Unauthenticated, "the credential is missing, invalid or revoked")
         .hint("run `novacron login`, or send Authorization: Bearer with an API token")
         .audit_reason(reason)
 }
