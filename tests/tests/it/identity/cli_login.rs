@@ -71,6 +71,35 @@ fn plan(name: &str, members: u8) -> Plan {
 }
 
 #[test]
+fn login_ends_the_login_that_it_replaces() -> Result<()> {
+    with_lab(plan("relogin", 1), CpuLoad::Low, |lab| {
+        let cli = Workstation::new(lab)?;
+        cli.run_with("--context admin user create ann --password", "the first password")?;
+        cli.run_with("login ann", "the first password")?;
+        cli.run_with("login ann", "the first password")?;
+        // A refused attempt leaves the current login valid.
+        assert!(cli.run_with("login ann", "the wrong password").is_err());
+        let created = cli.run("api-token create script")?;
+        cli.run_with("login --api-token", created["token"].as_str().unwrap())?;
+        assert_eq!(cli.run("auth logins")?, json!([]));
+        Ok(())
+    })
+}
+
+#[test]
+fn audit_export_refuses_to_start_beyond_the_end_of_the_log() -> Result<()> {
+    with_lab(plan("cliexport", 1), CpuLoad::Low, |lab| {
+        let cli = Workstation::new(lab)?;
+        cli.run("context use admin")?;
+        cli.run("project create shop")?;
+        let newest = cli.run("audit list --limit 1")?;
+        lab.cli().run(&["audit", "export", "--after", &newest[0]["sequence"].to_string()])?;
+        cli.assert_fails("audit export --after 5120", "the audit log ends at");
+        Ok(())
+    })
+}
+
+#[test]
 fn password_login_is_saved_refreshed_and_ended() -> Result<()> {
     with_lab(plan("clilogin", 1), CpuLoad::Low, |lab| {
         let cli = Workstation::new(lab)?;
@@ -79,6 +108,7 @@ fn password_login_is_saved_refreshed_and_ended() -> Result<()> {
         cli.assert_fails("--context admin logout", "holds an API token");
         cli.assert_fails("context delete admin", "holds a token");
         cli.assert_fails("context add admin", "already exists");
+        cli.assert_fails("context add x https://x --ca-file /dev/null", "/dev/null is not a PEM");
 
         cli.run_with("--context admin user create ann --password", "the first password")?;
         cli.run("--context admin user edit ann --role viewer --add-group ops")?;
