@@ -81,6 +81,10 @@ async fn transfer_leadership(
     ctx: RequestContext,
     OptionalJson(request): OptionalJson<TransferLeadership>,
 ) -> ApiResult {
+    if request.to.is_none() && ctx.read_latest().await?.state.members().count() == 1 {
+        let detail = "cannot transfer leadership: the cluster has only one member";
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
+    }
     let change = ctx.change(ClusterCommand::TransferLeadership { to: request.to }).await;
     let change = change.map_err(|failure| hint_on_conflict(failure, TRANSFER_HINT))?;
     let (before, started_at) = (ctx.api.cluster.status().leader, ctx.api.clock.now());
