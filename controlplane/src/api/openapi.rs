@@ -4,6 +4,7 @@
 //! operations.
 
 mod bounds;
+mod conflicts;
 mod errors;
 mod normalize;
 
@@ -51,6 +52,7 @@ pub(crate) fn document(table: &RouteTable) -> String {
     }
     normalize::share_manifest_specs(&mut document["components"]["schemas"]);
     bounds::bound_schemas(&mut document["components"]["schemas"]);
+    conflicts::add(&mut document);
     normalize::schemas(&mut document);
     format!("{document:#}\n")
 }
@@ -133,9 +135,7 @@ fn parameters(group: &RouteGroup, route: &Route) -> Vec<Value> {
     }
     for parameter in &mut all {
         normalize::not_null(&mut parameter["schema"]);
-        if parameter["in"] == "query" {
-            bounds::bound_parameter(parameter);
-        }
+        bounds::bound_parameter(parameter);
     }
     all
 }

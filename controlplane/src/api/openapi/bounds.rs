@@ -3,11 +3,11 @@
 //! utoipa's attributes accept only literals, and none on a field whose type is a newtype. These
 //! tables use the same constants as the validation code.
 
-use novacron_protocol::ByteCount;
 use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
 use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
 use novacron_protocol::limits::{self, DISK_MAX, LABEL_LEN_MAX, TEXT_LEN_MAX};
+use novacron_protocol::{ByteCount, Millis};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -16,7 +16,14 @@ use crate::telemetry::RETENTION;
 const NAME: &str = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?";
 const DNS_LABEL: &str = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?";
 const PRINTABLE: &str = r"[^\x00-\x1f\x7f-\x9f]";
-const DURATION: &str = "[0-9]{1,11}(ms|s|m|h|d)";
+const DIGEST: &str = "[0-9a-f]{64}";
+/// Any duration of at least [`limits::STOP_AFTER_MIN`].
+const STOP_AFTER: &str = "([3-9][0-9]|[1-9][0-9]{2,10})([0-9]{3}m)?s|[1-9][0-9]{0,10}[mhd]";
+/// A calendar date from 1970 on. The last two lines match leap days.
+const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
+    ((0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|\
+    (19([79][26]|8[048])|[2-9][0-9](0[48]|[2468][048]|[13579][26])|\
+    ([2468][048]|[3579][26])00)-02-29";
 
 /// Adds bounds to the document's `components.schemas`.
 pub(super) fn bound_schemas(schemas: &mut Value) {
@@ -33,18 +40,18 @@ pub(super) fn bound_schemas(schemas: &mut Value) {
     }
 }
 
-/// Adds bounds to a query parameter. A parameter name has the same meaning on all routes.
+/// Adds bounds to a parameter. A parameter name has the same meaning on all routes.
 pub(super) fn bound_parameter(parameter: &mut Value) {
     let keywords = match parameter["name"].as_str().unwrap_or_default() {
         "limit" => range(1, limits::PAGE_LIMIT_MAX),
         "since_ms" => range(1, RETENTION),
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
-        "project" => pattern(NAME),
+        "project" | "snapshot" => pattern(NAME),
+        "digest" => pattern(DIGEST),
         "since" | "until" => {
             // The `date-time` format would also allow time zones and years before 1970.
-            let date = "(19[7-9][0-9]|[2-9][0-9]{3})-(0[1-9]|1[0-2])-(0[1-9]|[12][0-9]|3[01])";
             let time = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]{1,9})?";
-            parameter["schema"] = string(&format!("{date}T{time}Z"));
+            parameter["schema"] = string(&format!("({DATE})T{time}Z"));
             return;
         }
         "path" => guest_path(),
@@ -60,7 +67,9 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
 
 /// Lists targets, as space-separated `Schema` or `Schema.field`, with the keywords to add to them.
 fn vm_bounds() -> Vec<(&'static str, Value)> {
-    let ssh_key = r"(\s*(#.*\s*)?|(.*\s)?(ssh|ecdsa|sk)-\S*\s+[A-Za-z0-9+/=]{16,}(\s.*)?\s*)";
+    let line = r"[^\x00-\x08\x0a-\x1f\x7f-\x9f]*";
+    let key = r"(ssh|ecdsa|sk)-[!-~]*[ \t]+[A-Za-z0-9+/=]{16,}";
+    let ssh_key = format!(r"([ \t]*#{line}|({line}[ \t])?{key}([ \t]{line})?)?[ \t\r\n]*");
     vec![
         ("VmSpec.cpus VmSpec.cpus_max", range(limits::VCPUS_MIN, limits::VCPUS_MAX)),
         ("VmSpec.memory VmSpec.memory_max", range(limits::MEMORY_MIN, limits::MEMORY_MAX)),
@@ -73,8 +82,9 @@ fn vm_bounds() -> Vec<(&'static str, Value)> {
         ("VmSpec.disks", json!({ "maxItems": limits::DISKS_MAX })),
         ("VmSpec.networks", json!({ "maxItems": limits::NETWORKS_MAX })),
         ("VmSpec.description", printable(0)),
-        ("VmSpec.stop_timeout VmSpec.replicate", pattern(DURATION)),
-        ("VmSpec.on_disconnect", pattern(&format!("(keep|fence|stop-after {DURATION})"))),
+        ("VmSpec.stop_timeout", duration(Millis(1_000), limits::STOP_GRACE_MAX)),
+        ("VmSpec.replicate", duration(limits::REPLICATE_MIN, limits::REPLICATE_MAX)),
+        ("VmSpec.on_disconnect", pattern(&format!("(keep|fence|stop-after ({STOP_AFTER}))"))),
         ("CpuTopology.cores CpuTopology.threads", range(1, limits::VCPUS_MAX)),
         ("DataDisk.size VolumeSpec.size", range(ByteCount::mib(1), DISK_MAX)),
         ("DataDisk.slot DiskOptions.slot CdDrive.slot", range(0, limits::DRIVE_SLOT_MAX)),
@@ -92,7 +102,7 @@ fn vm_bounds() -> Vec<(&'static str, Value)> {
             text(&format!(r"{DNS_LABEL}(\.{DNS_LABEL})*\.?"), limits::GUEST_TEXT_LEN_MAX),
         ),
         ("CloudInit.ssh_keys", json!({ "maxItems": limits::SSH_KEYS_MAX })),
-        ("CloudInit.ssh_keys/items", text(ssh_key, limits::SSH_KEY_LEN_MAX)),
+        ("CloudInit.ssh_keys/items", text(&ssh_key, limits::SSH_KEY_LEN_MAX)),
         (
             "CloudInit.user_data CloudInit.network_config CloneVm.network_config",
             text(r"[^\x00]*", limits::CLOUD_INIT_BYTES_MAX),
@@ -111,7 +121,7 @@ fn other_bounds() -> Vec<(&'static str, Value)> {
         ("Labels", json!({ "maxProperties": limits::LABELS_MAX })),
         ("Labels/propertyNames", pattern(&key)),
         ("Labels/additionalProperties", pattern(&value)),
-        ("ImageId", pattern("[0-9a-f]{64}")),
+        ("ImageId", pattern(DIGEST)),
         ("MissingBlobs.digests", json!({ "maxItems": BLOB_QUERY_DIGESTS_MAX })),
         ("AutopilotSettings.remove_dead_after_ms", range(DEAD_AFTER_MIN, DEAD_AFTER_MAX)),
         ("DisarmHa.reason CordonHost.reason DrainHost.reason HostSpec.cordon", printable(1)),
@@ -171,6 +181,34 @@ fn printable(len_min: usize) -> Value {
     keywords
 }
 
+/// Returns the pattern of the durations from `min` to `max`, such as `90s` or `5m`.
+fn duration(min: Millis, max: Millis) -> Value {
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+    let choices: Vec<_> = units
+        .into_iter()
+        .filter(|(_, scale)| *scale <= max.0)
+        .map(|(unit, scale)| format!("({}){unit}", numbers(min.0.div_ceil(scale), max.0 / scale)))
+        .collect();
+    pattern(&format!("({})", choices.join("|")))
+}
+
+/// Returns a regular expression for the decimal numbers from `low`, which is positive, to `high`.
+fn numbers(mut low: u64, high: u64) -> String {
+    let mut choices = Vec::new();
+    // Each choice is a fixed prefix, a range of digits, and as many free digits as fit.
+    while low <= high {
+        let left = high - low + 1;
+        let free = (0..=left.ilog10()).rfind(|it| low.is_multiple_of(10_u64.pow(*it))).unwrap_or(0);
+        let step = 10_u64.pow(free);
+        let (prefix, first) = (low / step / 10, low / step % 10);
+        let count = (left / step).min(10 - first);
+        let choice = format!("{prefix}[{first}-{}][0-9]{{{free}}}", first + count - 1);
+        choices.push(choice.trim_start_matches('0').replace("[0-9]{0}", ""));
+        low += count * step;
+    }
+    choices.join("|")
+}
+
 fn base64(bytes_max: usize) -> Value {
     json!({ "maxLength": bytes_max.div_ceil(3) * 4 })
 }
@@ -185,4 +223,15 @@ fn label_patterns() -> (String, String) {
         format!("[A-Za-z0-9_./-]{{1,{LABEL_LEN_MAX}}}"),
         format!("[A-Za-z0-9_./:-]{{0,{LABEL_LEN_MAX}}}"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn number_pattern_covers_exactly_its_range() {
+        assert_eq!(numbers(1, 7), "[1-7]");
+        assert_eq!(numbers(57, 312), "5[7-9]|[6-9][0-9]{1}|[1-2][0-9]{2}|3[0-0][0-9]{1}|31[0-2]");
+    }
 }
