@@ -21,6 +21,6 @@ if [ ! -d "$dir/node_modules/oidc-provider" ]; then
 fi
 if [ ! -x "$dir/python/bin/schemathesis" ] || [ ! -x "$dir/python/bin/openapi-python-client" ]; then
     python3 -m venv "$dir/python"
-    "$dir/python/bin/pip" install --quiet 'schemathesis==4.*' 'openapi-python-client==0.29.*'
+    "$dir/python/bin/pip" install --quiet 'schemathesis==4.32.*' 'openapi-python-client==0.29.*'
 fi
 exec "$@"

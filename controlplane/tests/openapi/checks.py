@@ -1,42 +1,68 @@
 """schemathesis checks: no server error, and no refusal of a request that the schema allows."""
 
+import itertools
 import json
+import os
 import re
 
 import schemathesis
 
-# Rules that the document does not express, as patterns for "POINTER: MESSAGE".
+# Rules that JSON Schema cannot express, as patterns for "POINTER: MESSAGE".
 RULES = {
     "depends on the state of the cluster": [
-        r"there is no |does not exist|cannot be changed|are read-only",
-        r"an OIDC user is created by logging in|no stored value to keep",
-        r"^/(spec/)?(image|cdroms/\d+/image|disks/\d+/volume|manifest): (?!invalid digest)",
+        r"there is no (image|role|secret|user|volume) |no host has a pool",
+        r"cannot be changed|are read-only for hosts",
+        r"the image has no disk|replicate requires a VM with at least one disk",
+        r"/role: role \S+ grants nothing",
     ],
-    "compares fields or list items": [
-        r"/(cpus_max|memory_max|slot): must be \d",
+    "compares two values": [
+        r"/(cpus_max|memory_max): must be \d",
         r"/topology: must divide",
-        r"another (disk|NIC) |is used twice|the bus is full",
+        r"another (disk|NIC) |is used twice",
     ],
-    # Client generators do not support JSON Schema's conditionals.
-    "depends on another field": [
-        r"/(start_delay_s|secure_boot|vlan): needs ",
-        r"/scsi_controller: must be virtio-scsi|/machine: must be q35|`ide` needs",
-        r"/(ha|replicate): (is not supported|`restart` requires|`recreate` does not)",
-        r"a service account cannot have a password",
-        r"a bridge or a network, not both|cannot be combined|must be .* when .* is set",
+    "relates a query parameter to a header or the body": [
+        r"If-Match: cannot be combined with lost=true",
+        r"a cluster-wide binding must be in project",
     ],
     "limits a total, or UTF-8 bytes instead of characters": [
-        r"must total at most|at most \d+ labels|must be (1 to|at most) \d+ bytes",
+        r"must total at most|at most \d+ labels|the bus is full",
+        r"must be (1 to|at most) \d+ bytes",
     ],
-    "interprets the text of a string": [
-        r"/(stop_timeout|replicate): must be |the stop-after delay must be",
-        r"invalid UTC timestamp `\d{4}-\d\d-(29|30|31)T",
-        r"/(user_data|network_config|ssh_keys/\d+): ",
-    ],
+    "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
 # Problem codes for values that must come from an earlier request, or match the content.
 CODES = {"invalid-page-token", "idempotency-key-reused", "invalid-blob"}
 EXPECTED = re.compile("|".join(pattern for group in RULES.values() for pattern in group))
+
+# Objects that the test has created, by the name of their path parameter.
+EXISTING = {"vm": "web", "host": "h1", "image": "base"} | dict.fromkeys(
+    ["binding", "project", "role", "secret", "user", "volume"], "sample"
+)
+REQUESTS = itertools.count()
+
+
+@schemathesis.hook
+def before_call(ctx, case, kwargs):
+    """Points three of four requests at existing objects, so that a 404 does not hide a refusal."""
+    if next(REQUESTS) % 4 == 0 or case.method == "DELETE":
+        return
+    for name in ("project", "page_token"):
+        case.query.pop(name, None)
+    for name in ("If-Match", "Idempotency-Key"):
+        case.headers.pop(name, None)
+    body = {}
+    if isinstance(case.body, dict):
+        body = case.body = json.loads(json.dumps(case.body), parse_float=lambda it: int(float(it)))
+    for name in EXISTING.keys() & case.path_parameters.keys():
+        case.path_parameters[name] = EXISTING[name]
+        if "name" in body and not case.path.endswith("/clone"):
+            body["name"] = EXISTING[name]
+    spec = body.get("spec", body)
+    if "cpus" in spec:
+        spec["image"] = os.environ["NOVACRON_IMAGE"]
+        # Random values of these fields are nearly always refused, which would skip later checks.
+        for name in ("topology", "disk"):
+            spec.pop(name, None)
 
 
 @schemathesis.check

@@ -72,6 +72,9 @@ mod integrations {
     use std::path::Path;
     use std::process::Command;
 
+    use novacron_protocol::vm::VmState;
+    use serde_json::json;
+
     use super::{DOCUMENT, TestMember};
 
     const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/openapi");
@@ -83,20 +86,37 @@ mod integrations {
         command.envs([("PYTHONDONTWRITEBYTECODE", "1"), ("no_proxy", "*")]);
         let output = command.output().expect("`make test-integrations` installs the tool");
         let text = [output.stdout, output.stderr].concat();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+        println!("{}", String::from_utf8_lossy(&text));
+        assert!(output.status.success());
+    }
+
+    /// Creates the objects that `checks.py` points requests at, and returns the image's id.
+    fn create_targets(member: &TestMember) -> String {
+        let (host, image) = (member.host("h1"), member.image("base"));
+        member.run_vm(member.create_vm("web", image), host, VmState::Running);
+        member.volume("sample", host);
+        for (path, spec) in [
+            ("/bindings", json!({ "role": "viewer", "subject": { "kind": "group", "name": "x" } })),
+            ("/projects", json!({})),
+            ("/roles", json!({ "rules": [{ "verbs": ["read"], "kinds": ["vms"] }] })),
+            ("/secrets", json!({ "value": "x" })),
+            ("/users", json!({})),
+        ] {
+            member.post(path, json!({ "name": "sample", "spec": spec })).expect(201);
+        }
+        image.to_string()
     }
 
     #[test]
     fn schemathesis_finds_no_server_error_and_no_refused_valid_request() {
         let (member, dir) = (TestMember::start(), tempfile::tempdir().unwrap());
-        member.host("h1");
-        member.create_vm("web", member.image("base"));
+        let image = create_targets(&member);
         let checks = "valid_request_is_accepted,no_server_error,request_reaches_its_handler,\
                       status_code_conformance,content_type_conformance,response_schema_conformance";
         let schemathesis = |token: &str, selection: &[&str]| {
             let mut command = Command::new("schemathesis");
             command
-                .env("SCHEMATHESIS_HOOKS", "checks")
+                .envs([("SCHEMATHESIS_HOOKS", "checks"), ("NOVACRON_IMAGE", &image)])
                 .args(["run", "openapi.json", "--url", &format!("https://{}", member.address)])
                 .args(["--header", &format!("Authorization: Bearer {token}")])
                 .args(["--tls-verify=false", "--mode=positive", "--checks", checks])
