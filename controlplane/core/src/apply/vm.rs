@@ -11,12 +11,12 @@ mod report;
 mod spec;
 mod volume;
 
+#[cfg(feature = "planted")]
+use novacron_protocol::planted;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::{
     ConsoleKind, DiskOrigin, LocalOverride, StopMode, TargetState, VmSpec,
 };
-#[cfg(feature = "planted")]
-use novacron_protocol::planted;
 use novacron_protocol::{ByteCount, Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
