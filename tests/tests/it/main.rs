@@ -14,7 +14,6 @@ mod lab;
 mod lifecycle;
 mod migration;
 mod networks;
-mod rejoin;
 mod replication;
 mod restore;
 mod states;

@@ -3,4 +3,5 @@
 mod inventory;
 mod offline;
 mod partition;
+mod rejoin;
 mod vlan;
