@@ -23,4 +23,4 @@ if [ ! -x "$dir/python/bin/schemathesis" ] || [ ! -x "$dir/python/bin/openapi-py
     python3 -m venv "$dir/python"
     "$dir/python/bin/pip" install --quiet 'schemathesis==4.32.*' 'openapi-python-client==0.29.*'
 fi
-exec "$@"
+exec tests/scripts/monitoring.sh "$@"

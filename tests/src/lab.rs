@@ -26,6 +26,7 @@ pub mod hypervisor;
 pub mod interrupt;
 pub mod link_ends;
 pub mod member;
+pub mod monitoring;
 pub mod namespace;
 pub mod network;
 pub mod privilege;
