@@ -107,6 +107,11 @@ enum Command {
     /// Search, export and verify the audit log
     #[command(subcommand)]
     Audit(identity::audit::AuditCommand),
+    /// Show the VMs or hosts that use the most resources
+    Top(metrics::top::TopArgs),
+    /// List metrics and query their history
+    #[command(subcommand)]
+    Metrics(metrics::query::MetricsCommand),
     /// Show cluster events
     #[command(subcommand)]
     Event(cluster::event::EventCommand),
@@ -187,6 +192,8 @@ impl Command {
             Self::Key(command) => identity::key::run(invocation, command),
             Self::Operation(command) => operation::run(invocation, command),
             Self::Audit(command) => identity::audit::run(invocation, command),
+            Self::Top(args) => metrics::top::run(invocation, &args),
+            Self::Metrics(command) => metrics::query::run(invocation, command),
             Self::Event(command) => cluster::event::run(invocation, command),
             Self::Apply(args) => apply::run(invocation, &args, false).map(drop),
             Self::Diff { args, exit_code } => {

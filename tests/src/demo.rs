@@ -201,11 +201,11 @@ fn show_fleet(narrator: &mut Narrator, fleet: &Fleet) -> Result<()> {
     for args in [["member", "list"], ["host", "list"], ["vm", "list"]] {
         narrator.shows(&format!("novacron {}", args.join(" ")), &fleet.cli.run(&args)?);
     }
-    let metrics = wait::until("metrics of h1", LIMIT, || {
-        let shown = fleet.cli.run(&["host", "metrics", "h1"])?;
+    let top = wait::until("the metrics of the VMs", LIMIT, || {
+        let shown = fleet.cli.run(&["top"])?;
         Ok(Some(shown).filter(|shown| shown.lines().count() > 1))
     })?;
-    narrator.shows("novacron host metrics h1", &newest_lines(&metrics, METRIC_LINES));
+    narrator.shows("novacron top", &top);
     Ok(())
 }
 
@@ -262,30 +262,10 @@ fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
-/// Returns the header line of `table` followed by its last `count` rows.
-fn newest_lines(table: &str, count: usize) -> String {
-    let lines: Vec<&str> = table.lines().collect();
-    let skipped = lines.len().saturating_sub(count).max(1);
-    let kept = lines.iter().take(1).chain(lines.iter().skip(skipped));
-    kept.fold(String::new(), |text, line| text + line + "\n")
-}
-
 /// Name of the demo's test fleet.
 pub const NAME: &str = "demo";
 const IMAGE: &str = "tiny";
 const VMS: [&str; 4] = ["web-1", "web-2", "db-1", "cache-1"];
 const AFTER: &str = "after-1";
-const METRIC_LINES: usize = 5;
 /// Timeout of each demo step, long enough for a loaded machine with two cores.
 const LIMIT: Duration = Duration::from_secs(90);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_table_keeps_its_heading_and_its_newest_lines() {
-        assert_eq!(newest_lines("AT CPU\n1\n2\n3\n", 2), "AT CPU\n2\n3\n");
-        assert_eq!(newest_lines("AT CPU\n1\n", 5), "AT CPU\n1\n");
-    }
-}

@@ -98,10 +98,12 @@ pub(crate) enum HostCommand {
         /// Name or ID of the host
         host: String,
     },
-    /// Show a host's current and last-hour resource usage
+    /// Chart a host's resource usage over time
     Metrics {
         /// Name or ID of the host
         host: String,
+        #[command(flatten)]
+        range: metrics::chart::ChartArgs,
     },
 }
 
@@ -145,7 +147,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;
             invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))
         }
-        HostCommand::Metrics { host } => metrics::host(invocation, &host),
+        HostCommand::Metrics { host, range } => metrics::chart::host(invocation, &host, &range),
     }
 }
 

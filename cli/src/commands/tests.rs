@@ -99,6 +99,9 @@ fn documented_command_lines_parse() {
         "volume delete data",
         "vm explain web1",
         "vm metrics web1",
+        "vm metrics web1 --since 7d --until 2026-03-01T12:00:00Z",
+        "top --match host=h1 --by disk-write",
+        "metrics list",
         "vm console web1",
         "vm console web1 --tail 4096 --raw",
         "vm vnc web1 --port 5901",
@@ -162,6 +165,9 @@ fn invalid_arguments_are_usage_errors() {
         "binding create ops --role admin --user ann --group ops",
         "auth can-i write",
         "event list --after x",
+        "top --limit 0",
+        "top --match h1",
+        "metrics query load --function median",
         "vm list --endpoint http://a:1",
     ] {
         let words = ["novacron"].into_iter().chain(line.split_whitespace());

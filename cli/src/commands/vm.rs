@@ -252,10 +252,12 @@ pub(crate) enum VmCommand {
         /// Name or ID of the VM
         vm: String,
     },
-    /// Show a VM's current and last-hour resource usage
+    /// Chart a VM's resource usage over time
     Metrics {
         /// Name or ID of the VM
         vm: String,
+        #[command(flatten)]
+        range: metrics::chart::ChartArgs,
     },
     /// Connect to a VM's serial console; press Ctrl-] to disconnect
     ///
@@ -446,7 +448,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             let render = || Ok(view::explain(invocation, &vm.view.meta.name, &explanation.view));
             invocation.output.show(&explanation.value, render)
         }
-        VmCommand::Metrics { vm } => metrics::vm(invocation, &vm),
+        VmCommand::Metrics { vm, range } => metrics::chart::vm(invocation, &vm, &range),
         VmCommand::Console(console) => console::console(invocation, &console),
         VmCommand::Ssh(args) => guest::ssh(invocation, &args),
         VmCommand::Exec(args) => guest::exec(invocation, &args),
