@@ -1,5 +1,5 @@
 //! `hde`: compares NovaCron's adaptive compression with each codec used on its own. Also measures
-//! delta transfer, telemetry encoding and the overhead on incompressible data.
+//! delta transfer and the overhead on incompressible data.
 //!
 //! Transfer times over rate-limited links are computed from the link rate and the measured CPU
 //! times (see [`pipeline`]). Transfers over loopback use real TCP. The baseline for each case is
@@ -94,7 +94,6 @@ pub(crate) fn run(arguments: HdeArguments) -> Result<()> {
     let mut report = Report::default();
     image::pass_through(&mut report, 512 << 20).context("send noise")?;
     image::delta(&mut report, scale.image_bytes).context("send a delta")?;
-    samples::run(&mut report, samples::COUNT).context("send telemetry")?;
     report.write(&out)?;
     let cache = target.join("lab/guest");
     let corpora = corpus::make(&cache, workspace.dir(), scale.content_bytes_max)?;

@@ -9,12 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use novacron_protocol::encoding::codec;
-use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;
 
 use super::qemu::Qemu;
-use super::samples;
+use super::samples::{self, UsageRecord};
 use crate::harness::progress;
 
 /// A named input for the compression benchmark.
@@ -44,7 +43,7 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let disk = disk_image(dir, &tree)?;
     progress("sampling two guests and this machine's processes");
     let of_guests = guest_samples(&guest, dir)?;
-    let of_processes = samples::of_this_machine(SAMPLED, SAMPLED_EVERY)?;
+    let of_processes = samples::of_this_machine(SAMPLED, SAMPLED_EVERY);
     let of_full_host =
         |batches| encode(&samples::of_full_host(batches)).map(|content| middle(&content, max));
     let memory = middle(&memory, max);
@@ -53,8 +52,7 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let corpora = vec![
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
-        // This input models a backlog of telemetry that is compressed and sent in one transfer. The
-        // `samples` module benchmarks the encoding of periodic telemetry updates.
+        // This input models a backlog of telemetry that is compressed and sent in one transfer.
         Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
@@ -72,8 +70,9 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     Ok(corpora)
 }
 
-fn encode(batches: &[SampleBatch]) -> Result<Bytes> {
-    let encoded: Result<Vec<Vec<u8>>, _> = batches.iter().map(codec::encode).collect();
+fn encode(batches: &[UsageRecord]) -> Result<Bytes> {
+    let encoded: Result<Vec<Vec<u8>>, _> =
+        batches.iter().map(|it| codec::encode(&(it.at, it.host, &it.vms))).collect();
     Ok(encoded?.concat().into())
 }
 
@@ -125,11 +124,11 @@ fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
 }
 
 /// Collects telemetry from one idle and one busy guest.
-fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<SampleBatch>> {
+fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<UsageRecord>> {
     let idle = Qemu::boot(guest, "", &dir.join("idle"))?;
     let at_work = Qemu::boot(guest, guest::AT_WORK, &dir.join("at-work"))?;
     let pids = [idle.pid()?, at_work.pid()?];
-    samples::of_processes(|| pids.to_vec(), SAMPLED, SAMPLED_EVERY)
+    Ok(samples::of_processes(|| pids.to_vec(), SAMPLED, SAMPLED_EVERY))
 }
 
 /// Builds a qcow2 image whose ext4 file system holds a copy of the directory `tree`.
