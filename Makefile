@@ -29,6 +29,10 @@ QUICK ?=
 FAILOVERS ?= 20
 # Directory of recorded link traces (CSV with `run,second,mbps`) for bench-dwcp and bench-predict.
 TRACES ?=
+# VM usage trace for bench-telemetry: a CSV file, or a directory with usage/bitbrains.csv.zst.
+DATA ?=
+# `make bench-telemetry CASES=gauges,agent` runs only those cases.
+CASES ?=
 
 LAB := target/debug/novacron-lab
 # Selecting one small test makes Cargo resolve features as it does for tests, so `make test` reuses
@@ -84,7 +88,7 @@ test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects 
 	$(CARGO) test $(LONG_TESTS) --no-fail-fast -- --skip integrations:: $(or $(FILTER),long::)
 
 .PHONY: test-integrations
-test-integrations: ## Test against an OIDC provider, Vault, an ACME server and OpenAPI tools; FILTER=name
+test-integrations: ## Test against Prometheus, Vault, an OIDC provider and other third-party programs; FILTER=name
 	@packaging/setup.sh build lab test integrations
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	$(CARGO) build --locked --workspace --bins --tests
@@ -140,7 +144,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import ## Run every benchmark
+bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -185,6 +189,13 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 	@packaging/setup.sh build lab
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick)
+
+.PHONY: bench-telemetry
+bench-telemetry: ## Compare metrics with Prometheus, VictoriaMetrics and node_exporter (root); DATA=PATH, QUICK=1
+	@packaging/setup.sh build lab
+	$(BUILD_RELEASE)
+	NOVACRON_BIN_DIR=target/release tests/scripts/monitoring.sh target/release/novacron-bench telemetry \
+		$(if $(DATA),--data "$(DATA)") $(if $(CASES),--only $(CASES)) $(if $(QUICK),--quick)
 
 .PHONY: bench-link
 bench-link: ## Measure the accuracy of the link emulator (root)

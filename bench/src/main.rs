@@ -17,6 +17,7 @@ mod migration;
 mod predict;
 mod scale;
 mod start;
+mod telemetry;
 
 /// Benchmark NovaCron against baseline systems
 #[derive(Debug, Parser)]
@@ -45,6 +46,8 @@ enum Benchmark {
     Migration(migration::MigrationArguments),
     /// Compare `novacron vm start` with `virsh start`
     Start(start::StartArguments),
+    /// Compare metrics with Prometheus, VictoriaMetrics and node_exporter
+    Telemetry(telemetry::TelemetryArguments),
     /// Compare bandwidth prediction with simple predictors on recorded traces
     Predict(predict::PredictArguments),
     /// Run a server or client that uses NovaCron's transport (internal to the transport benchmark)
@@ -71,6 +74,7 @@ fn main() -> ExitCode {
         Benchmark::Import(arguments) => import::run(arguments),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Start(arguments) => start::run(arguments),
+        Benchmark::Telemetry(arguments) => telemetry::run(&arguments),
         Benchmark::Predict(arguments) => predict::run(arguments),
         Benchmark::DwcpPeer { end } => dwcp::novacron::run(&end),
         Benchmark::DwcpPing { end } => dwcp::ping::run(&end),

@@ -5,6 +5,7 @@
 //! queries and Raft snapshots are measured under 1,000 writes per second. Finally, the benchmark
 //! times the restart of one member.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use crate::harness::machine;
 use crate::harness::progress;
 use crate::harness::samples::Samples;
 
-const VMS_PER_HOST: u32 = 10;
+pub(crate) const VMS_PER_HOST: u32 = 10;
 /// Number of concurrent clients that register the benchmark's hosts and VMs.
 const FILLERS: usize = 128;
 const WRITERS: u32 = 20;
@@ -52,7 +53,8 @@ const LISTS: [(&str, &str); 5] = [
 ];
 /// Environment variable that raises the heartbeat timeout. The benchmark's hosts have no agents and
 /// would otherwise be marked as disconnected.
-const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
+pub(crate) const LONG_DISCONNECT_TIMEOUT: (&str, &str) =
+    ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleArguments {
@@ -128,7 +130,13 @@ fn restart(cluster: &mut Cluster, at: usize) -> Result<Duration> {
 }
 
 /// Fills the cluster state with `hosts` fake hosts, each marked as connected and running ten VMs.
-async fn fill(dialer: &Dialer, leader: SocketAddr, image: ImageId, hosts: u32) -> Result<()> {
+/// Returns the VMs by host number.
+pub(crate) async fn fill(
+    dialer: &Dialer,
+    leader: SocketAddr,
+    image: ImageId,
+    hosts: u32,
+) -> Result<BTreeMap<u32, Vec<VmId>>> {
     let mut clients = Vec::new();
     for number in 0..FILLERS {
         clients.push(dialer.client(leader, number).await?);
@@ -149,19 +157,26 @@ async fn fill(dialer: &Dialer, leader: SocketAddr, image: ImageId, hosts: u32) -
     for (first, client) in (1..).zip(clients) {
         let token = token.id;
         fillers.spawn(async move {
+            let mut placed = Vec::new();
             for number in (first..=hosts).step_by(FILLERS) {
-                fill_host(&client, token, image, number).await?;
+                placed.push((number, fill_host(&client, token, image, number).await?));
             }
-            anyhow::Ok(())
+            anyhow::Ok(placed)
         });
     }
+    let mut placement = BTreeMap::new();
     while let Some(filled) = fillers.join_next().await {
-        filled.context("a filler panicked")??;
+        placement.extend(filled.context("a filler panicked")??);
     }
-    Ok(())
+    Ok(placement)
 }
 
-async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -> Result<()> {
+async fn fill_host(
+    client: &Quic,
+    token: TokenId,
+    image: ImageId,
+    number: u32,
+) -> Result<Vec<VmId>> {
     let (host, name) = (host_id(number), format!("h{number}"));
     let join = Redemption {
         token,
@@ -193,6 +208,7 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
     apply(client, Command::Host(HostCommand::SetInventory { host, inventory })).await?;
     let hosts = vec![(host, Connectivity::Connected)];
     apply(client, Command::Host(HostCommand::SetConnectivity { hosts })).await?;
+    let mut vms = Vec::new();
     for nth in 1..=VMS_PER_HOST {
         let vm = VmId::from_uuid(Uuid::now_v7());
         let app = (number * VMS_PER_HOST + nth) % 500;
@@ -221,8 +237,9 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
             Command::Host(HostCommand::Observe { host, generation: revision, vms: vec![seen] }),
         )
         .await?;
+        vms.push(vm);
     }
-    Ok(())
+    Ok(vms)
 }
 
 async fn apply(client: &Quic, command: Command) -> Result<()> {
@@ -306,7 +323,7 @@ impl SnapshotPauses {
     }
 }
 
-fn host_id(number: u32) -> HostId {
+pub(crate) fn host_id(number: u32) -> HostId {
     let first = 0x0190_0000_0000_7000_8000_0000_0000_0000;
     HostId::from_uuid(Uuid::from_u128(first + u128::from(number)))
 }

@@ -37,6 +37,8 @@ pub(crate) struct Cluster {
 /// Hosts and network of a benchmark cluster.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterOptions {
+    /// Number of members; [`MEMBERS`] by default.
+    pub(crate) members: Option<usize>,
     pub(crate) hosts: u32,
     pub(crate) hypervisor: Hypervisor,
     /// Optional UDP relay in front of the control-plane members, for injecting delay and
@@ -74,9 +76,9 @@ impl Cluster {
         name: &str,
         options: ClusterOptions,
     ) -> Result<Self> {
-        let ClusterOptions { hosts, hypervisor, switch } = options;
+        let ClusterOptions { members, hosts, hypervisor, switch } = options;
         let dir = bench.dir(name)?;
-        let sites: Result<Vec<MemberSite>> = (1..=MEMBERS)
+        let sites: Result<Vec<MemberSite>> = (1..=members.unwrap_or(MEMBERS))
             .map(|number| MemberSite::prepare(&dir, number, switch.as_ref()))
             .collect();
         let sites = sites?;
@@ -107,7 +109,7 @@ impl Cluster {
 
     /// Returns the leader's index in `members`.
     pub(crate) fn leader(&self) -> Result<usize> {
-        let names: Vec<String> = (0..MEMBERS).map(member_name).collect();
+        let names: Vec<String> = (0..self.members.len()).map(member_name).collect();
         let leads = |at: usize| {
             let leader = self.api.cluster(at).ok()?.leader?;
             names
@@ -115,19 +117,23 @@ impl Cluster {
                 .position(|name| *name == leader.name.as_str())
                 .filter(|leader| *leader == at)
         };
-        (0..MEMBERS).find_map(leads).context("cluster has no leader")
+        (0..self.members.len()).find_map(leads).context("cluster has no leader")
     }
 
     /// Waits until every member has a leader and has applied all entries committed so far.
     pub(crate) fn wait_caught_up(&self) -> Result<()> {
         let committed = |at| self.api.cluster(at).map_or(0, |view| view.committed.0);
-        let newest = (0..MEMBERS).map(committed).max().unwrap_or(0);
+        let newest = (0..self.members.len()).map(committed).max().unwrap_or(0);
         wait::for_true("all members to catch up", LIMIT, || {
             let even = |at| {
                 let view = self.api.cluster(at)?;
                 Ok(view.leader.is_some() && view.applied.0 >= newest)
             };
-            Ok((0..MEMBERS).map(even).collect::<Result<Vec<bool>>>()?.into_iter().all(|even| even))
+            Ok((0..self.members.len())
+                .map(even)
+                .collect::<Result<Vec<bool>>>()?
+                .into_iter()
+                .all(|even| even))
         })
     }
 

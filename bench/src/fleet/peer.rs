@@ -13,7 +13,7 @@ use novacron_tests::lab::process;
 use crate::harness::progress;
 
 pub(crate) mod etcd;
-pub(super) mod node_exporter;
+pub(crate) mod node_exporter;
 
 /// Returns the path and version of a third-party `program`. Prints a warning and returns `None` if
 /// its package cannot be fetched.

@@ -16,11 +16,12 @@ use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::member::{
     LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
 };
+use novacron_protocol::api::metrics::QueryResult;
 use novacron_protocol::api::token::{CreateToken, TokenCreated};
 use novacron_protocol::api::vm::{CreateVm, StartChoice, VmAccepted};
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{ByteCount, ImageId, Labels, Millis, OperationId, VcpuCount};
+use novacron_protocol::{ByteCount, ImageId, Labels, MemberId, Millis, OperationId, VcpuCount};
 use serde::Deserialize;
 
 use crate::harness::http::Http;
@@ -73,6 +74,24 @@ impl Api {
     pub(crate) fn voters(&self) -> Result<usize> {
         let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;
         Ok(page.items.iter().filter(|member| member.role == MemberRole::Voter).count())
+    }
+
+    /// Returns the members' ids in the order in which they joined.
+    pub(crate) fn member_ids(&self) -> Result<Vec<MemberId>> {
+        let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;
+        let mut ids: Vec<MemberId> = page.items.iter().map(|member| member.meta.id).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// Queries the metrics history with URL-encoded `parameters`.
+    pub(crate) fn query_metrics(&self, parameters: &str) -> Result<QueryResult> {
+        self.http.get(&format!("{}/metrics/query?{parameters}", self.members[0]))
+    }
+
+    /// Compresses all recent samples of member `at` into blocks.
+    pub(crate) fn compact_metrics(&self, at: usize) -> Result<()> {
+        self.http.trigger(&format!("{}/metrics/compact", self.members[at]))
     }
 
     pub(crate) fn image(&self, name: &str) -> Result<ImageId> {

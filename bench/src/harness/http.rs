@@ -48,6 +48,14 @@ impl Http {
         read(url, self.authorized(request).send_empty())
     }
 
+    /// Sends a POST that has no request or response body, without a timeout.
+    pub(crate) fn trigger(&self, url: &str) -> Result<()> {
+        let request = self.agent.post(url).config().timeout_global(None).build();
+        let status = self.authorized(request).send_empty()?.status();
+        anyhow::ensure!(status.is_success(), "{url}: {status}");
+        Ok(())
+    }
+
     /// Opens a server-sent event stream, without a timeout.
     pub(crate) fn open_events(&self, url: &str) -> Result<impl Read + Send + use<>> {
         let request = self.agent.get(url).config().timeout_global(None).build();

@@ -26,6 +26,11 @@ impl Memory {
     }
 }
 
+/// Returns the highest resident set size that a process has had.
+pub(crate) fn peak_rss_bytes(pid: u32) -> Result<u64> {
+    kib_line(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")
+}
+
 /// Parses a line such as `Rss:     1234 kB` into bytes.
 fn kib_line(text: &str, key: &str) -> Result<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key));

@@ -96,6 +96,19 @@ impl Host {
         Ok(())
     }
 
+    /// Changes the agent's sampling interval and restarts the agent.
+    ///
+    /// # Errors
+    /// If the file cannot be updated or the agent cannot be restarted.
+    pub fn set_metrics_interval(&mut self, interval: std::time::Duration) -> Result<()> {
+        let old = fs::read_to_string(&self.config)?;
+        let kept = old.split_inclusive('\n').filter(|it| !it.starts_with("metrics_interval_ms"));
+        let (kept, ms) = (kept.collect::<String>(), interval.as_millis());
+        fs::write(&self.config, format!("metrics_interval_ms = {ms}\n{kept}"))?;
+        self.agent.kill()?;
+        self.agent.start()
+    }
+
     /// Appends a line to the agent's configuration and restarts the agent.
     ///
     /// # Errors

@@ -133,6 +133,10 @@ pub struct Libvirtd {
 }
 
 impl Libvirtd {
+    pub fn pid(&self) -> Option<u32> {
+        self.daemon.pid()
+    }
+
     /// Configures and starts libvirtd. `number` gives the host a unique UUID.
     ///
     /// # Errors

@@ -42,7 +42,7 @@ impl NodeExporter {
         (0..SCRAPES).try_for_each(|_| self.scrape())
     }
 
-    fn scrape(&self) -> Result<()> {
+    pub(crate) fn scrape(&self) -> Result<()> {
         let mut stream = TcpStream::connect(self.address).context("reach node_exporter")?;
         stream.set_read_timeout(Some(LIMIT))?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
