@@ -26,7 +26,6 @@ pub mod host;
 pub mod leadership;
 pub mod lease;
 pub mod migration;
-pub mod rendezvous;
 pub mod replication;
 pub mod telemetry;
 pub mod vm;
