@@ -49,5 +49,10 @@ pub(super) fn routes() -> RouteTable {
         volume::group(),
         vm::group(),
         operation::group(),
+        metrics::alert::group(),
+        metrics::alert::silence::group(),
+        metrics::alert::receiver::group(),
+        metrics::alert::rule::group(),
+        metrics::group(),
     ])
 }

@@ -18,6 +18,8 @@ RULES = {
     "compares two values": [
         r"/(cpus_max|memory_max): must be \d",
         r"/topology: must divide",
+        r"/ends_at: must be after|/repeat_days: must be longer",
+        r"start: must not be after the end|since_ms: cannot be combined with start",
         r"another (disk|NIC) |is used twice",
     ],
     "relates a query parameter to a header or the body": [

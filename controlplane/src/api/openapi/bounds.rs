@@ -5,13 +5,13 @@
 
 use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
 use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_protocol::api::metrics::query::{self, QUERY_LABELS_MAX, QUERY_TEXT_LEN_MAX};
 use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
 use novacron_protocol::limits::{self, DISK_MAX, LABEL_LEN_MAX, TEXT_LEN_MAX};
 use novacron_protocol::{ByteCount, Millis};
 use serde::Serialize;
 use serde_json::{Value, json};
-
-use crate::telemetry::RETENTION;
+use strum::VariantArray as _;
 
 const NAME: &str = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?";
 const DNS_LABEL: &str = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?";
@@ -44,11 +44,22 @@ pub(super) fn bound_schemas(schemas: &mut Value) {
 pub(super) fn bound_parameter(parameter: &mut Value) {
     let keywords = match parameter["name"].as_str().unwrap_or_default() {
         "limit" => range(1, limits::PAGE_LIMIT_MAX),
-        "since_ms" => range(1, RETENTION),
+        "since_ms" | "step_ms" | "window_ms" => range(1, query::QUERY_DURATION_MS_MAX),
+        "metric" => pattern(&query_name()),
+        "match" => {
+            let value = format!("[^,|]{{0,{QUERY_TEXT_LEN_MAX}}}");
+            let more = query::MATCHER_VALUES_MAX - 1;
+            query_list(&format!(r"{}!?={value}(\|{value}){{0,{more}}}", query_name()))
+        }
+        "group_by" => query_list(&query_name()),
+        "function" => json!({ "enum": query::WindowFunction::VARIANTS }),
+        "aggregate" => json!({ "enum": query::Aggregation::VARIANTS }),
+        "percentile" => range(0, 100),
+        "top" => range(1, query::QUERY_TOP_MAX),
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
         "project" | "snapshot" => pattern(NAME),
         "digest" => pattern(DIGEST),
-        "since" | "until" => {
+        "since" | "until" | "start" | "end" => {
             // The `date-time` format would also allow time zones and years before 1970.
             let time = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]{1,9})?";
             parameter["schema"] = string(&format!("({DATE})T{time}Z"));
@@ -129,6 +140,14 @@ fn other_bounds() -> Vec<(&'static str, Value)> {
         ("CreateToken.ttl_ms", range(TOKEN_TTL_MIN, TOKEN_TTL_MAX)),
         ("CreateToken.uses", range(1, TOKEN_USES_MAX)),
         ("BindingSubject/oneOf/0 BindingSubject/oneOf/1", json!({ "additionalProperties": false })),
+        ("SeriesQuery.metric SeriesQuery.group_by/items", pattern(&query_name())),
+        ("SeriesQuery.matchers SeriesQuery.group_by", json!({ "maxItems": QUERY_LABELS_MAX })),
+        ("SeriesQuery.window_ms", range(1, query::QUERY_DURATION_MS_MAX)),
+        ("SeriesQuery.percentile", range(0, 100)),
+        ("SeriesQuery.top", range(1, query::QUERY_TOP_MAX)),
+        ("LabelMatcher.label", pattern(&query_name())),
+        ("LabelMatcher.values", json!({ "minItems": 1, "maxItems": query::MATCHER_VALUES_MAX })),
+        ("LabelMatcher.values/items", json!({ "maxLength": QUERY_TEXT_LEN_MAX })),
         ("ResizeVolume.size", range(1, DISK_MAX)),
         ("ResourceManifest_VolumeSpec.labels", json!({ "maxProperties": 0 })),
     ]
@@ -211,6 +230,16 @@ fn numbers(mut low: u64, high: u64) -> String {
 
 fn base64(bytes_max: usize) -> Value {
     json!({ "maxLength": bytes_max.div_ceil(3) * 4 })
+}
+
+/// Returns the regular expression for the name of a metric or label in a query.
+fn query_name() -> String {
+    format!("[A-Za-z0-9_./:-]{{1,{QUERY_TEXT_LEN_MAX}}}")
+}
+
+/// Returns the pattern of a query's comma-separated list of `item`.
+fn query_list(item: &str) -> Value {
+    pattern(&format!("{item}(,{item}){{0,{}}}", QUERY_LABELS_MAX - 1))
 }
 
 fn guest_path() -> Value {

@@ -11,7 +11,7 @@ use novacron_protocol::api::host::{
 };
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
-use super::{metrics, view};
+use super::view;
 use crate::api::context::Api;
 use crate::api::crud;
 use crate::api::crud::handlers::respond_with_target;
@@ -26,7 +26,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain])
-        .with(routes![domain::list, metrics::of_host])
+        .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
 

@@ -1,120 +1,175 @@
-//! Handlers for the last hour of host and VM metrics.
-//!
-//! An agent sends samples to one member at a time, so a query merges the samples of all members.
+//! `/metrics/...`: queries of metric history.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView, VmPoint};
-use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::telemetry::SampleBatch;
-use novacron_protocol::{HostId, Millis, Timestamp, VmId};
+use novacron_controlplane_core::State;
+use novacron_protocol::api::metrics::query::{
+    Aggregation, LabelMatcher, MetricNames, QUERY_DURATION_MS_MAX, QUERY_WINDOW_MS_DEFAULT,
+    QueryRange, QueryResult, SeriesQuery, WindowFunction,
+};
+use novacron_protocol::api::{ProblemCode, UtcTime};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::identity::project::ProjectSpec;
+use novacron_protocol::{Name, Timestamp};
+use novacron_tsdb::query::QueryError;
+use strum::VariantArray as _;
 
-use super::view;
-use crate::api::context::Api;
-use crate::api::find;
+use crate::api::auth::authorize::{RouteAccess, authorize};
+use crate::api::http::extract::bad_param;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, QueryParams};
 use crate::api::request::RequestContext;
-use crate::telemetry::RETENTION;
+use crate::api::routes::{Route, RouteGroup, routes};
+use crate::telemetry::query::QueryScope;
 
-/// Timeout for fetching metric samples from another control-plane member. A member that times out
-/// is left out of the result.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) fn group() -> RouteGroup {
+    RouteGroup::new("metrics", AccessKind::Metrics)
+        .with(routes![query, names].map(Route::any_user))
+        .with(routes![compact].map(|route| route.needs(Verb::Write, AccessKind::Cluster)))
+}
 
-/// Show a host's resource usage over the last hour.
-#[utoipa::path(get, path = "/api/v1/hosts/{host}/metrics", operation_id = "metrics",
-    params(("since_ms" = Option<u64>, Query,
-        description = "Length of the time window in milliseconds, ending now")),
-    responses((status = 200, description = "Samples, oldest first", body = HostMetricsView)))]
-pub(crate) async fn of_host(mut ctx: RequestContext) -> ApiResult {
-    let since = since(&ctx.api, &mut ctx.params)?;
+/// Query the history of a metric.
+///
+/// Series of VMs need `read vms` in their project, those of hosts `read hosts`, and those of
+/// members `read metrics`. A query that is too large fails with `limit-reached`.
+#[utoipa::path(get, path = "/api/v1/metrics/query",
+    params(
+        ("metric" = String, Query, description = "Name of the metric"),
+        ("match" = Option<String>, Query,
+            description = "Comma-separated label matchers, such as `vm=web|db,device!=vda`"),
+        ("function" = Option<String>, Query,
+            description = "Function of the samples in each window; `last` if omitted"),
+        ("window_ms" = Option<u64>, Query,
+            description = "Length of the window before each point; the step or range if omitted"),
+        ("percentile" = Option<f64>, Query,
+            description = "For the `percentile` function and aggregation; 95 if omitted"),
+        ("aggregate" = Option<String>, Query,
+            description = "Combines the series of each group; `sum` if only `group_by` is given"),
+        ("group_by" = Option<String>, Query, description = "Comma-separated label names"),
+        ("top" = Option<u32>, Query, description = "Keep this many series with the highest mean"),
+        ("start" = Option<String>, Query, description = "Start of the range, in UTC"),
+        ("since_ms" = Option<u64>, Query,
+            description = "Length of the range, instead of `start`; five minutes if omitted"),
+        ("end" = Option<String>, Query, description = "End of the range, in UTC; now if omitted"),
+        ("step_ms" = Option<u64>, Query,
+            description = "Time between points; if omitted, there is one point at the end"),
+        ("project" = Option<String>, Query,
+            description = "The project whose VMs to include; `default` if omitted"),
+        ("all_projects" = Option<bool>, Query,
+            description = "Include the VMs of every project that the caller may read")),
+    responses((status = 200, description = "The selected series", body = QueryResult)))]
+async fn query(mut ctx: RequestContext) -> ApiResult {
+    let query = take_query(&mut ctx.params)?;
+    let range = take_range(&mut ctx.params, ctx.api.telemetry.now())?;
+    let all_projects = ctx.params.flag("all_projects")?;
     let read = ctx.read().await?;
-    let host = find::host(&read.state, &ctx.target)?;
-    let batches = ctx.api.gather(host.meta.id, since).await;
-    let point = |batch: &SampleBatch| HostPoint { at: batch.at.into(), sample: batch.host };
-    let samples = batches.iter().map(point).collect();
-    let body = HostMetricsView { host: view::host_ref(host), samples };
-    Ok(ApiResponse::ok(&body).read_from(&read))
+    admit(&ctx, &read.state, &query.metric, all_projects)?;
+    let scope = scope_of(&ctx, &read.state, all_projects);
+    let result = ctx.api.queries.run_for_user(&query, &range, &scope).await.map_err(problem)?;
+    Ok(ApiResponse::ok(&result).read_from(&read))
 }
 
-/// Show a VM's resource usage over the last hour.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/metrics", operation_id = "metrics",
-    params(("since_ms" = Option<u64>, Query,
-        description = "Length of the time window in milliseconds, ending now")),
-    responses((status = 200, description = "Samples, oldest first", body = VmMetricsView)))]
-pub(crate) async fn of_vm(mut ctx: RequestContext) -> ApiResult {
-    let since = since(&ctx.api, &mut ctx.params)?;
+/// List the metrics that have stored samples.
+#[utoipa::path(get, path = "/api/v1/metrics/names",
+    responses((status = 200, description = "The metrics, by name", body = MetricNames)))]
+async fn names(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
-    let batches = ctx.api.gather(find::host_of(vm)?, since).await;
-    let samples = batches.iter().filter_map(|batch| point_of(vm.meta.id, batch)).collect();
-    let body = VmMetricsView { vm: view::vm_ref(vm), samples };
-    Ok(ApiResponse::ok(&body).read_from(&read))
+    let items = ctx.api.queries.names().await.map_err(problem)?;
+    Ok(ApiResponse::ok(&MetricNames { items }).read_from(&read))
 }
 
-fn since(api: &Api, params: &mut QueryParams) -> Result<Timestamp, ApiError> {
-    let span = params.number("since_ms", 1..=RETENTION.0)?.unwrap_or(RETENTION.0);
-    let now = api.clock.timestamp();
-    Ok(Timestamp((now - Timestamp(0)).saturating_sub(Millis(span)).0))
+/// Compress this member's recent metric samples into blocks now.
+#[utoipa::path(post, path = "/api/v1/metrics/compact",
+    responses((status = 204, description = "The samples are compressed and on disk")))]
+async fn compact(ctx: RequestContext) -> ApiResult {
+    ctx.params.finish()?;
+    let store = Arc::clone(&ctx.api.telemetry.store);
+    let result = tokio::task::spawn_blocking(move || store.compact()).await;
+    result.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    Ok(ApiResponse::empty())
 }
 
-fn point_of(vm: VmId, batch: &SampleBatch) -> Option<VmPoint> {
-    let at = batch.vms.binary_search_by_key(&vm, |sample| sample.vm).ok()?;
-    let sample = batch.vms[at];
-    Some(VmPoint {
-        at: batch.at.into(),
-        cpu_milli: sample.cpu_milli,
-        memory_bytes: sample.memory_bytes,
-        disk_read_bytes_per_s: sample.disk_read_bytes_per_s,
-        disk_write_bytes_per_s: sample.disk_write_bytes_per_s,
-        net_rx_bytes_per_s: sample.net_rx_bytes_per_s,
-        net_tx_bytes_per_s: sample.net_tx_bytes_per_s,
+fn take_query(params: &mut QueryParams) -> Result<SeriesQuery, ApiError> {
+    let matchers: Result<Vec<_>, _> =
+        take_list(params, "match")?.iter().map(|it| it.parse::<LabelMatcher>()).collect();
+    Ok(SeriesQuery {
+        metric: params.text("metric")?.ok_or_else(|| bad_param("metric", "is required"))?,
+        matchers: matchers.map_err(|error| bad_param("match", error.message))?,
+        function: params.choice("function", WindowFunction::VARIANTS)?.unwrap_or_default(),
+        window_ms: params.one("window_ms")?,
+        percentile: params.one("percentile")?,
+        aggregate: params.choice("aggregate", Aggregation::VARIANTS)?,
+        group_by: take_list(params, "group_by")?,
+        top: params.one("top")?,
     })
 }
 
-impl Api {
-    /// Collects a host's resource usage samples from all reachable control-plane members. Returns
-    /// them oldest first, without duplicates.
-    async fn gather(&self, host: HostId, since: Timestamp) -> Vec<SampleBatch> {
-        let request = &CallRequest::Metrics { host, since };
-        let members = self.peers.sessions().into_iter().map(|session| session.peer());
-        let members = members.filter(|peer| matches!(peer, Peer::Member(_)));
-        let responses = join_all(members.map(|member| async move {
-            let call = self.peers.call(member, TrafficClass::Telemetry, request);
-            match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
-                Ok(Ok((CallResponse::Metrics(stored), _))) => stored.unwrap_or_default().batches,
-                _ => {
-                    tracing::debug!("{member} did not respond to a metrics query");
-                    Vec::new()
-                }
-            }
-        }))
-        .await;
-        let own = self.metrics.range(host, since).unwrap_or_default().batches;
-        merge(responses.into_iter().chain([own]))
+fn take_list(params: &mut QueryParams, name: &str) -> Result<Vec<String>, ApiError> {
+    let text = params.text(name)?.unwrap_or_default();
+    Ok(text.split_terminator(',').map(str::to_owned).collect())
+}
+
+fn take_range(params: &mut QueryParams, now: Timestamp) -> Result<QueryRange, ApiError> {
+    let end = params.one::<UtcTime>("end")?.unwrap_or(UtcTime(now));
+    let start = params.one::<UtcTime>("start")?;
+    let since_ms = params.number("since_ms", 1..=QUERY_DURATION_MS_MAX)?;
+    if start.is_some() && since_ms.is_some() {
+        return Err(bad_param("since_ms", "cannot be combined with start"));
+    }
+    let since = Timestamp(end.0.0.saturating_sub(since_ms.unwrap_or(QUERY_WINDOW_MS_DEFAULT)));
+    Ok(QueryRange { start: start.unwrap_or(UtcTime(since)), end, step_ms: params.one("step_ms")? })
+}
+
+/// Explains a missing permission, which would otherwise give an empty result, and applies the
+/// project's rate limit. Access to each series is decided by [`scope_of`], never by its name.
+fn admit(
+    ctx: &RequestContext,
+    state: &State,
+    metric: &str,
+    all_projects: bool,
+) -> Result<(), ApiError> {
+    let subject = metric.strip_prefix("novacron_").and_then(|rest| rest.split('_').next());
+    let kind = match subject {
+        Some("host" | "agent" | "link") => AccessKind::Hosts,
+        Some("member") => AccessKind::Metrics,
+        _ if all_projects => return Ok(()),
+        _ => AccessKind::Vms,
+    };
+    authorize(state, &ctx.caller, RouteAccess::Needs(Verb::Read, kind))?;
+    match state.project(ctx.project().as_str()) {
+        Some(project) if kind.in_project() => ctx.api.limits.admit_project(project),
+        _ => Ok(()),
     }
 }
 
-fn merge(stored: impl Iterator<Item = Vec<SampleBatch>>) -> Vec<SampleBatch> {
-    let by_time: BTreeMap<Timestamp, SampleBatch> =
-        stored.flatten().map(|batch| (batch.at, batch)).collect();
-    by_time.into_values().collect()
+fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
+    let may_read =
+        |kind: AccessKind, project: Option<&Name>| ctx.caller.may(state, Verb::Read, kind, project);
+    let (hosts, members) = (may_read(AccessKind::Hosts, None), may_read(AccessKind::Metrics, None));
+    if all_projects && hosts && members && may_read(AccessKind::Vms, None) {
+        return QueryScope::All;
+    }
+    let mut projects: Vec<Name> = if all_projects {
+        state.store::<ProjectSpec>().iter().map(|project| project.meta.name.clone()).collect()
+    } else {
+        vec![ctx.project().clone()]
+    };
+    projects.retain(|project| may_read(AccessKind::Vms, Some(project)));
+    QueryScope::Limited { projects, hosts, members }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use novacron_protocol::wire::telemetry::HostSample;
-
-    #[test]
-    fn parts_held_by_several_members_become_one_series() {
-        let batch =
-            |at| SampleBatch { at: Timestamp(at), host: HostSample::default(), vms: Vec::new() };
-        let merged = merge([vec![batch(1), batch(3)], vec![batch(2), batch(3)]].into_iter());
-        let times: Vec<u64> = merged.iter().map(|batch| batch.at.0).collect();
-        assert_eq!(times, [1, 2, 3]);
+fn problem(error: QueryError) -> ApiError {
+    let detail = error.to_string();
+    match error {
+        QueryError::Invalid(it) if it.field == "matchers" => bad_param("match", it.message),
+        QueryError::Invalid(it) => bad_param(&it.field, it.message),
+        QueryError::Limit(_) => ApiError::new(ProblemCode::LimitReached, detail)
+            .hint("select fewer series, shorten the range or window, or use a longer step"),
+        QueryError::Busy => {
+            ApiError::new(ProblemCode::TooManyRequests, detail).retry_after(Duration::from_secs(1))
+        }
+        QueryError::Cancelled | QueryError::Unavailable(_) => {
+            ApiError::new(ProblemCode::Unavailable, detail)
+        }
     }
 }

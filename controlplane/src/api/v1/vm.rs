@@ -28,7 +28,7 @@ use novacron_protocol::limits::PAGE_LIMIT_DEFAULT;
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::{Labels, Name, VmId};
 
-use super::{metrics, view};
+use super::view;
 use crate::api::context::Api;
 use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
@@ -55,7 +55,7 @@ pub(super) fn group() -> RouteGroup {
         .with(consoles.map(Route::console))
         .with(routes![export::export].map(Route::console))
         .with(routes![guest::exec, guest::poll, guest::read, guest::write].map(Route::console))
-        .with(routes![explain, migration::show, snapshot::list, console::guest, metrics::of_vm])
+        .with(routes![explain, migration::show, snapshot::list, console::guest])
 }
 
 impl ApiKind for VmSpec {

@@ -21,7 +21,10 @@ use novacron_controlplane::raft::{
     Driver, DriverOptions, Outbound, RaftHandle, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane::secrets::Keyring;
-use novacron_controlplane::telemetry::MetricStore;
+use novacron_controlplane::telemetry::Telemetry;
+use novacron_controlplane::telemetry::query::QueryService;
+use novacron_controlplane::telemetry::export::Exporter;
+use novacron_controlplane::telemetry::spans::SpanForwarder;
 use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
 };
@@ -52,7 +55,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct TestMember {
     pub(crate) cluster: ClusterHandle,
-    pub(crate) metrics: MetricStore,
+    pub(crate) telemetry: Telemetry,
     pub(crate) keyring: Keyring,
     pub(crate) audit: AuditArchive,
     pub(crate) admin: String,
@@ -133,14 +136,22 @@ impl TestMember {
         runtime.spawn(keyring.clone().run());
         let blobs = BlobStore::open(&config.data_dir).unwrap();
         let audit = AuditArchive::open(&config.data_dir).unwrap();
-        let metrics = MetricStore::new(clock);
+        let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock).unwrap();
+        let exporter = runtime.block_on(async {
+            telemetry.catch_up().await;
+            Exporter::start(telemetry.clone(), &[], &[], &config.data_dir).unwrap()
+        });
         let router = api::router(ApiContext {
+            requests: Arc::default(),
             keyring: keyring.clone(),
             limits: config.limits,
             cluster: cluster.clone(),
             peers,
             blobs: blobs.clone(),
-            metrics: metrics.clone(),
+            telemetry: telemetry.clone(),
+            queries: QueryService::new(telemetry.clone()),
+            exporter,
+            spans: SpanForwarder::start(None, None).unwrap(),
             oidc: config.oidc.clone().map(|it| OidcProvider::new(it, clock).unwrap()),
             audit: audit.clone(),
             auditor: Auditor::new(cluster.clone(), clock),
@@ -157,7 +168,7 @@ impl TestMember {
         Self {
             agent: agent(&authority),
             cluster,
-            metrics,
+            telemetry,
             keyring,
             audit,
             admin: created.admin.to_string(),
@@ -194,7 +205,7 @@ impl TestMember {
 
     /// Starts building a request with the admin's token.
     pub(crate) fn request(&self, method: &str, path: &str) -> TestRequest<'_> {
-        let path = match path.starts_with("/health") || path.starts_with("/metrics") {
+        let path = match path.starts_with("/health") || path.split('?').next() == Some("/metrics") {
             true => path.to_owned(),
             false => format!("/api/v1{path}"),
         };

@@ -101,7 +101,7 @@ fn bad_parameters_headers_and_paths_are_named() {
         "/operations/17",
         "/operations/00000000-0000-0000-0000-000000000000?wait_ms=-1",
         "/events?after=last",
-        "/hosts/nowhere/metrics?since_ms=0",
+        "/metrics/query?metric=m&since_ms=0",
         "/nowhere",
         "/vms/",
     ] {
@@ -143,7 +143,7 @@ fn bad_parameters_headers_and_paths_are_named() {
     GET /operations/17: 404 not-found
     GET /operations/00000000-0000-0000-0000-000000000000?wait_ms=-1: 400 invalid-parameter "?wait_ms"
     GET /events?after=last: 400 invalid-parameter "?after"
-    GET /hosts/nowhere/metrics?since_ms=0: 400 invalid-parameter "?since_ms"
+    GET /metrics/query?metric=m&since_ms=0: 400 invalid-parameter "?since_ms"
     GET /nowhere: 404 no-such-route
     GET /vms/: 404 no-such-route
     DELETE /vms: 405 method-not-allowed

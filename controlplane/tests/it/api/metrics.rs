@@ -1,5 +1,8 @@
 //! Tests of `/metrics` and of the reference page generated from it.
 
+mod push;
+mod query;
+
 use std::fs;
 
 use novacron_controlplane_core::command::HostCommand;

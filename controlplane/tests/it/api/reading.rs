@@ -2,8 +2,6 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use novacron_protocol::Timestamp;
-use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
 use serde_json::json;
 
 use crate::api::fixture::TestMember;
@@ -67,37 +65,6 @@ fn host_shows_its_resources_and_can_be_cordoned() {
     assert_eq!(cordoned.json["spec"]["cordon"], "fan");
     let free = member.call("POST", "/hosts/h1/uncordon", None).expect(200);
     assert_eq!(free.json["spec"]["cordon"], json!(null));
-}
-
-#[test]
-fn metrics_of_a_host_and_of_its_vms_are_read_back() {
-    let member = TestMember::start();
-    let (host, image) = (member.host("h1"), member.image("kernel"));
-    let vm = member.create_vm("web", image);
-    assert_eq!(member.get("/vms/web/metrics").expect(409).problem().code, "conflict");
-    member.run_vm(vm, host, novacron_protocol::vm::VmState::Running);
-    let now = member.clock.timestamp();
-    for back in [3_u64, 2, 1] {
-        let sample = VmSample {
-            vm,
-            cpu_milli: u32::try_from(back).unwrap(),
-            memory_bytes: 1,
-            disk_read_bytes_per_s: 0,
-            disk_write_bytes_per_s: 0,
-            net_rx_bytes_per_s: 0,
-            net_tx_bytes_per_s: 0,
-        };
-        let at = Timestamp(now.0 - back * 60_000);
-        let host_sample = HostSample { cpu_busy_permille: 7, ..HostSample::default() };
-        member.metrics.push(host, SampleBatch { at, host: host_sample, vms: vec![sample] });
-    }
-    let of_host = member.get("/hosts/h1/metrics").expect(200).json;
-    assert_eq!(of_host["samples"].as_array().unwrap().len(), 3);
-    assert_eq!(of_host["samples"][0]["cpu_busy_permille"], 7);
-    let of_vm = member.get("/vms/web/metrics?since_ms=150000").expect(200).json;
-    let cpus: Vec<&serde_json::Value> =
-        of_vm["samples"].as_array().unwrap().iter().map(|sample| &sample["cpu_milli"]).collect();
-    assert_eq!(cpus, [&json!(2), &json!(1)]);
 }
 
 #[test]

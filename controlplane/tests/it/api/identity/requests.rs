@@ -78,6 +78,7 @@ fn path(route: &str, operation: &Value, targets: &Targets<'_>) -> String {
     let parameters = operation["parameters"].as_array().into_iter().flatten();
     let required = parameters.filter(|it| it["in"] == "query" && it["required"] == true);
     let query = required.map(|it| match it["name"].as_str().unwrap() {
+        "metric" => "&metric=novacron_vm_cpus",
         "pid" => "&pid=1",
         "path" => "&path=/etc/hostname",
         "verb" => "&verb=read",
@@ -118,6 +119,14 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/auth/login" => json!({ "user": "sample", "password": password }),
         "/auth/refresh" => json!({ "refresh_token": "sample" }),
         "/auth/oidc/device/token" => json!({ "ticket": "sample" }),
+        "/alert-rules/{alert-rule}" => {
+            manifest(json!({ "condition": { "type": "host-unreachable" }, "summary": "sample" }))
+        }
+        "/silences/{silence}" => {
+            let at = "2027-01-01T00:00:00Z";
+            manifest(json!({ "matchers": [], "starts_at": at, "ends_at": at }))
+        }
+        "/receivers/{receiver}" => manifest(json!({ "target": { "type": "webhook" } })),
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
         "/cluster/autopilot"
