@@ -1,9 +1,11 @@
-//! Generates `docs/reference/vm-spec.md` from the schema of [`VmSpec`].
+//! Generates `docs/reference/vm-spec.md` from the schema of [`VmSpec`], and the table in
+//! `docs/reference/host-metrics.md` from the metric catalog.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use novacron_protocol::vm::{ChangeEffect, DataDisk, VmSpec};
+use novacron_protocol::wire::telemetry::catalog;
 use novacron_protocol::{ByteCount, VcpuCount};
 use serde_json::{Value, json};
 use utoipa::{PartialSchema as _, ToSchema as _};
@@ -96,4 +98,20 @@ fn vm_spec_reference_is_current() {
         std::fs::read_to_string(path).unwrap() == page,
         "{path} is stale; run with UPDATE_DOCS=1"
     );
+}
+
+#[test]
+fn host_metrics_reference_lists_the_catalog() {
+    const HEADER: &str = "| Name | Labels | Description |\n|---|---|---|\n";
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/host-metrics.md");
+    let read = || std::fs::read_to_string(path).unwrap();
+    let mut page = read().split_once(HEADER).unwrap().0.to_owned() + HEADER;
+    for entry in catalog::ALL {
+        let labels = entry.labels.join(", ");
+        writeln!(page, "| `{}` | {labels} | {} |", entry.name, entry.help).unwrap();
+    }
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    assert!(read() == page, "{path} is stale; run with UPDATE_DOCS=1");
 }
