@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::num::NonZeroU8;
+use std::num::{NonZeroU8, NonZeroU16};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -38,6 +38,9 @@ pub struct Config {
     /// Interval between metrics samples, in milliseconds.
     #[serde(default = "default_metrics_interval_ms")]
     metrics_interval_ms: u64,
+    /// Limits of the metrics samples that this host keeps on disk.
+    #[serde(default)]
+    pub telemetry: SpoolConfig,
     /// Interval between heartbeats to the control plane, in milliseconds.
     #[serde(default = "default_heartbeat_interval_ms")]
     heartbeat_interval_ms: u64,
@@ -80,6 +83,23 @@ pub struct Config {
     /// manager starts the fencer.
     #[serde(skip)]
     pub fencer_program: Option<(PathBuf, PathBuf)>,
+}
+
+/// The `[telemetry]` section: limits of the metric samples that are kept on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SpoolConfig {
+    /// Days of samples to keep.
+    pub spool_days: NonZeroU16,
+    /// Disk space for the samples in MiB.
+    pub spool_mib: NonZeroU16,
+}
+
+impl Default for SpoolConfig {
+    fn default() -> Self {
+        let nonzero = |value| NonZeroU16::new(value).expect("the defaults are positive");
+        Self { spool_days: nonzero(7), spool_mib: nonzero(256) }
+    }
 }
 
 /// Host resources that are not offered to VMs.

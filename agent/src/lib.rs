@@ -11,7 +11,7 @@
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |
 //! | `replication` | disk replicas on other hosts |
-//! | [`telemetry`] | host metrics |
+//! | [`telemetry`] | collecting, spooling and sending metrics |
 //! | [`fencing`] | the lease file, the fencer and the watchdog |
 //! | [`journal`] | durable desired state |
 //! | [`storage`] | pools, VM files, volumes and the image cache |

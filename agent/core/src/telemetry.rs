@@ -1,119 +1,221 @@
-//! Converts cumulative VM counters to rates.
+//! Converts raw readings to samples in which missing values are gaps and counters never jump.
+
+mod readings;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::btree_map::Entry;
 
-use novacron_protocol::VmId;
-use novacron_protocol::wire::telemetry::VmSample;
+use novacron_protocol::wire::telemetry::{
+    LAYOUT_SERIES_MAX, MISSING, Metric, MetricKind, SeriesKey, catalog,
+};
 
-/// A VM's cumulative CPU and I/O counters since boot, and its current memory use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct VmCounters {
-    pub cpu_time_ns: u64,
-    pub memory_bytes: u64,
-    /// The disk counters are `None` while a job holds the domain, because libvirt 9.0 omits them.
-    pub disk_read_bytes: Option<u64>,
-    pub disk_write_bytes: Option<u64>,
-    pub net_rx_bytes: u64,
-    pub net_tx_bytes: u64,
-}
+pub use readings::{DiskCounters, NicCounters, Readings, VmCounters};
+use readings::{RawValue, ReadingKey};
 
-/// Computes each VM's CPU and I/O rates from two consecutive samples of its cumulative counters.
+/// Number of rows after which an absent series is forgotten. If it returns, it counts from 0.
+const ABSENT_ROWS_MAX: u64 = 360;
+/// Maximum samples in a row. It leaves room for the metrics that the sender adds.
+const ROW_SAMPLES_MAX: usize = LAYOUT_SERIES_MAX - 16;
+
+/// Keeps the key and counter state of each series between rows.
 #[derive(Debug, Default)]
-pub struct VmRates {
-    last: Option<(Duration, BTreeMap<VmId, VmCounters>)>,
+pub struct SeriesTracker {
+    series: BTreeMap<ReadingKey, TrackedSeries>,
+    rows: u64,
 }
 
-impl VmRates {
-    /// Returns the rates since the previous call, sorted by VM id. New and restarted VMs get zero
-    /// rates.
-    pub fn handle_counters(
+#[derive(Debug)]
+struct TrackedSeries {
+    key: SeriesKey,
+    counter: CounterTracker,
+    last_row: u64,
+}
+
+impl SeriesTracker {
+    /// Passes the samples of one row to `emit`, scaled by each metric's decimals. Leaves out
+    /// repeated series, invalid labels, and values that are not finite or out of range.
+    ///
+    /// Returns the number of samples at the end that did not fit in the row.
+    pub fn handle_row(
         &mut self,
-        now: Duration,
-        counters: BTreeMap<VmId, VmCounters>,
-    ) -> Vec<VmSample> {
-        let (then, before) = self.last.take().unwrap_or_default();
-        let span = now.saturating_sub(then);
-        let sample = |(vm, next): (&VmId, &VmCounters)| {
-            sample(*vm, before.get(vm).unwrap_or(next), next, span)
+        row: impl IntoIterator<Item = Readings>,
+        mut emit: impl FnMut(SeriesKey, i64),
+    ) -> usize {
+        self.rows += 1;
+        let mut samples: usize = 0;
+        for readings in row {
+            for (key, raw) in readings.values {
+                if let Some((key, value)) = self.sample(key, readings.run, raw) {
+                    samples += 1;
+                    if samples <= ROW_SAMPLES_MAX {
+                        emit(key, value);
+                    }
+                }
+            }
+        }
+        self.series.retain(|_, series| self.rows - series.last_row < ABSENT_ROWS_MAX);
+        samples.saturating_sub(ROW_SAMPLES_MAX)
+    }
+
+    fn sample(&mut self, key: ReadingKey, run: u64, raw: RawValue) -> Option<(SeriesKey, i64)> {
+        let series = match self.series.entry(key) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let key = series_key(new.key(), raw)?;
+                new.insert(TrackedSeries { key, counter: CounterTracker::default(), last_row: 0 })
+            }
         };
-        let samples = counters.iter().map(sample).collect();
-        self.last = Some((now, counters));
-        samples
+        if std::mem::replace(&mut series.last_row, self.rows) == self.rows {
+            return None;
+        }
+        let metric = &series.key.metric;
+        let value = match raw {
+            RawValue::Gauge(value) => metric.quantize(value),
+            RawValue::Counter { count, per_unit } => {
+                // Scaling the total instead of each increase keeps rounding errors from adding up.
+                let scaled =
+                    series.counter.advance(run, count)? * 10_u128.pow(metric.decimals.into());
+                i64::try_from(scaled.checked_div(per_unit.into())?).ok()?
+            }
+        };
+        (value != MISSING).then(|| (series.key.clone(), value))
     }
 }
 
-fn sample(vm: VmId, before: &VmCounters, next: &VmCounters, span: Duration) -> VmSample {
-    let cpu_ns = next.cpu_time_ns.saturating_sub(before.cpu_time_ns);
-    let cpu_milli = u128::from(cpu_ns) * 1000 / span.as_nanos().max(1);
-    let disk_rate = |counter: fn(&VmCounters) -> Option<u64>| {
-        counter(before).zip(counter(next)).map_or(0, |(before, next)| rate(before, next, span))
+fn series_key(key: &ReadingKey, raw: RawValue) -> Option<SeriesKey> {
+    let entry = catalog::find(key.name).filter(|entry| entry.labels.len() == key.labels.len());
+    debug_assert!(entry.is_some(), "{key:?} does not match the metric catalog");
+    let entry = entry?;
+    let values = key.labels.iter().map(String::as_str);
+    let labels: Vec<(&str, &str)> = entry.labels.iter().copied().zip(values).collect();
+    let kind = match raw {
+        RawValue::Gauge(_) => MetricKind::Gauge,
+        RawValue::Counter { .. } => MetricKind::Counter,
     };
-    let rate = |counter: fn(&VmCounters) -> u64| rate(counter(before), counter(next), span);
-    VmSample {
-        vm,
-        cpu_milli: u32::try_from(cpu_milli).unwrap_or(u32::MAX),
-        memory_bytes: next.memory_bytes,
-        disk_read_bytes_per_s: disk_rate(|counters| counters.disk_read_bytes),
-        disk_write_bytes_per_s: disk_rate(|counters| counters.disk_write_bytes),
-        net_rx_bytes_per_s: rate(|counters| counters.net_rx_bytes),
-        net_tx_bytes_per_s: rate(|counters| counters.net_tx_bytes),
-    }
+    let metric = Metric::new(key.name, &labels, kind, entry.decimals).ok()?;
+    Some(SeriesKey { metric, vm: key.vm })
 }
 
-/// Growth of a counter per second; a counter that shrank was reset and gives 0.
-pub fn rate(before: u64, next: u64, span: Duration) -> u64 {
-    let grown = u128::from(next.saturating_sub(before)) * 1_000_000_000;
-    u64::try_from(grown / span.as_nanos().max(1)).unwrap_or(u64::MAX)
+/// Sums the increases of a raw counter within each run, starting at 0.
+#[derive(Debug, Default)]
+struct CounterTracker {
+    /// The run and count of the previous reading.
+    baseline: Option<(u64, u64)>,
+    total: u128,
+}
+
+impl CounterTracker {
+    /// Returns the new total, or `None` if the count decreased within a run. That is a reset or a
+    /// wrong reading, and the latter would cause a spike if it became the baseline.
+    fn advance(&mut self, run: u64, count: u64) -> Option<u128> {
+        if let Some((_, before)) = self.baseline.take().filter(|(last_run, _)| *last_run == run) {
+            self.total += u128::from(count.checked_sub(before)?);
+        }
+        self.baseline = Some((run, count));
+        Some(self.total)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use novacron_protocol::Timestamp;
+
     use super::*;
     use crate::vm::testing::vm_id;
 
-    #[test]
-    fn counters_become_rates_over_the_time_between_samples() {
-        let mut rates = VmRates::default();
-        let first = VmCounters {
-            cpu_time_ns: 5_000_000_000,
-            disk_read_bytes: Some(0),
-            ..Default::default()
-        };
-        let second = VmCounters {
-            cpu_time_ns: 9_000_000_000,
-            memory_bytes: 7,
-            disk_read_bytes: Some(2000),
-            net_tx_bytes: 10,
-            ..first
-        };
-        let vm = vm_id(1);
-        let none = rates.handle_counters(Duration::from_secs(1), [(vm, first)].into());
-        assert_eq!((none[0].cpu_milli, none[0].disk_read_bytes_per_s), (0, 0));
-        let some = rates.handle_counters(Duration::from_secs(3), [(vm, second)].into())[0];
-        assert_eq!((some.cpu_milli, some.memory_bytes), (2000, 7));
-        assert_eq!((some.disk_read_bytes_per_s, some.net_tx_bytes_per_s), (1000, 5));
+    fn values(tracker: &mut SeriesTracker, readings: Readings) -> Vec<i64> {
+        let mut values = Vec::new();
+        tracker.handle_row([readings], |_, value| values.push(value));
+        values
+    }
+
+    fn of_vm(counters: &VmCounters) -> Readings {
+        Readings::of_vm(vm_id(1), counters, Timestamp(100_000), Duration::from_secs(10))
+    }
+
+    /// Returns the samples, in milliseconds, for readings of (run, CPU time in microseconds).
+    fn cpu_samples<const N: usize>(readings: [(u64, Option<u64>); N]) -> [Option<i64>; N] {
+        let mut tracker = SeriesTracker::default();
+        readings.map(|(run, time_us)| {
+            let cpu_time_ns = time_us.map(|time_us| time_us * 1000);
+            let counters = VmCounters { run, cpu_time_ns, ..VmCounters::default() };
+            values(&mut tracker, of_vm(&counters)).pop()
+        })
     }
 
     #[test]
-    fn omitted_disk_counters_cause_no_false_peak() {
-        let mut rates = VmRates::default();
-        let samples = [(1, Some(9000)), (2, None), (3, Some(9020)), (4, Some(9030))];
-        let seen = samples.map(|(second, disk_read_bytes)| {
-            let counters = [(vm_id(1), VmCounters { disk_read_bytes, ..Default::default() })];
-            rates.handle_counters(Duration::from_secs(second), counters.into())[0]
-        });
-        assert_eq!(seen.map(|sample| sample.disk_read_bytes_per_s), [0, 0, 0, 10]);
+    fn omitted_counter_is_a_gap_and_keeps_its_baseline() {
+        let samples = cpu_samples([(1, Some(900_000)), (1, None), (1, Some(920_000))]);
+        assert_eq!(samples, [Some(0), None, Some(20)]);
     }
 
     #[test]
-    fn counter_reset_gives_a_zero_rate() {
-        let mut rates = VmRates::default();
-        let vm = vm_id(1);
-        let high = VmCounters { cpu_time_ns: u64::MAX, net_rx_bytes: 9, ..Default::default() };
-        rates.handle_counters(Duration::from_secs(1), [(vm, high)].into());
-        let low =
-            rates.handle_counters(Duration::from_secs(1), [(vm, VmCounters::default())].into());
-        assert_eq!((low[0].cpu_milli, low[0].net_rx_bytes_per_s), (0, 0));
+    fn new_run_continues_the_total_without_a_jump() {
+        let readings = [(1, 0), (1, 5), (2, 900), (2, 901), (3, 1), (3, 3)];
+        let samples = cpu_samples(readings.map(|(run, ms)| (run, Some(ms * 1000))));
+        assert_eq!(samples, [0, 5, 5, 6, 6, 8].map(Some));
+    }
+
+    #[test]
+    fn false_zero_causes_no_spike() {
+        let samples = cpu_samples([900, 0, 902, 903].map(|ms| (1, Some(ms * 1000))));
+        assert_eq!(samples, [Some(0), None, Some(0), Some(1)]);
+    }
+
+    #[test]
+    fn increases_below_the_resolution_add_up() {
+        let samples = cpu_samples([0, 400, 800, 1200].map(|us| (1, Some(us))));
+        assert_eq!(samples, [0, 0, 0, 1].map(Some));
+    }
+
+    #[test]
+    fn stale_guest_memory_is_a_gap() {
+        for (at, expected) in [(Some(70_000), Some(7)), (Some(69_000), None), (None, None)] {
+            let counters = VmCounters {
+                memory_used_bytes: Some(7),
+                memory_reported_at: at.map(Timestamp),
+                ..VmCounters::default()
+            };
+            assert_eq!(values(&mut SeriesTracker::default(), of_vm(&counters)).pop(), expected);
+        }
+    }
+
+    #[test]
+    fn bad_readings_do_not_affect_the_rest_of_the_row() {
+        let (mut readings, long) = (Readings::default(), "x".repeat(1000));
+        for (sensor, value) in [
+            ("a", f64::NAN),
+            ("b", f64::INFINITY),
+            ("c", 1e300),
+            (long.as_str(), 1.0),
+            ("d", 41.5),
+            ("d", 2.0),
+        ] {
+            readings.gauge("novacron_host_temperature_celsius", &[sensor], value);
+        }
+        assert_eq!(values(&mut SeriesTracker::default(), readings), [415]);
+    }
+
+    #[test]
+    fn oversized_row_loses_only_its_last_samples() {
+        let (mut readings, mut last) = (Readings::default(), 0);
+        for n in 1..=ROW_SAMPLES_MAX + 2 {
+            readings.gauge("novacron_host_pool_size_bytes", &[&n.to_string()], n as f64);
+        }
+        assert_eq!(SeriesTracker::default().handle_row([readings], |_, value| last = value), 2);
+        assert_eq!(last, ROW_SAMPLES_MAX as i64);
+    }
+
+    #[test]
+    fn series_of_a_departed_vm_are_forgotten() {
+        let mut tracker = SeriesTracker::default();
+        values(&mut tracker, of_vm(&VmCounters { cpus: Some(1), ..VmCounters::default() }));
+        for _ in 0..ABSENT_ROWS_MAX {
+            assert_eq!(tracker.series.len(), 1);
+            values(&mut tracker, Readings::default());
+        }
+        assert!(tracker.series.is_empty());
     }
 }

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
+use novacron_daemon::trace;
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
@@ -99,9 +100,11 @@ impl Libvirt {
 
     /// Runs `call` on the connection, which is opened first if there is none.
     fn call<T>(&self, call: impl FnOnce(&Connection) -> CallResult<T>) -> HypervisorResult<T> {
+        let span = trace::child("libvirt call");
         let connection = self.connection()?;
         call(&connection).map_err(|error| {
             let error = error.classify(&connection);
+            trace::fail(&span, &error);
             if matches!(error, HypervisorError::Unreachable(_)) {
                 self.forget(&connection);
             }
@@ -244,6 +247,14 @@ impl Hypervisor for Libvirt {
         self.call(|connection| {
             let records = connection.stats()?;
             Ok(records.iter().map(|record| (record.id, record.counters())).collect())
+        })
+    }
+
+    fn enable_memory_reports(&self, vm: VmId, period_s: u16) -> HypervisorResult<()> {
+        // A change to the persistent definition would count as drift.
+        let live = virt::sys::VIR_DOMAIN_MEM_LIVE;
+        self.call(|connection| {
+            Ok(connection.domain(vm)?.set_memory_stats_period(period_s.into(), live)?)
         })
     }
 

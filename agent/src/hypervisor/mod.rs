@@ -62,6 +62,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Returns the usage counters of all active domains in one call.
     fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>>;
 
+    /// Makes the guest's balloon driver report its memory use every `period_s` seconds, until the
+    /// domain stops.
+    fn enable_memory_reports(&self, _vm: VmId, _period_s: u16) -> HypervisorResult<()> {
+        Ok(())
+    }
+
     /// Defines or redefines a domain. A running domain changes at its next start.
     fn define(&self, spec: &DomainSpec) -> HypervisorResult<()>;
 

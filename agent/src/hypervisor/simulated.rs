@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
-use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::telemetry::{DiskCounters, NicCounters, VmCounters};
 use novacron_agent_core::{DomainInfo, DomainState};
+use novacron_daemon::Clock;
 use novacron_protocol::encoding::record;
 use novacron_protocol::{ByteCount, Name, VcpuCount, VmId};
 use parking_lot::{Mutex, MutexGuard};
@@ -134,14 +135,41 @@ impl Hypervisor for Simulated {
 
     fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
         let ran_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let counters = |memory: ByteCount| VmCounters {
-            cpu_time_ns: ran_ns / 100 * CPU_SHARE_PERCENT,
-            memory_bytes: memory.0 / 2,
-            ..VmCounters::default()
+        // Each device handles ten requests or packets per second in each direction.
+        let times = |each: u64| Some(ran_ns / 100_000_000 * each);
+        let now = Clock::start().timestamp();
+        let counters = |domain: &SimulatedDomain| VmCounters {
+            run: 0,
+            is_paused: domain.power == PowerState::Paused,
+            cpus: Some(1),
+            cpu_time_ns: Some(ran_ns / 100 * CPU_SHARE_PERCENT),
+            cpu_steal_ns: Some(0),
+            memory_size_bytes: Some(domain.memory.0),
+            memory_rss_bytes: Some(domain.memory.0 / 4 * 3),
+            memory_used_bytes: Some(domain.memory.0 / 2),
+            memory_reported_at: Some(now),
+            disks: vec![DiskCounters {
+                device: "vda".to_owned(),
+                read_bytes: times(4096),
+                written_bytes: times(4096),
+                reads: times(1),
+                writes: times(1),
+                read_time_ns: times(200_000),
+                write_time_ns: times(500_000),
+            }],
+            nics: vec![NicCounters {
+                device: "net0".to_owned(),
+                rx_bytes: times(1500),
+                rx_packets: times(1),
+                rx_drops: Some(0),
+                tx_bytes: times(1500),
+                tx_packets: times(1),
+                tx_drops: Some(0),
+            }],
         };
         let domains = self.call();
         let running = domains.iter().filter(|(_, domain)| domain.power != PowerState::Off);
-        Ok(running.map(|(id, domain)| (*id, counters(domain.memory))).collect())
+        Ok(running.map(|(id, domain)| (*id, counters(domain))).collect())
     }
 
     fn define(&self, spec: &DomainSpec) -> HypervisorResult<()> {

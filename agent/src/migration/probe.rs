@@ -67,9 +67,9 @@ impl MigrationSource {
     async fn transfer_sizes(&self, desired: &DesiredVm) -> (ByteCount, ByteCount) {
         let vm = desired.id;
         let counters = self.workers.call(|hypervisor| hypervisor.counters()).await;
-        let touched =
-            counters.ok().and_then(|all| all.get(&vm).map(|it| ByteCount(it.memory_bytes)));
-        let memory = touched.unwrap_or_default().min(desired.spec.memory);
+        let usage = counters.ok().and_then(|mut all| all.remove(&vm));
+        let touched = usage.and_then(|usage| usage.memory_rss_bytes.or(usage.memory_size_bytes));
+        let memory = ByteCount(touched.unwrap_or_default()).min(desired.spec.memory);
         let (vms, images, desired) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
         let disk_bytes = blocking::run(move || {
             let disks = vms.domain_spec(&desired, &images)?.disks.into_iter();

@@ -8,15 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::TaskOutcome;
+use novacron_daemon::trace;
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tracing::Instrument as _;
 
 use super::drift_check::{self, LiveState};
 use super::input::LoopInput;
 use crate::hypervisor::workers::{DriverCall, HypervisorWorkers};
-use crate::hypervisor::{HypervisorError, HypervisorResult};
+use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::copy::DiskCopier;
 
@@ -31,26 +33,18 @@ pub(super) struct HypervisorCalls {
     slow: HypervisorWorkers,
     inputs_tx: mpsc::Sender<LoopInput>,
     is_describing: bool,
-    is_counting: bool,
     address_lookup: Option<JoinHandle<()>>,
 }
 
 impl HypervisorCalls {
     pub(super) fn new(workers: HypervisorWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
         let slow = HypervisorWorkers::new(workers.hypervisor()).with_timeout(LONG_TASK_TIMEOUT);
-        Self {
-            workers,
-            slow,
-            inputs_tx,
-            is_describing: false,
-            is_counting: false,
-            address_lookup: None,
-        }
+        Self { workers, slow, inputs_tx, is_describing: false, address_lookup: None }
     }
 
     /// Runs a VM's async `task` in the background and sends [`LoopInput::TaskDone`].
     pub(super) fn spawn(&self, vm: VmId, task: impl Future<Output = TaskOutcome> + Send + 'static) {
-        let inputs_tx = self.inputs_tx.clone();
+        let (inputs_tx, task) = (self.inputs_tx.clone(), task.in_current_span());
         tokio::spawn(async move {
             let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome: task.await }).await;
         });
@@ -95,15 +89,6 @@ impl HypervisorCalls {
         self.is_describing = false;
     }
 
-    /// Reads VM counters and sends [`LoopInput::Counters`], unless a read is in flight.
-    pub(super) fn count(&mut self) -> CallStatus {
-        if std::mem::replace(&mut self.is_counting, true) {
-            return CallStatus::AlreadyRunning;
-        }
-        self.query(|hypervisor| hypervisor.counters(), LoopInput::Counters);
-        CallStatus::Started
-    }
-
     /// Sends [`LoopInput::Addresses`] for the VMs that `due` returns, unless a lookup is in flight.
     /// Guests are queried one at a time, so that unresponsive ones cannot exhaust libvirt's
     /// workers.
@@ -120,10 +105,6 @@ impl HypervisorCalls {
                 }
             }
         }));
-    }
-
-    pub(super) fn handle_counted(&mut self) {
-        self.is_counting = false;
     }
 
     /// Runs a VM task and sends [`LoopInput::TaskDone`]. A VM has one task at a time.
@@ -147,7 +128,7 @@ impl HypervisorCalls {
         let workers = self.slow.clone();
         self.spawn(vm, async move {
             outcome(match preparation.await {
-                Ok(()) => workers.call(task).await,
+                Ok(()) => workers.call(traced(task)).await,
                 failed => failed,
             })
         });
@@ -190,7 +171,7 @@ impl HypervisorCalls {
     ) {
         let workers = self.workers.clone();
         self.spawn(vm, async move {
-            let done = match workers.call(task).await {
+            let done = match workers.call(traced(task)).await {
                 // Use a dedicated thread, because operations on large disk files can take minutes.
                 Ok(()) => workers.call_unlimited(|_| rest()).await,
                 failed => failed,
@@ -204,7 +185,7 @@ impl HypervisorCalls {
         self.spawn(vm, async move {
             // If the call times out, the next hypervisor poll shows whether the VM task took
             // effect.
-            workers.call(task).await.unwrap_or_else(HypervisorError::into_outcome)
+            workers.call(traced(task)).await.unwrap_or_else(HypervisorError::into_outcome)
         });
     }
 
@@ -226,14 +207,6 @@ impl HypervisorCalls {
     }
 }
 
-/// Result of trying to start a hypervisor call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CallStatus {
-    Started,
-    /// The hypervisor call was not started, because an earlier call of the same kind is running.
-    AlreadyRunning,
-}
-
 fn outcome(done: HypervisorResult<()>) -> TaskOutcome {
     done.map_or_else(HypervisorError::into_outcome, |()| TaskOutcome::Done)
 }
@@ -248,7 +221,7 @@ mod tests {
     use novacron_agent_core::telemetry::VmCounters;
 
     use super::*;
-    use crate::hypervisor::{DomainSpec, HostInfo, Hypervisor};
+    use crate::hypervisor::{DomainSpec, HostInfo};
     use crate::testing::vm_id;
 
     /// A test hypervisor whose calls block until the sending half of its channel is dropped.
@@ -343,11 +316,6 @@ mod tests {
             panic!("expected host information")
         };
         assert!(unreachable(error));
-        assert_eq!(calls.count(), CallStatus::Started);
-        let Some(LoopInput::Counters(Err(error))) = inputs_rx.recv().await else {
-            panic!("expected counters")
-        };
-        assert!(unreachable(error));
     }
 
     #[tokio::test(start_paused = true)]
@@ -381,16 +349,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn call_in_flight_is_not_repeated() {
         let (mut calls, mut inputs_rx, _release) = hung_calls();
-        assert_eq!(calls.count(), CallStatus::Started);
-        assert_eq!(calls.count(), CallStatus::AlreadyRunning);
         calls.describe(DiskCapacity::default);
         calls.describe(DiskCapacity::default);
-        let mut ends = [inputs_rx.recv().await.unwrap(), inputs_rx.recv().await.unwrap()];
-        ends.sort_by_key(|end| matches!(end, LoopInput::HostInfo(_)));
-        assert!(matches!(ends, [LoopInput::Counters(_), LoopInput::HostInfo(_)]));
-        calls.handle_counted();
-        assert_eq!(calls.count(), CallStatus::Started);
-        assert!(matches!(inputs_rx.recv().await, Some(LoopInput::Counters(_))));
+        assert!(matches!(inputs_rx.recv().await, Some(LoopInput::HostInfo(_))));
+        calls.poll_domains();
+        assert!(matches!(inputs_rx.recv().await, Some(LoopInput::Observed(_))));
         assert!(inputs_rx.try_recv().is_err(), "a second description");
     }
 }

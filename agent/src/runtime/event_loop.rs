@@ -1,10 +1,8 @@
 //! The event loop: feeds inputs, messages and timers to the reconciler and dispatches its actions.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_agent_core::telemetry::VmCounters;
-use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome, rendezvous};
+use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome};
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::vm::SignedDesiredSet;
@@ -12,13 +10,11 @@ use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::wire::telemetry::SampleBatch;
-use novacron_protocol::{ByteCount, MemberId, Millis, VmId};
+use novacron_protocol::{MemberId, Millis, VmId};
 use novacron_transport::{ConnectError, LinkEvent};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::calls::CallStatus;
 use super::input::LoopInput;
 use super::reporter::LeaderSession;
 use super::{Agent, RunError, admin_requests, lease_file_error};
@@ -30,6 +26,7 @@ use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorRe
 use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::storage::capacity::{self, DiskCapacity};
 use crate::storage::layout;
+use crate::telemetry::collect::AssignedVms;
 
 /// Maximum queued events handled per event loop iteration. Handling them together lets a burst
 /// produce only one status report to the leader.
@@ -51,7 +48,6 @@ impl Agent {
         mut messages_rx: mpsc::Receiver<ControlMessage>,
     ) -> Result<(), RunError> {
         let mut heartbeats = ticks(self.config.heartbeat_interval());
-        let mut samples = ticks(self.config.metrics_interval());
         let mut upkeep = ticks(UPKEEP_INTERVAL);
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
@@ -102,7 +98,6 @@ impl Agent {
                     let due = || self.core.poll_address_lookups(clock::since_boot());
                     self.executor.calls.look_up_addresses(due);
                 }
-                _ = samples.tick() => self.begin_sample(uplink),
                 _ = upkeep.tick() => self.run_upkeep(),
                 _ = inventory_refresh.tick(), if self.inventory.is_some() => {
                     let gauge = self.gauge.clone();
@@ -121,10 +116,14 @@ impl Agent {
 
     fn act(&mut self) {
         while let Some(action) = self.core.poll_action() {
+            let mut span = tracing::Span::none();
             if let HostAction::Perform { vm, task } = &action {
-                tracing::debug!(%vm, task = task.as_str(), "task started");
+                if let Some((desired, _)) = self.core.vm(*vm) {
+                    span = self.traces.begin(clock::since_boot(), desired, task);
+                }
+                span.in_scope(|| tracing::debug!(%vm, task = task.as_str(), "task started"));
             }
-            self.executor.perform(action, &mut self.signatures);
+            span.in_scope(|| self.executor.perform(action, &mut self.signatures));
         }
         for vm in self.drift_checks.take() {
             if self.core.begin_drift_check(vm) {
@@ -174,7 +173,7 @@ impl Agent {
                 tracing::debug!(%vm, %error, "drift check failed");
             }
             LoopInput::Addresses(vm, found) => self.core.handle_addresses(vm, found),
-            LoopInput::Counters(counters) => self.handle_counters(now, counters, uplink),
+            LoopInput::AssignedVms(response_tx) => drop(response_tx.send(self.assigned_vms())),
             LoopInput::InventoryRefresh(networks, disk_space) => {
                 // If the hypervisor could not list its networks, keep the previous list.
                 if let (Ok(networks), Some(host_info)) = (networks, &mut self.host_info) {
@@ -224,6 +223,7 @@ impl Agent {
     }
 
     fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
+        let _span = self.traces.finish(vm, &outcome).entered();
         self.executor.handle_task_done(vm);
         if let Some(response_tx) = self.handovers.remove(&vm) {
             let _ = response_tx.send(outcome == TaskOutcome::Done);
@@ -267,44 +267,9 @@ impl Agent {
         }
     }
 
-    /// Starts collecting host and VM metrics. If the hypervisor is unresponsive, sends the host
-    /// metrics alone.
-    fn begin_sample(&mut self, uplink: &Uplink) {
-        let is_ready = self.core.hypervisor() == HypervisorHealth::Ready;
-        if !is_ready || self.executor.calls.count() == CallStatus::AlreadyRunning {
-            self.send_sample(BTreeMap::new(), uplink);
-        }
-    }
-
-    fn handle_counters(
-        &mut self,
-        now: Duration,
-        counters: HypervisorResult<BTreeMap<VmId, VmCounters>>,
-        uplink: &Uplink,
-    ) {
-        self.executor.calls.handle_counted();
-        let counters = counters.unwrap_or_else(|error| {
-            if matches!(error, HypervisorError::Unreachable(_)) {
-                self.log_hypervisor_lost(&error);
-                self.core.handle_hypervisor_lost(now);
-            }
-            BTreeMap::new()
-        });
-        self.send_sample(counters, uplink);
-    }
-
-    /// Sends host and VM metrics to one control-plane member. The VM metrics are computed from the
-    /// cumulative `counters`.
-    fn send_sample(&mut self, mut counters: BTreeMap<VmId, VmCounters>, uplink: &Uplink) {
-        let now = clock::since_boot();
-        counters.retain(|vm, _| self.core.owns(*vm));
-        let host = self.sampler.handle_sample(now);
-        let vms = self.rates.handle_counters(now, counters);
-        let batch = SampleBatch { at: self.clock.timestamp(), host, vms };
-        let receiver = rendezvous::choose(self.host_id, uplink.connected());
-        if let Some(session) = receiver.and_then(|member| uplink.session(member)) {
-            self.samples.send(&session, self.config.metrics_interval(), batch);
-        }
+    fn assigned_vms(&self) -> Option<AssignedVms> {
+        let vms = self.core.vms().map(|(vm, _)| (vm.id, vm.migration_role.clone()));
+        (self.core.hypervisor() == HypervisorHealth::Ready).then(|| vms.collect())
     }
 
     fn handle_link(&mut self, event: LinkEvent, uplink: &Uplink) {
@@ -388,6 +353,7 @@ impl Agent {
                 self.set_members(&members, uplink);
             }
             ToAgent::Desired(signed) => self.handle_desired(from, signed),
+            ToAgent::Traces(traces) => self.traces.replace(clock::since_boot(), traces),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
                 // Times count from boot, so a send time in the future means that the heartbeat was
@@ -440,14 +406,8 @@ impl Agent {
     }
 
     fn heartbeat(&self) -> Heartbeat {
-        let sample = self.sampler.latest();
-        let running = self.core.running();
-        let summary = HostSummary {
-            cpu_busy_permille: sample.cpu_busy_permille,
-            memory_used: ByteCount(sample.memory_used_bytes),
-            disk_used: ByteCount(sample.disk_used_bytes),
-            vms_running: u32::try_from(running).unwrap_or(u32::MAX),
-        };
+        let vms_running = u32::try_from(self.core.running()).unwrap_or(u32::MAX);
+        let summary = HostSummary { vms_running, ..*self.usage.lock() };
         let (generation, hypervisor) = (self.core.generation(), self.core.hypervisor());
         Heartbeat { sent: Millis::from(clock::since_boot()), generation, hypervisor, summary }
     }

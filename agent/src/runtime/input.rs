@@ -1,9 +1,7 @@
 //! The inputs that workers and callbacks send to the event loop.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
 use novacron_protocol::VmId;
 use novacron_protocol::api::local::{LocalRequest, LocalResponse};
@@ -13,6 +11,7 @@ use tokio::sync::oneshot;
 use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};
 use crate::journal::JournalError;
 use crate::storage::capacity::DiskCapacity;
+use crate::telemetry::collect::AssignedVms;
 
 /// An event or task result delivered to the event loop.
 #[derive(Debug)]
@@ -25,7 +24,8 @@ pub(crate) enum LoopInput {
     },
     Hypervisor(HypervisorEvent),
     HostInfo(HypervisorResult<(HostInfo, DiskCapacity)>),
-    Counters(HypervisorResult<BTreeMap<VmId, VmCounters>>),
+    /// Asks which VMs to sample. The response is `None` while the hypervisor is not ready.
+    AssignedVms(oneshot::Sender<Option<AssignedVms>>),
     /// The IP addresses of a running guest.
     Addresses(VmId, Vec<IpAddr>),
     /// Result of a drift check: the parts of the domain that were changed outside NovaCron.

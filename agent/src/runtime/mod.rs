@@ -17,18 +17,19 @@ mod lease;
 mod replica_tracker;
 mod reporter;
 mod snapshots;
+mod traces;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_agent_core::HostReconciler;
-use novacron_agent_core::telemetry::VmRates;
+use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, MemberId, Name, VmId};
+use novacron_protocol::{MemberId, Name, VmId};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
 use novacron_transport::{Identity, IdentityStore};
@@ -50,7 +51,7 @@ use crate::storage::capacity::DiskGauge;
 use crate::storage::copy::DiskCopier;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
-use crate::telemetry::host::HostSampler;
+use crate::telemetry::collect::{AssignedVms, Collector, SharedUsage};
 use crate::telemetry::sender::SampleSender;
 use calls::HypervisorCalls;
 use drift_check::DriftCheckQueue;
@@ -60,6 +61,7 @@ use journal_writer::JournalWriter;
 use lease::LeaseHolder;
 use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
+use traces::TaskTraces;
 
 /// A fatal error at startup or in the event loop.
 #[derive(Debug, thiserror::Error)]
@@ -114,9 +116,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
     let (queries_tx, queries_rx) = mpsc::channel(1);
-    let sink = sink(inputs_tx.clone());
+    let events = sink(inputs_tx.clone());
     let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
-    let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
+    let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, events)?;
     let workers = HypervisorWorkers::new(&hypervisor);
     let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx);
@@ -155,6 +157,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
     let executor = Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound);
     let name = config.host_name().map_err(RunError::Config)?;
+    if let Some(spans) = SpanBatches::take("novacron-agent", name.as_str()) {
+        tokio::spawn(traces::upload(spans, uplink.links()));
+    }
     let mut lease =
         LeaseHolder::open(&config, needs_images).map_err(|error| io(&data_dir, error))?;
     let mut core = HostReconciler::new(clock::since_boot(), found);
@@ -168,8 +173,16 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     lease.sync_protected(&core).map_err(lease_file_error)?;
     tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
     let storage_pools = Arc::clone(files.dirs());
+    let samples = SampleSender::start(&data_dir, config.telemetry, &uplink, host_id, wall);
+    let collector = Collector::new(
+        config.metrics_interval(),
+        &hypervisor,
+        sink(inputs_tx.clone()),
+        Arc::clone(&storage_pools),
+        uplink.links(),
+        wall,
+    );
     let mut agent = Agent {
-        host_id,
         core,
         lease,
         signatures,
@@ -177,10 +190,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         mounts_rx: files.dirs().watch(),
         gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
         files,
-        sampler: HostSampler::new(vms_dir),
-        rates: VmRates::default(),
+        usage: collector.usage(),
         reporter: Reporter::default(),
-        samples: SampleSender::default(),
         link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
         host_info: None,
         inventory: None,
@@ -190,6 +201,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         clock: Clock::start(),
         config,
         executor,
+        traces: TaskTraces::default(),
         drift_checks: DriftCheckQueue::default(),
         migration_cache: migration_cache.clone(),
         members,
@@ -206,6 +218,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
+        () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
         () = replicator.run() => Ok(()),
         () = replica_store.monitor_mounts() => Ok(()),
         () = storage_pools.monitor() => Ok(()),
@@ -226,16 +239,13 @@ fn lease_file_error(source: std::io::Error) -> RunError {
 
 /// State owned by the event loop.
 struct Agent {
-    host_id: HostId,
     core: HostReconciler,
     lease: LeaseHolder,
     signatures: SignatureVerifier,
     files: VmFiles,
     gauge: DiskGauge,
-    sampler: HostSampler,
-    rates: VmRates,
+    usage: SharedUsage,
     reporter: Reporter,
-    samples: SampleSender,
     /// Limits the bandwidth used between this host and the control plane. `None` if no limit is
     /// configured.
     link: Option<CappedLink>,
@@ -253,6 +263,7 @@ struct Agent {
     clock: Clock,
     config: Config,
     executor: Executor,
+    traces: TaskTraces,
     drift_checks: DriftCheckQueue,
     migration_cache: MigrationCache,
     members: MembersFile,
@@ -274,6 +285,13 @@ fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {
         // sees the change.
         let _ = inputs_tx.try_send(LoopInput::Hypervisor(event));
     })
+}
+
+/// Asks the event loop which VMs to sample.
+async fn assigned_vms(inputs_tx: mpsc::Sender<LoopInput>) -> Option<AssignedVms> {
+    let (response_tx, response_rx) = oneshot::channel();
+    inputs_tx.send(LoopInput::AssignedVms(response_tx)).await.ok()?;
+    response_rx.await.ok()?
 }
 
 /// Completes once the event loop has handled a liveness probe.

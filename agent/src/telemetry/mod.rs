@@ -1,4 +1,5 @@
-//! Collects host metrics and sends samples to the control plane.
+//! Collects host and VM metrics and sends samples to the control plane.
 
-pub mod host;
+pub(crate) mod collect;
 pub(crate) mod sender;
+mod spool;

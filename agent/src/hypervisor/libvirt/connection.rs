@@ -123,6 +123,7 @@ impl Connection {
     pub(super) fn stats(&self) -> CallResult<Vec<StatsRecord>> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL
+            | sys::VIR_DOMAIN_STATS_VCPU
             | sys::VIR_DOMAIN_STATS_BALLOON
             | sys::VIR_DOMAIN_STATS_INTERFACE
             | sys::VIR_DOMAIN_STATS_BLOCK;
@@ -322,8 +323,10 @@ impl Connection {
             record.state = u64::from(state.to_raw());
             if state != DomainState::Shutoff.into() {
                 let info = domain.info()?;
-                record.cpu_time_ns = info.cpu_time;
-                record.memory_kib = info.memory;
+                record.domain_id = domain.id().unwrap_or_default();
+                record.process_time_ns = Some(info.cpu_time);
+                record.usage.cpus = Some(info.nr_virt_cpu.into());
+                record.usage.memory_size_bytes = info.memory.checked_mul(1024);
             }
             records.push(record);
         }

@@ -120,8 +120,8 @@ impl MigrationDriver for Libvirt {
     fn written(&self, vm: VmId) -> HypervisorResult<ByteCount> {
         let record =
             self.call(|connection| connection.stats_of(vm, sys::VIR_DOMAIN_STATS_BLOCK))?;
-        let written = record.ok_or(HypervisorError::NotFound)?.counters().disk_write_bytes;
-        Ok(ByteCount(written.unwrap_or_default()))
+        let disks = record.ok_or(HypervisorError::NotFound)?.counters().disks;
+        Ok(ByteCount(disks.iter().filter_map(|disk| disk.written_bytes).sum()))
     }
 
     fn write_through(&self, vm: VmId) -> HypervisorResult<()> {

@@ -2,12 +2,14 @@
 
 #![allow(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::ffi::CStr;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::telemetry::{DiskCounters, NicCounters, VmCounters};
 use novacron_agent_core::{DomainInfo, DomainState, ShutoffReason};
-use novacron_protocol::{Bitrate, ByteCount, VmId};
+use novacron_protocol::{Bitrate, ByteCount, Timestamp, VmId};
 use uuid::Uuid;
 use virt::sys;
 
@@ -18,12 +20,20 @@ pub(super) struct StatsRecord {
     /// A `virDomainState` value.
     pub(super) state: u64,
     pub(super) state_reason: u64,
-    pub(super) cpu_time_ns: u64,
-    /// RSS of the QEMU process, or the guest's memory size if the driver has no bulk statistics.
-    pub(super) memory_kib: u64,
-    balloon_kib: u64,
-    /// Disk and network counters, summed over all devices.
-    io: VmCounters,
+    /// libvirt's numeric domain id, which changes whenever the domain starts.
+    pub(super) domain_id: u32,
+    /// CPU time of the whole QEMU process, including its I/O and migration threads.
+    pub(super) process_time_ns: Option<u64>,
+    /// The values that need no further processing.
+    pub(super) usage: VmCounters,
+    memory_max_bytes: Option<u64>,
+    /// The guest's `MemTotal`.
+    guest_total_bytes: Option<u64>,
+    /// The guest's `MemAvailable`.
+    guest_usable_bytes: Option<u64>,
+    /// Disks by libvirt's index.
+    disks: BTreeMap<u32, DiskCounters>,
+    nics: BTreeMap<u32, NicCounters>,
     dirty_mib_per_s: Option<u64>,
 }
 
@@ -33,37 +43,80 @@ impl StatsRecord {
             id,
             state: 0,
             state_reason: 0,
-            cpu_time_ns: 0,
-            memory_kib: 0,
-            balloon_kib: 0,
-            io: VmCounters::default(),
+            domain_id: 0,
+            process_time_ns: None,
+            usage: VmCounters::default(),
+            memory_max_bytes: None,
+            guest_total_bytes: None,
+            guest_usable_bytes: None,
+            disks: BTreeMap::new(),
+            nics: BTreeMap::new(),
             dirty_mib_per_s: None,
         }
     }
 
-    /// Stores one value of libvirt's domain statistics. I/O counters are summed over all disks and
-    /// NICs.
+    /// Stores one number of libvirt's domain statistics.
     fn take(&mut self, name: &str, value: u64) {
-        let add = |sum: &mut u64| *sum = sum.saturating_add(value);
+        let add = |sum: &mut Option<u64>| *sum = Some(sum.unwrap_or(0).saturating_add(value));
+        // Balloon sizes are in KiB.
+        let bytes = value.checked_mul(1024);
         match name {
             "state.state" => self.state = value,
             "state.reason" => self.state_reason = value,
-            "cpu.time" => self.cpu_time_ns = value,
-            "balloon.rss" => self.memory_kib = value,
-            "balloon.current" => self.balloon_kib = value,
+            "cpu.time" => self.process_time_ns = Some(value),
+            "vcpu.current" => self.usage.cpus = Some(value),
+            "balloon.rss" => self.usage.memory_rss_bytes = bytes.filter(|bytes| *bytes > 0),
+            "balloon.current" => self.usage.memory_size_bytes = bytes,
+            "balloon.maximum" => self.memory_max_bytes = bytes,
+            "balloon.available" => self.guest_total_bytes = bytes,
+            "balloon.usable" => self.guest_usable_bytes = bytes,
+            "balloon.last-update" => {
+                self.usage.memory_reported_at = value.checked_mul(1000).map(Timestamp);
+            }
             // libvirt reports the memory dirty rate, in MiB/s, only after it has been measured.
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
-            _ => match name.rsplit_once('.') {
-                Some((head, "bytes")) if head.ends_with(".rd") => {
-                    add(self.io.disk_read_bytes.get_or_insert(0));
-                }
-                Some((head, "bytes")) if head.ends_with(".wr") => {
-                    add(self.io.disk_write_bytes.get_or_insert(0));
-                }
-                Some((head, "bytes")) if head.ends_with(".rx") => add(&mut self.io.net_rx_bytes),
-                Some((head, "bytes")) if head.ends_with(".tx") => add(&mut self.io.net_tx_bytes),
+            _ => match split_indexed(name) {
+                Some(("vcpu", _, "time")) => add(&mut self.usage.cpu_time_ns),
+                Some(("vcpu", _, "delay")) => add(&mut self.usage.cpu_steal_ns),
+                Some(("block", index, field)) => self.take_disk(index, field, value),
+                Some(("net", index, field)) => self.take_nic(index, field, value),
                 _ => {}
             },
+        }
+    }
+
+    fn take_disk(&mut self, index: u32, field: &str, value: u64) {
+        let disk = self.disks.entry(index).or_default();
+        match field {
+            "rd.bytes" => disk.read_bytes = Some(value),
+            "wr.bytes" => disk.written_bytes = Some(value),
+            "rd.reqs" => disk.reads = Some(value),
+            "wr.reqs" => disk.writes = Some(value),
+            "rd.times" => disk.read_time_ns = Some(value),
+            "wr.times" => disk.write_time_ns = Some(value),
+            _ => {}
+        }
+    }
+
+    fn take_nic(&mut self, index: u32, field: &str, value: u64) {
+        // libvirt names a NIC after its tap device, which changes with every start and migration.
+        let named = || NicCounters { device: format!("net{index}"), ..NicCounters::default() };
+        let nic = self.nics.entry(index).or_insert_with(named);
+        match field {
+            "rx.bytes" => nic.rx_bytes = Some(value),
+            "rx.pkts" => nic.rx_packets = Some(value),
+            "rx.drop" => nic.rx_drops = Some(value),
+            "tx.bytes" => nic.tx_bytes = Some(value),
+            "tx.pkts" => nic.tx_packets = Some(value),
+            "tx.drop" => nic.tx_drops = Some(value),
+            _ => {}
+        }
+    }
+
+    /// Stores one string of libvirt's domain statistics.
+    fn take_text(&mut self, name: &str, text: &str) {
+        if let Some(("block", index, "name")) = split_indexed(name) {
+            text.clone_into(&mut self.disks.entry(index).or_default().device);
         }
     }
 
@@ -111,13 +164,31 @@ impl StatsRecord {
     }
 
     pub(super) fn counters(&self) -> VmCounters {
-        let memory_kib = if self.memory_kib > 0 { self.memory_kib } else { self.balloon_kib };
+        let used = self.guest_total_bytes.zip(self.guest_usable_bytes);
+        let used = used.and_then(|(total, usable)| total.checked_sub(usable));
+        // Counters also stop being comparable if the source of the CPU time changes, or if
+        // unplugging a NIC renumbers the others.
+        let mut run = DefaultHasher::new();
+        (self.domain_id, self.usage.cpu_time_ns.is_some(), self.nics.len()).hash(&mut run);
         VmCounters {
-            cpu_time_ns: self.cpu_time_ns,
-            memory_bytes: memory_kib.saturating_mul(1024),
-            ..self.io
+            run: run.finish(),
+            is_paused: self.state == u64::from(sys::VIR_DOMAIN_PAUSED),
+            // libvirt has no vCPU times if an emulated guest's vCPUs share one thread.
+            cpu_time_ns: self.usage.cpu_time_ns.or(self.process_time_ns),
+            // The guest is not trusted to report a possible value.
+            memory_used_bytes: used.filter(|used| Some(*used) <= self.memory_max_bytes),
+            disks: self.disks.values().cloned().collect(),
+            nics: self.nics.values().cloned().collect(),
+            ..self.usage
         }
     }
+}
+
+/// Splits a name such as `block.0.rd.bytes` into its group, index and field.
+fn split_indexed(name: &str) -> Option<(&str, u32, &str)> {
+    let (group, rest) = name.split_once('.')?;
+    let (index, field) = rest.split_once('.')?;
+    Some((group, index.parse().ok()?, field))
 }
 
 /// Converts a raw libvirt domain statistics record. Returns `None` if the domain's UUID cannot be
@@ -137,8 +208,18 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
         record
     };
     let mut read = StatsRecord::new(VmId::from_uuid(Uuid::from_bytes(uuid)));
-    // SAFETY: a record has `nparams` parameters.
-    unsafe { for_each_number(record.params, record.nparams, |name, value| read.take(name, value)) };
+    // SAFETY: the domain is alive, and a record has `nparams` parameters. A parameter with the
+    // string tag points to a NUL-terminated string.
+    unsafe {
+        read.domain_id = sys::virDomainGetID(record.dom);
+        for_each_parameter(record.params, record.nparams, |name, param| {
+            if let Some(value) = number(param) {
+                read.take(name, value);
+            } else if u32::try_from(param.type_) == Ok(sys::VIR_TYPED_PARAM_STRING) {
+                read.take_text(name, &CStr::from_ptr(param.value.s).to_string_lossy());
+            }
+        });
+    }
     Some(read)
 }
 
@@ -152,13 +233,33 @@ pub(super) unsafe fn for_each_number(
     count: i32,
     mut take: impl FnMut(&str, u64),
 ) {
+    // SAFETY: the caller guarantees that the list is valid.
+    unsafe {
+        for_each_parameter(params, count, |name, param| {
+            if let Some(value) = number(param) {
+                take(name, value);
+            }
+        });
+    }
+}
+
+/// Passes each parameter and its name to `take`.
+///
+/// # Safety
+///
+/// `params` must point to `count` parameters from libvirt.
+unsafe fn for_each_parameter(
+    params: sys::virTypedParameterPtr,
+    count: i32,
+    mut take: impl FnMut(&str, &sys::virTypedParameter),
+) {
     for index in 0..usize::try_from(count).unwrap_or(0) {
         // SAFETY: `index` is within the list.
         let param = unsafe { &*params.add(index) };
         // SAFETY: libvirt's parameter names are NUL-terminated.
         let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
-        if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
-            take(name, value);
+        if let Ok(name) = name.to_str() {
+            take(name, param);
         }
     }
 }
@@ -181,34 +282,55 @@ fn number(param: &sys::virTypedParameter) -> Option<u64> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn numbered_disks_and_interfaces_are_added_up() {
+    fn record_of(values: &[(&str, u64)]) -> StatsRecord {
         let mut record = StatsRecord::new(VmId::from_uuid(Uuid::nil()));
-        assert_eq!(record.counters().disk_read_bytes, None, "an omitted counter is not 0");
-        for (name, value) in [
-            ("state.state", 1),
-            ("cpu.time", 7),
-            ("balloon.current", 100),
-            ("block.count", 2),
-            ("block.0.rd.bytes", 10),
-            ("block.1.rd.bytes", 5),
-            ("block.1.wr.bytes", 3),
-            ("block.1.rd.reqs", 99),
-            ("net.0.rx.bytes", u64::MAX),
-            ("net.1.rx.bytes", 1),
-            ("net.0.tx.bytes", 2),
-        ] {
-            record.take(name, value);
+        for (name, value) in values {
+            record.take(name, *value);
         }
-        let counters = VmCounters {
-            cpu_time_ns: 7,
-            memory_bytes: 100 << 10,
-            disk_read_bytes: Some(15),
-            disk_write_bytes: Some(3),
-            net_rx_bytes: u64::MAX,
-            net_tx_bytes: 2,
-        };
-        assert_eq!(record.counters(), counters);
+        record
+    }
+
+    #[test]
+    fn devices_are_separate_and_omitted_counters_are_not_zero() {
+        let mut record =
+            record_of(&[("block.count", 2), ("block.1.wr.bytes", 3), ("net.1.rx.drop", 4)]);
+        record.take_text("block.0.name", "vda");
+        record.take_text("block.1.name", "vdc");
+        record.take_text("net.1.name", "vnet17");
+        let VmCounters { disks, nics, .. } = record.counters();
+        assert_eq!(disks[0], DiskCounters { device: "vda".into(), ..Default::default() });
+        assert_eq!((disks[1].device.as_str(), disks[1].written_bytes), ("vdc", Some(3)));
+        assert_eq!((nics[0].device.as_str(), nics[0].rx_drops), ("net1", Some(4)));
+    }
+
+    #[test]
+    fn cpu_time_excludes_qemu_threads_if_vcpu_times_are_known() {
+        let process = record_of(&[("cpu.time", 90)]).counters();
+        let values =
+            [("cpu.time", 90), ("vcpu.0.time", 5), ("vcpu.1.time", 2), ("vcpu.1.delay", 1)];
+        let vcpus = record_of(&values).counters();
+        assert_eq!((process.cpu_time_ns, process.cpu_steal_ns), (Some(90), None));
+        assert_eq!((vcpus.cpu_time_ns, vcpus.cpu_steal_ns), (Some(7), Some(1)));
+        assert_ne!(process.run, vcpus.run);
+    }
+
+    #[test]
+    fn impossible_guest_memory_is_omitted() {
+        for (total, usable, used) in
+            [(100, 70, Some(30 << 10)), (100, 101, None), (900, 1, None), (u64::MAX, 1, None)]
+        {
+            let values = [
+                ("balloon.maximum", 128),
+                ("balloon.available", total),
+                ("balloon.usable", usable),
+            ];
+            assert_eq!(record_of(&values).counters().memory_used_bytes, used);
+        }
+    }
+
+    #[test]
+    fn state_and_dirty_rate_are_parsed() {
+        let mut record = record_of(&[("state.state", 1)]);
         assert_eq!(record.domain().state, DomainState::On);
         record.take("state.state", 3);
         assert_eq!(record.domain().state, DomainState::Paused);
@@ -216,8 +338,6 @@ mod tests {
         assert_eq!(record.domain().state, DomainState::Blocked, "for an I/O error");
         record.take("state.state", 4);
         assert_eq!(record.domain().state, DomainState::Terminating);
-        record.take("balloon.rss", 50);
-        assert_eq!(record.counters().memory_bytes, 50 << 10);
         assert_eq!(record.dirty_rate(), None);
         record.take("dirtyrate.megabytes_per_second", 3);
         assert_eq!(record.dirty_rate(), Some(Bitrate(3 << 23)));
