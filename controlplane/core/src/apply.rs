@@ -3,6 +3,7 @@
 //! [`State::apply`] is deterministic: every member accepts or rejects a command in the same way.
 //! This file dispatches commands. The submodules implement them as methods of `Transaction`.
 
+mod alert;
 mod cluster;
 mod host;
 mod identity;
@@ -61,6 +62,7 @@ impl State {
         }
         let applied = Transaction::new(self, &envelope.actor)
             .in_project(envelope.project.clone())
+            .in_trace(envelope.trace)
             .execute(&envelope.command);
         if let Some(key) = &envelope.request {
             self.requests.record(key, applied.clone());
@@ -90,6 +92,7 @@ impl Transaction<'_> {
             Command::Create(manifest) => self.create_any(manifest),
             Command::Update { manifest, expected } => self.update_any(manifest, *expected),
             Command::Delete { id, expected } => self.delete_any(*id, *expected),
+            Command::Alert(command) => Ok(self.execute_alert(command)),
             Command::Audit(command) => self.execute_audit(command),
             Command::Cluster(command) => self.execute_cluster(command),
             Command::Host(command) => self.execute_host(command),

@@ -7,6 +7,7 @@
 //! Commands are encoded as CBOR, including variant and field names. Renaming a variant or field
 //! therefore changes the log format.
 
+mod alert;
 mod audit;
 mod cluster;
 mod envelope;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::resources::{AnyManifest, Kind, ResourceId};
 
+pub use self::alert::AlertCommand;
 pub use self::audit::AuditCommand;
 pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
@@ -54,6 +56,7 @@ pub enum Command {
     Login(LoginCommand),
     Key(KeyCommand),
     Audit(AuditCommand),
+    Alert(AlertCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -96,6 +99,11 @@ impl Command {
         match self {
             Self::Create(manifest) | Self::Update { manifest, .. } => manifest.version(),
             Self::Delete { id, .. } => id.version(),
+            Self::Alert(
+                AlertCommand::Transition { .. }
+                | AlertCommand::Delivered { .. }
+                | AlertCommand::Failed { .. },
+            ) => Version::FIRST,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),

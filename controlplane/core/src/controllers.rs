@@ -1,6 +1,7 @@
 //! Controllers that run on the Raft leader. Each compares the replicated state with its
 //! observations of hosts or members, and returns commands to propose.
 
+pub mod alert;
 pub mod autopilot;
 pub mod ca_rotation;
 pub mod fleet;

@@ -1,6 +1,7 @@
 //! The kinds of objects in the replicated state, and their registry.
 
 pub mod actor;
+pub mod alert;
 pub mod cluster;
 pub mod event;
 pub mod host;
@@ -43,6 +44,9 @@ macro_rules! registry {
             Login(logins: identity::login::LoginSpec),
             ApiToken(api_tokens: identity::api_token::ApiTokenSpec),
             Secret(secrets: identity::secret::SecretSpec),
+            AlertRule(alert_rules: alert::AlertRuleSpec),
+            Silence(silences: alert::SilenceSpec),
+            Receiver(receivers: alert::ReceiverSpec),
         }
     };
 }
@@ -145,6 +149,8 @@ impl ResourceKind {
             Self::Role => AccessKind::Roles,
             Self::Binding => AccessKind::Bindings,
             Self::Secret => AccessKind::Secrets,
+            Self::AlertRule | Self::Silence => AccessKind::Alerts,
+            Self::Receiver => AccessKind::Receivers,
             Self::Token => AccessKind::JoinTokens,
             Self::User | Self::Login | Self::ApiToken => AccessKind::Users,
         }

@@ -3,6 +3,7 @@
 //! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
 mod access;
+mod alert;
 pub mod credentials;
 mod idempotency;
 mod project;
@@ -31,6 +32,7 @@ use self::idempotency::RequestLog;
 use crate::audit::AuditLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
+use crate::resources::alert::AlertState;
 use crate::resources::cluster::Disarmed;
 use crate::resources::event::EventLog;
 use crate::resources::host::{Host, ResourceUsage};
@@ -72,6 +74,7 @@ pub struct State {
     pub(crate) pki: PkiState,
     pub(crate) access_token_keys: AccessTokenKeys,
     pub(crate) data_keys: OrdMap<u32, DataKey>,
+    pub(crate) alerts: AlertState,
 }
 
 /// The id and name given to the cluster at initialisation.

@@ -51,6 +51,10 @@ pub enum AccessKind {
     Cluster,
     Ha,
     Metrics,
+    /// Alerts, alert rules and silences.
+    Alerts,
+    /// The destinations of alerts.
+    Receivers,
     Users,
     Roles,
     JoinTokens,
@@ -82,6 +86,8 @@ impl AccessKind {
             | Self::Projects
             | Self::Hosts
             | Self::Members
+            | Self::Alerts
+            | Self::Receivers
             | Self::Users
             | Self::Roles
             | Self::JoinTokens => &[Read, Write, Delete],

@@ -10,6 +10,7 @@ use novacron_protocol::{LogIndex, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
+use crate::resources::operation::{OperationKind, OperationStatus};
 use crate::resources::{ResourceId, ResourceKind};
 use crate::store::queue::Queue;
 
@@ -48,6 +49,15 @@ pub enum EventKind {
     /// A request or join failed authentication or authorisation.
     #[strum(to_string = "access.refused")]
     AccessRefused,
+    /// An alert started to fire.
+    #[strum(to_string = "alert.fired")]
+    AlertFired,
+    /// An alert stopped firing.
+    #[strum(to_string = "alert.resolved")]
+    AlertResolved,
+    /// The delivery of alerts to a receiver started to fail.
+    #[strum(to_string = "receiver.failed")]
+    ReceiverFailed,
     /// The cluster was created.
     #[strum(to_string = "cluster.initialised")]
     ClusterInitialised,
@@ -212,6 +222,9 @@ pub struct EventLog {
     rings: [EventRing; 2],
     /// Number of events of each kind that has occurred, including evicted events.
     totals: Vec<(EventKind, u64)>,
+    /// Number of operations of each kind that were done, failed and cancelled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    operation_totals: Vec<(OperationKind, [u64; 3])>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -292,6 +305,28 @@ impl EventLog {
     pub fn newest(&self, scope: EventScope) -> LogIndex {
         let last = self.rings(scope).iter().filter_map(|ring| ring.events.iter().next_back());
         last.map(|event| event.index).max().unwrap_or_default()
+    }
+
+    pub(crate) fn count_operation(&mut self, kind: OperationKind, status: &OperationStatus) {
+        let result = match status {
+            OperationStatus::Running => return,
+            OperationStatus::Done => 0,
+            OperationStatus::Failed { .. } => 1,
+            OperationStatus::Cancelled { .. } => 2,
+        };
+        let totals = &mut self.operation_totals;
+        let index = totals.iter().position(|(known, _)| *known == kind).unwrap_or(totals.len());
+        if index == totals.len() {
+            totals.push((kind, [0; 3]));
+        }
+        totals[index].1[result] += 1;
+    }
+
+    /// Yields how many operations have ended since the cluster was created, by kind and result.
+    pub fn operation_totals(&self) -> impl Iterator<Item = (OperationKind, &'static str, u64)> {
+        self.operation_totals.iter().flat_map(|&(kind, [done, failed, cancelled])| {
+            [(kind, "done", done), (kind, "failed", failed), (kind, "cancelled", cancelled)]
+        })
     }
 
     /// Returns how many events of `kind` have occurred since the cluster was created.

@@ -1,5 +1,6 @@
 //! Scenario tests of the state machine's commands.
 
+mod alerts;
 pub(crate) mod ca_rotation;
 mod keys;
 mod logins;

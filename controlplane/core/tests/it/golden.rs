@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
-    AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand, KeyCommand,
+    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand, KeyCommand,
     LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser, OperationCommand, PkiCommand,
     Redemption, RequestKey, ResealedValue, StartPolicy, VmAction, VmCommand,
 };
@@ -87,6 +87,11 @@ samples!(commands: Command {
     "login": Command::Login(_) => Command::Login(LoginCommand::RecoverAdmin(new_user())),
     "delete": Command::Delete { .. } => Command::delete::<UserSpec>(user(), None),
     "redeem": Command::Cluster(ClusterCommand::Redeem(_)) => Command::Cluster(ClusterCommand::Redeem(redemption())),
+    "alert": Command::Alert(_) => Command::Alert(AlertCommand::Transition {
+        rule: name("host-cpu"),
+        fired: Vec::new(),
+        resolved: vec![[("host".to_owned(), "h1".to_owned())].into()],
+    }),
     "audit": Command::Audit(_) => Command::Audit(AuditCommand::Append(vec![
         AuditEntry::system(Timestamp(1), "restore cluster", "detail".to_owned()),
     ])),
@@ -411,6 +416,9 @@ samples!(event_kinds: EventKind {
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
+    "alert.fired": EventKind::AlertFired => EventKind::AlertFired,
+    "alert.resolved": EventKind::AlertResolved => EventKind::AlertResolved,
+    "receiver.failed": EventKind::ReceiverFailed => EventKind::ReceiverFailed,
     "key.added": EventKind::KeyAdded => EventKind::KeyAdded,
     "key.retired": EventKind::KeyRetired => EventKind::KeyRetired,
     "ha.armed": EventKind::HaArmed => EventKind::HaArmed,

@@ -1,5 +1,6 @@
 //! Metric queries and alerts.
 
+pub mod alert;
 pub mod query;
 
 pub use query::{

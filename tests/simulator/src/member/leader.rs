@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane::raft::{ProposeRejection, RaftHandle, ReadRejection};
+use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
@@ -23,6 +24,7 @@ use crate::env::release;
 /// timings below match the production defaults.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+const ALERT_INTERVAL: Duration = Duration::from_secs(15);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,6 +34,8 @@ pub(super) struct LeaderTerm {
     term: Term,
     fleet: FleetController,
     autopilot: Autopilot,
+    alerts: AlertEvaluator,
+    evaluate_alerts_at: Duration,
     /// For each host, the last desired state that was sent, as (session id, version).
     sent_sets: BTreeMap<HostId, (u64, Generation)>,
     proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
@@ -80,6 +84,8 @@ impl LeaderTerm {
             term,
             fleet: FleetController::new(now, UNREACHABLE_AFTER),
             autopilot: Autopilot::new(now, UNREACHABLE_AFTER),
+            alerts: AlertEvaluator::default(),
+            evaluate_alerts_at: now + ALERT_INTERVAL,
             sent_sets: BTreeMap::new(),
             proposals: Vec::new(),
             proposal_deadline: now,
@@ -145,6 +151,13 @@ impl LeaderTerm {
         let mut commands = self.fleet.reconcile(now, at, &state);
         commands.extend(self.autopilot.reconcile(now, at, &state));
         commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
+        if now >= self.evaluate_alerts_at {
+            self.evaluate_alerts_at = now + ALERT_INTERVAL;
+            // Metrics are not simulated, so only unreachable hosts raise alerts.
+            for rule in self.alerts.start_round(&state) {
+                commands.extend(self.alerts.evaluate(now, at, &state, &rule, &[]));
+            }
+        }
         self.propose(at, handle, commands);
         self.proposal_deadline = now + PROPOSAL_TIMEOUT;
         let next = self.fleet.poll_timeout(&state).unwrap_or(Duration::MAX);

@@ -23,6 +23,13 @@ impl Lifecycle for SecretSpec {
         tx.check_sealed(&new.spec.value)?;
         Ok(tx.replace(old, new, format!("{old} updated")))
     }
+
+    fn delete(tx: &mut Transaction<'_>, secret: &Object<Self>) -> ApplyResult {
+        if let Some(receiver) = tx.receiver_using(secret) {
+            return Err(conflict!("cannot delete {secret}: {receiver} uses it"));
+        }
+        Ok(tx.delete(secret))
+    }
 }
 
 impl Transaction<'_> {

@@ -139,9 +139,11 @@ impl BuiltInRole {
             matches!(kind, K::Vms | K::Images | K::Volumes | K::Secrets | K::Operations);
         match (self, verb) {
             (Self::Admin, _) | (Self::Auditor, Verb::Read) => true,
-            (Self::Viewer | Self::Operator, Verb::Read) => {
-                !matches!(kind, K::Users | K::Bindings | K::JoinTokens | K::Keys | K::Audit)
-            }
+            (Self::Viewer | Self::Operator, Verb::Read) => !matches!(
+                kind,
+                K::Users | K::Bindings | K::JoinTokens | K::Keys | K::Audit | K::Receivers
+            ),
+            (Self::Operator, _) if kind == K::Alerts => true,
             (Self::Operator, Verb::Write) => {
                 is_workload || kind.is_host_power() || matches!(kind, K::Hosts | K::Ha)
             }

@@ -1,0 +1,167 @@
+//! Translates alert conditions into queries, and checks the results against them.
+
+use std::collections::BTreeMap;
+
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::api::metrics::alert::AlertCondition;
+use novacron_protocol::api::metrics::query::{
+    QUERY_WINDOW_MS_DEFAULT, QueryRange, QueryResult, SeriesLabels, SeriesQuery, WindowFunction,
+};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::{Millis, Timestamp};
+
+use crate::resources::vm::ObservedState;
+use crate::state::State;
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const WEEK_MS: u64 = 7 * DAY_MS;
+/// Fewest errors that count as a burn rate, so that one error on an idle service does not.
+const BURN_ERRORS_MIN: f64 = 10.0;
+/// Standard deviation of a normal distribution per unit of its median absolute deviation.
+const MAD_SCALE: f64 = 1.4826;
+
+/// For each series with enough data, how it meets the condition, or `None` if it does not.
+pub(super) type Findings = BTreeMap<SeriesLabels, Option<String>>;
+
+/// Returns the queries that are needed to evaluate `condition` at time `at`.
+pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, QueryRange)> {
+    use WindowFunction::{Last, Rate, Slope};
+    let instant = |query: &SeriesQuery, function: WindowFunction, window_ms: u64| {
+        // With `top`, the queries of one condition could select different series.
+        let query =
+            SeriesQuery { function, window_ms: Some(window_ms), top: None, ..query.clone() };
+        (query, QueryRange { start: UtcTime(at), end: UtcTime(at), step_ms: None })
+    };
+    let window = |query: &SeriesQuery| query.window_ms.unwrap_or(QUERY_WINDOW_MS_DEFAULT);
+    let long_window = |query: &SeriesQuery| query.window_ms.unwrap_or(HOUR_MS);
+    match condition {
+        AlertCondition::Threshold { query, divide_by, .. } => {
+            let both = std::iter::once(query).chain(divide_by);
+            both.map(|query| instant(query, query.function, window(query))).collect()
+        }
+        AlertCondition::Absence { query } => {
+            let windows = [window(query).saturating_add(DAY_MS), window(query)];
+            windows.map(|ms| instant(query, Last, ms)).into()
+        }
+        AlertCondition::Forecast { query, .. } => {
+            [Last, Slope].map(|function| instant(query, function, long_window(query))).into()
+        }
+        AlertCondition::Deviation { query, .. } => {
+            let (query, range) = instant(query, query.function, long_window(query));
+            let start = UtcTime(Timestamp(at.0.checked_sub(4 * WEEK_MS).unwrap_or(at.0)));
+            vec![(query, QueryRange { start, step_ms: Some(WEEK_MS), ..range })]
+        }
+        // Beyer et al., "The Site Reliability Workbook", chapter 5: multiwindow alerts.
+        AlertCondition::BurnRate { errors, total, .. } => {
+            let long = long_window(errors);
+            // A rate needs at least two samples.
+            let short = (long / 12).max(MINUTE_MS).min(long);
+            let all = [(total, long), (errors, long), (total, short), (errors, short)];
+            all.map(|(query, ms)| instant(query, Rate, ms)).into()
+        }
+        AlertCondition::HostUnreachable | AlertCondition::RuleFailure => Vec::new(),
+    }
+}
+
+/// Checks each series against `condition`. `results` are in the order of [`queries`].
+pub(super) fn check(
+    condition: &AlertCondition,
+    results: &[QueryResult],
+    state: &State,
+    at: Timestamp,
+) -> Findings {
+    let tables: Vec<BTreeMap<SeriesLabels, &[Option<f64>]>> = queries(condition, at)
+        .iter()
+        .zip(results)
+        .map(|((query, _), result)| {
+            result.series.iter().map(|it| (identity(query, &it.labels), &it.values[..])).collect()
+        })
+        .collect();
+    let finding = |labels: &SeriesLabels, points: &[Option<f64>]| -> Option<Option<String>> {
+        let value_of = |query: usize| *tables.get(query)?.get(labels)?.last()?;
+        let value = value_of(0)?;
+        Some(match condition {
+            AlertCondition::Threshold { divide_by, above, below, .. } => {
+                let value = if divide_by.is_some() { ratio(value, value_of(1)?)? } else { value };
+                let high = above.filter(|limit| value > *limit).map(|limit| ("above", limit));
+                let low = below.filter(|limit| value < *limit).map(|limit| ("below", limit));
+                high.or(low)
+                    .map(|(side, limit)| format!("{} is {side} {}", short(value), short(limit)))
+            }
+            AlertCondition::Absence { query } => {
+                let window = Millis(query.window_ms.unwrap_or(QUERY_WINDOW_MS_DEFAULT));
+                let is_due = reporting_since(state, labels).is_some_and(|it| at - it >= window);
+                (is_due && value_of(1).is_none()).then(|| format!("no samples for {window}"))
+            }
+            AlertCondition::Forecast { zero_within_ms, .. } => {
+                let left_s = if value > 0.0 { ratio(value, -value_of(1)?) } else { Some(0.0) };
+                let left_s = left_s.filter(|s| (0.0..=*zero_within_ms as f64 / 1e3).contains(s));
+                left_s.map(|s| format!("nothing left in {:.1} h", s / 3600.0))
+            }
+            AlertCondition::Deviation { factor, change_min, .. } => {
+                let earlier: Vec<f64> = points.split_last()?.1.iter().flatten().copied().collect();
+                let usual = median(earlier.clone())?;
+                let spread = median(earlier.iter().map(|it| (it - usual).abs()).collect())?;
+                ((value - usual).abs() > change_min.max(factor * MAD_SCALE * spread))
+                    .then(|| format!("{} instead of the usual {}", short(value), short(usual)))
+            }
+            AlertCondition::BurnRate { errors, objective, factor, .. } => {
+                let window_s = errors.window_ms.unwrap_or(HOUR_MS) as f64 / 1e3;
+                let is_significant = value_of(1).is_some_and(|it| it * window_s >= BURN_ERRORS_MIN);
+                let failing = |total: usize| ratio(value_of(total + 1)?, value_of(total)?);
+                let [long, recent] = [0, 2].map(|total| failing(total).unwrap_or(0.0));
+                (is_significant && long.min(recent) > factor * (1.0 - objective))
+                    .then(|| format!("{:.2} % errors", long * 100.0))
+            }
+            AlertCondition::HostUnreachable | AlertCondition::RuleFailure => None,
+        })
+    };
+    let series = tables.first().into_iter().flatten().filter(|(labels, _)| exists(state, labels));
+    series.filter_map(|(labels, points)| Some((labels.clone(), finding(labels, points)?))).collect()
+}
+
+/// Keeps the labels that identify an alert, so that it survives a migration or a new user label.
+fn identity(query: &SeriesQuery, labels: &SeriesLabels) -> SeriesLabels {
+    let is_vm = labels.contains_key("vm_id");
+    let mut labels = labels.clone();
+    labels.retain(|key, value| {
+        let varies = key.starts_with("label_") || (is_vm && (key == "host" || key == "site"));
+        !value.is_empty() && (!varies || query.group_by.contains(key))
+    });
+    labels
+}
+
+/// Whether the VM and host that `labels` name still exist. Their history outlives them.
+fn exists(state: &State, labels: &SeriesLabels) -> bool {
+    (!labels.contains_key("vm_id") || state.alert_vm(labels).is_some())
+        && (!labels.contains_key("host") || state.alert_host(labels).is_some())
+}
+
+/// Returns the time since which a series should have samples, or `None` if its VM is not running.
+fn reporting_since(state: &State, labels: &SeriesLabels) -> Option<Timestamp> {
+    let host = state.alert_host(labels).map(|host| host.status.connectivity_since);
+    let connected = host.unwrap_or_default();
+    match state.alert_vm(labels).map(|vm| state.observed(vm)) {
+        None => Some(connected),
+        Some(ObservedState::Known { state: VmState::Running, at, .. }) => Some(at.max(connected)),
+        Some(_) => None,
+    }
+}
+
+fn ratio(dividend: f64, divisor: f64) -> Option<f64> {
+    Some(dividend / divisor).filter(|ratio| ratio.is_finite())
+}
+
+/// Returns the median, or `None` for fewer than two values.
+fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_unstable_by(f64::total_cmp);
+    let len = values.len();
+    (len >= 2).then(|| (values[(len - 1) / 2] + values[len / 2]) / 2.0)
+}
+
+/// Formats a number with at most four decimals.
+fn short(value: f64) -> String {
+    format!("{value:.4}").trim_end_matches('0').trim_end_matches('.').to_owned()
+}

@@ -1,0 +1,110 @@
+//! Queries on alert rules, firing alerts, silences and receivers.
+
+use novacron_protocol::api::metrics::alert::Alert;
+use novacron_protocol::api::metrics::query::{LabelMatcher, SeriesLabels};
+use novacron_protocol::{Digest, Labels, LogIndex, Name, ObjectId, Timestamp};
+use uuid::Uuid;
+
+use super::State;
+use crate::resources::alert::defaults::built_in_rules;
+use crate::resources::alert::{AlertOutbox, AlertRule, FiringAlert, ReceiverSpec};
+use crate::resources::host::Host;
+use crate::resources::identity::secret::SecretSpec;
+use crate::resources::vm::Vm;
+use crate::store::{DEFAULT_PROJECT, Metadata, Object, default_project};
+
+impl State {
+    /// The stored and built-in alert rules, in id order.
+    pub fn alert_rules(&self) -> Vec<AlertRule> {
+        let stored = self.resources.alert_rules.iter().cloned();
+        let mut rules: Vec<AlertRule> = stored.chain(self.built_in_alert_rules()).collect();
+        rules.sort_unstable_by_key(|rule| rule.meta.id);
+        rules
+    }
+
+    /// The built-in alert rules, except those that a stored rule of the same name replaces.
+    pub fn built_in_alert_rules(&self) -> impl Iterator<Item = AlertRule> {
+        let created_at = self.cluster().map(|cluster| cluster.created_at).unwrap_or_default();
+        let rules = built_in_rules().map(move |(name, spec)| {
+            let digest = Digest::of(name.as_bytes());
+            let meta = Metadata {
+                id: ObjectId::from_uuid(Uuid::from_bytes(std::array::from_fn(|at| digest.0[at]))),
+                project: default_project(),
+                name: name.parse().expect("built-in rules have valid names"),
+                labels: Labels::default(),
+                generation: LogIndex(1),
+                created_at,
+                owner: None,
+            };
+            AlertRule { meta, spec, status: () }
+        });
+        let stored = &self.resources.alert_rules;
+        rules.filter(move |rule| stored.by_name(DEFAULT_PROJECT, &rule.meta.name).is_none())
+    }
+
+    /// The firing alerts, ordered by rule and labels.
+    pub fn alerts(&self) -> impl Iterator<Item = &FiringAlert> {
+        self.alerts.firing.values().flatten().map(|(_, firing)| firing)
+    }
+
+    /// A receiver's delivery queue, or `None` if nothing was ever queued for it.
+    pub fn alert_outbox(&self, receiver: ObjectId) -> Option<&AlertOutbox> {
+        self.alerts.outboxes.get(&receiver)
+    }
+
+    /// Returns a receiver that uses `secret`.
+    pub fn receiver_using(&self, secret: &Object<SecretSpec>) -> Option<&Object<ReceiverSpec>> {
+        self.resources.receivers.iter().find(|receiver| {
+            receiver.meta.project == secret.meta.project
+                && receiver.spec.secrets().any(|name| *name == secret.meta.name)
+        })
+    }
+
+    /// Returns the VM that an alert's labels name.
+    pub fn alert_vm(&self, labels: &SeriesLabels) -> Option<&Vm> {
+        self.vm(labels.get("vm_id")?.parse().ok()?)
+    }
+
+    /// Returns the host that an alert's labels name, or else the current host of their VM.
+    pub(crate) fn alert_host(&self, labels: &SeriesLabels) -> Option<&Host> {
+        match labels.get("host") {
+            Some(name) => self.host_by_name(&name.parse::<Name>().ok()?),
+            None => self.host_of(self.alert_vm(labels)?),
+        }
+    }
+
+    /// Whether a silence that is active at `at` matches `alert`.
+    pub fn is_silenced(&self, alert: &Alert, at: Timestamp) -> bool {
+        let labels = self.routing_labels(alert);
+        let mut silences = self.resources.silences.iter().map(|silence| &silence.spec);
+        silences.any(|silence| silence.is_active(at) && matches_all(&silence.matchers, &labels))
+    }
+
+    /// Lists the receivers that should have an alert at `at`, but for which it was not queued.
+    pub(crate) fn receivers_to_notify(&self, firing: &FiringAlert, at: Timestamp) -> Vec<ObjectId> {
+        let labels = self.routing_labels(&firing.alert);
+        let ids = self.resources.receivers.ids_where(|it| {
+            !firing.notified.contains(&it.meta.id) && matches_all(&it.spec.matchers, &labels)
+        });
+        if ids.is_empty() || self.is_silenced(&firing.alert, at) { Vec::new() } else { ids }
+    }
+
+    /// Returns the labels that silences and receivers match: the alert's own, and the current
+    /// host, site and user labels of its subject.
+    fn routing_labels(&self, alert: &Alert) -> SeriesLabels {
+        let (vm, host) = (self.alert_vm(&alert.labels), self.alert_host(&alert.labels));
+        let user = vm.map(|vm| &vm.meta.labels).or(host.map(|host| &host.meta.labels));
+        let mut labels = SeriesLabels::new();
+        for (key, value) in user.into_iter().flat_map(Labels::iter) {
+            labels.insert(format!("label_{key}"), value.to_owned());
+        }
+        labels.extend(host.map(|host| ("host".to_owned(), host.meta.name.to_string())));
+        labels.extend(host.and_then(Host::site).map(|site| ("site".to_owned(), site.to_owned())));
+        labels.extend(alert.all_labels());
+        labels
+    }
+}
+
+fn matches_all(matchers: &[LabelMatcher], labels: &SeriesLabels) -> bool {
+    matchers.iter().all(|matcher| matcher.matches(labels))
+}

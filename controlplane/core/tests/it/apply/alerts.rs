@@ -1,0 +1,301 @@
+//! Evaluation of alert rules, silences, and the receivers' queues.
+
+use std::time::Duration;
+
+use novacron_controlplane_core::command::{AlertCommand, HostCommand};
+use novacron_controlplane_core::controllers::alert::{AlertEvaluator, maintain, queries};
+use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::resources::alert::{OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX};
+use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::api::metrics::alert::{
+    Alert, AlertCondition, AlertRuleSpec, AlertSeverity, ReceiverSpec, ReceiverTarget, SilenceSpec,
+};
+use novacron_protocol::api::metrics::query::{
+    QueryResult, ResultSeries, SeriesQuery, WindowFunction,
+};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::VmState;
+use novacron_protocol::{Labels, Millis, ObjectId};
+
+use crate::fixture::{Fixture, host, id, name, vm};
+
+/// Hosts h1 and h2 in site `a`, the VM `web` on h1, the rule `test`, and a receiver for everything.
+struct AlertLab {
+    cluster: Fixture,
+    evaluator: AlertEvaluator,
+}
+
+const RULE: u128 = 1;
+const RECEIVER: u128 = 2;
+
+fn object(n: u128) -> ObjectId {
+    ObjectId::from_uuid(id(n))
+}
+
+impl AlertLab {
+    fn new(condition: AlertCondition, for_ms: u64) -> Self {
+        let mut cluster = Fixture::new();
+        for n in [1, 2] {
+            let host = cluster.add_host(n, 8, 8);
+            let mut inventory = cluster.state.host(host).unwrap().status.inventory.clone().unwrap();
+            inventory.labels = Labels::from_pairs(["site=a"]).unwrap();
+            cluster.apply(HostCommand::SetInventory { host, inventory }).unwrap();
+        }
+        cluster.run_vm(1, "web", 1);
+        let mut lab = Self { cluster, evaluator: AlertEvaluator::default() };
+        let (severity, summary) = (AlertSeverity::Warning, "Bad".to_owned());
+        lab.create(
+            RULE,
+            "test",
+            AlertRuleSpec { condition, for_ms, severity, summary, disabled: false },
+        );
+        lab.add_receiver(RECEIVER, "alertname!=");
+        lab
+    }
+
+    /// Applies a command after a round trip through the log's encoding.
+    fn apply(&mut self, command: Command) {
+        let bytes = Envelope::system(self.cluster.clock(), command).encode().unwrap();
+        self.cluster.apply_envelope(Envelope::decode(&bytes).unwrap()).unwrap();
+    }
+
+    fn create<S: Kind<Id = ObjectId>>(&mut self, n: u128, text: &str, spec: S) {
+        self.apply(Command::create(Manifest::new(object(n), name(text), spec)));
+    }
+
+    fn add_receiver(&mut self, n: u128, matcher: &str) {
+        let target = ReceiverTarget::Alertmanager { url: "http://localhost".to_owned() };
+        let matchers = vec![matcher.parse().unwrap()];
+        self.create(n, &format!("r{n}"), ReceiverSpec { target, secret: None, matchers });
+    }
+
+    /// Adds a silence of ten minutes that starts now.
+    fn silence(&mut self, matcher: &str, repeat_days: Option<u16>) {
+        let [starts_at, ends_at] =
+            [0, 600_000].map(|ms| UtcTime(self.cluster.clock() + Millis(ms)));
+        let (matchers, comment) = (vec![matcher.parse().unwrap()], String::new());
+        self.create(9, "quiet", SilenceSpec { matchers, starts_at, ends_at, repeat_days, comment });
+    }
+
+    fn connect(&mut self, n: u128, connectivity: Connectivity) {
+        self.apply(HostCommand::SetConnectivity { hosts: vec![(host(n), connectivity)] }.into());
+    }
+
+    fn change_leader(&mut self) {
+        let restored = State::from_snapshot(&self.cluster.state.to_snapshot().unwrap()).unwrap();
+        (self.cluster.state, self.evaluator) = (restored, AlertEvaluator::default());
+    }
+
+    /// Runs a round after `seconds`, in which only the rule `test` has query results.
+    fn round(&mut self, seconds: u64, results: &[QueryResult]) {
+        self.cluster.now += seconds;
+        let (now, at) = (Duration::from_secs(self.cluster.now), self.cluster.clock());
+        for rule in self.evaluator.start_round(&self.cluster.state) {
+            let results = if rule.meta.id == object(RULE) { results } else { &[] };
+            if let Some(command) =
+                self.evaluator.evaluate(now, at, &self.cluster.state, &rule, results)
+            {
+                self.apply(command);
+            }
+        }
+        for command in maintain(&self.cluster.state, at) {
+            self.apply(command);
+        }
+        assert!(maintain(&self.cluster.state, at).is_empty());
+    }
+
+    /// Empties a receiver's queue, and lists its alerts with `+` for firing and `-` for resolved.
+    fn deliver(&mut self, n: u128) -> String {
+        let outbox = self.cluster.state.alert_outbox(object(n)).cloned().unwrap_or_default();
+        for &id in outbox.pending.keys() {
+            self.apply(Command::Alert(AlertCommand::Delivered { receiver: object(n), id }));
+        }
+        let line = |alert: &Alert| {
+            let sign = if alert.ended_at.is_some() { '-' } else { '+' };
+            format!("{sign}{} {}", alert.rule, alert.subject())
+        };
+        outbox.pending.values().flatten().map(line).collect::<Vec<_>>().join(", ")
+    }
+
+    fn step(&mut self, seconds: u64, result: QueryResult) -> String {
+        self.round(seconds, &[result]);
+        self.deliver(RECEIVER)
+    }
+}
+
+fn query() -> SeriesQuery {
+    SeriesQuery::new("load", WindowFunction::Last)
+}
+
+fn above_one() -> AlertCondition {
+    AlertCondition::Threshold { query: query(), divide_by: None, above: Some(1.0), below: None }
+}
+
+fn series(labels: &str, values: &[f64]) -> ResultSeries {
+    let pairs = labels.split(' ').map(|pair| pair.split_once('=').unwrap());
+    let labels = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    ResultSeries { labels, values: values.iter().copied().map(Some).collect() }
+}
+
+/// A result with the series of the VM `web`, or with none if `values` is empty.
+fn web_on(host: &str, values: &[f64]) -> QueryResult {
+    let web = series(&format!("vm=web vm_id={} host={host}", vm(1)), values);
+    QueryResult {
+        series: if values.is_empty() { vec![] } else { vec![web] },
+        ..QueryResult::default()
+    }
+}
+
+fn web(value: f64) -> QueryResult {
+    web_on("h1", &[value])
+}
+
+fn disks(count: usize, value: f64) -> QueryResult {
+    let series = (0..count).map(|n| series(&format!("disk={n:0700}"), &[value])).collect();
+    QueryResult { series, ..QueryResult::default() }
+}
+
+#[test]
+fn alert_fires_after_its_delay_and_survives_migration_and_a_leader_change() {
+    let mut lab = AlertLab::new(above_one(), 60_000);
+    for value in [2.0, 2.0, 1.0, 2.0, 2.0] {
+        assert_eq!(lab.step(30, web(value)), "");
+    }
+    lab.round(30, &[web(2.0)]);
+    lab.change_leader();
+    assert_eq!(lab.step(30, web_on("h2", &[3.0])), "+test vm=web");
+    assert_eq!(lab.step(300, web_on("h2", &[3.0])), "");
+    assert_eq!(lab.step(30, web(0.5)), "-test vm=web");
+    let event = lab.cluster.state.events().iter().last().unwrap();
+    assert_eq!(event.kind.to_string(), "alert.resolved");
+    assert_eq!(event.project, Some(name("default")));
+}
+
+#[test]
+fn each_condition_fires_only_beyond_its_limit() {
+    #[track_caller]
+    fn check(condition: &AlertCondition, values: &[&[f64]], detail: Option<&str>) {
+        let mut lab = AlertLab::new(condition.clone(), 0);
+        assert_eq!(queries(condition, lab.cluster.clock()).len(), values.len());
+        lab.round(600, &values.iter().map(|it| web_on("h1", it)).collect::<Vec<_>>());
+        let summary = lab.cluster.state.alerts().next().map(|it| it.alert.summary.clone());
+        assert_eq!(summary, detail.map(|detail| format!("Bad ({detail})")));
+    }
+    let ratio = AlertCondition::Threshold {
+        query: query(),
+        divide_by: Some(query()),
+        above: Some(10.0),
+        below: Some(0.5),
+    };
+    check(&ratio, &[&[1.0], &[4.0]], Some("0.25 is below 0.5"));
+    check(&ratio, &[&[2.0], &[4.0]], None);
+    check(&ratio, &[&[20.0], &[0.0]], None);
+
+    let absence = AlertCondition::Absence { query: query() };
+    check(&absence, &[&[1.0], &[]], Some("no samples for 5m"));
+    check(&absence, &[&[1.0], &[0.0]], None);
+
+    let forecast = AlertCondition::Forecast { query: query(), zero_within_ms: 7_200_000 };
+    check(&forecast, &[&[3600.0], &[-1.0]], Some("nothing left in 1.0 h"));
+    check(&forecast, &[&[0.0], &[0.0]], Some("nothing left in 0.0 h"));
+    for slope in [-0.4, 0.0, 1.0] {
+        check(&forecast, &[&[3600.0], &[slope]], None);
+    }
+
+    let weekly = AlertCondition::Deviation { query: query(), factor: 3.0, change_min: 2.0 };
+    check(&weekly, &[&[9.0, 10.0, 12.0, 500.0, 20.0]], Some("20 instead of the usual 11"));
+    check(&weekly, &[&[9.0, 10.0, 12.0, 500.0, 17.0]], None);
+    check(&weekly, &[&[10.0, 10.0, 11.0]], None);
+    check(&weekly, &[&[10.0, 99.0]], None);
+
+    let burn =
+        AlertCondition::BurnRate { errors: query(), total: query(), objective: 0.99, factor: 10.0 };
+    check(&burn, &[&[10.0], &[2.0], &[10.0], &[3.0]], Some("20.00 % errors"));
+    check(&burn, &[&[10.0], &[2.0], &[10.0], &[0.5]], None);
+    check(&burn, &[&[0.002], &[0.001], &[0.002], &[0.001]], None);
+    check(&burn, &[&[10.0], &[0.5], &[10.0], &[3.0]], None);
+}
+
+#[test]
+fn stopped_or_just_started_vm_is_not_absent() {
+    for (state, seconds) in [(VmState::Stopped, 600), (VmState::Running, 10)] {
+        let mut lab = AlertLab::new(AlertCondition::Absence { query: query() }, 0);
+        lab.cluster.report(1, state, "").unwrap();
+        lab.round(seconds, &[web(1.0), QueryResult::default()]);
+        assert_eq!(lab.deliver(RECEIVER), "");
+    }
+}
+
+#[test]
+fn lost_site_is_one_alert_and_freezes_the_alerts_of_its_vms() {
+    let (mut lab, nothing) = (AlertLab::new(above_one(), 0), QueryResult::default);
+    assert_eq!(lab.step(0, web(2.0)), "+test vm=web");
+    for n in [1, 2] {
+        lab.connect(n, Connectivity::Disconnected);
+        assert_eq!(lab.step(15, nothing()), "");
+    }
+    assert_eq!(lab.step(600, nothing()), "+host-unreachable site=a");
+    lab.connect(1, Connectivity::Connected);
+    assert_eq!(lab.step(15, nothing()), "-host-unreachable site=a");
+    assert_eq!(lab.step(60, nothing()), "+host-unreachable host=h2 site=a");
+    assert_eq!(lab.step(60, nothing()), "-test vm=web");
+}
+
+#[test]
+fn partial_results_resolve_nothing_and_are_reported() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.step(0, web(2.0));
+    let partial = || QueryResult { partial: true, ..web(0.0) };
+    assert_eq!(lab.step(15, partial()), "");
+    assert_eq!(lab.step(900, partial()), "+rule-failure the cluster");
+    assert_eq!(lab.step(15, web(2.0)), "-rule-failure the cluster");
+}
+
+#[test]
+fn maintenance_window_of_a_host_delays_the_alerts_of_its_vms_every_day() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.silence("host=h1", Some(1));
+    assert_eq!(lab.step(0, web(2.0)), "");
+    assert_eq!(lab.step(599, web(2.0)), "");
+    assert_eq!(lab.step(1, web(2.0)), "+test vm=web");
+    assert_eq!(lab.step(10 * 86_400 - 600, web(0.0)), "-test vm=web");
+    assert_eq!(lab.step(15, web(2.0)), "");
+    assert_eq!(lab.step(15, web(0.0)), "");
+}
+
+#[test]
+fn ended_silence_is_deleted_after_a_week() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.silence("host=h1", None);
+    for left in [1, 0] {
+        lab.round(4 * 86_400, &[]);
+        assert_eq!(lab.cluster.state.store::<SilenceSpec>().len(), left);
+    }
+}
+
+#[test]
+fn new_receiver_gets_matching_alerts_and_deleting_their_rule_resolves_them() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.step(0, web(2.0));
+    lab.add_receiver(3, "site=a");
+    lab.add_receiver(4, "severity=critical");
+    assert_eq!(lab.step(15, web(2.0)), "");
+    lab.apply(Command::delete::<AlertRuleSpec>(object(RULE), None));
+    lab.round(15, &[]);
+    assert_eq!([3, 4].map(|n| lab.deliver(n)), ["+test vm=web, -test vm=web", ""]);
+}
+
+#[test]
+fn flood_of_alerts_and_a_dead_receiver_are_bounded() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    for _ in 0..6 {
+        lab.round(15, &[disks(150, 2.0)]);
+        assert_eq!(lab.cluster.state.alerts().count(), RULE_ALERTS_MAX);
+        assert!(lab.cluster.state.alerts().any(|it| it.alert.summary == "Bad (51 more alerts)"));
+        lab.round(15, &[disks(150, 0.0)]);
+    }
+    let outbox = lab.cluster.state.alert_outbox(object(RECEIVER)).unwrap();
+    assert_eq!((outbox.pending.values().flatten().count(), outbox.dropped), (OUTBOX_ALERTS_MAX, 2));
+}
