@@ -112,6 +112,9 @@ enum Command {
     /// List metrics and query their history
     #[command(subcommand)]
     Metrics(metrics::query::MetricsCommand),
+    /// List and silence alerts, and test their receivers
+    #[command(subcommand)]
+    Alert(metrics::alert::AlertCommand),
     /// Show cluster events
     #[command(subcommand)]
     Event(cluster::event::EventCommand),
@@ -194,6 +197,7 @@ impl Command {
             Self::Audit(command) => identity::audit::run(invocation, command),
             Self::Top(args) => metrics::top::run(invocation, &args),
             Self::Metrics(command) => metrics::query::run(invocation, command),
+            Self::Alert(command) => metrics::alert::run(invocation, command),
             Self::Event(command) => cluster::event::run(invocation, command),
             Self::Apply(args) => apply::run(invocation, &args, false).map(drop),
             Self::Diff { args, exit_code } => {

@@ -40,7 +40,11 @@ pub struct Config {
     #[serde(default)]
     pub audit: AuditConfig,
     #[serde(default)]
+    pub alerts: AlertsConfig,
+    #[serde(default)]
     pub limits: LimitsConfig,
+    #[serde(default)]
+    pub telemetry: TelemetryConfig,
     /// An API certificate from files.
     pub tls: Option<TlsConfig>,
     /// An API certificate obtained by ACME.
@@ -49,6 +53,8 @@ pub struct Config {
     pub backup: Option<BackupConfig>,
     /// Logins through an OpenID Connect provider. Disabled if absent.
     pub oidc: Option<OidcConfig>,
+    /// Export of request traces. Disabled if absent.
+    pub traces: Option<TracesConfig>,
     #[serde(default)]
     pub secrets: SecretsConfig,
 }
@@ -104,6 +110,25 @@ pub struct LimitsConfig {
     pub user_streams: NonZeroU32,
     /// Maximum connections per IPv4 address or IPv6 /64 prefix.
     pub connections_per_address: NonZeroU32,
+}
+
+/// The `[traces]` section: the collector that receives traces of API requests.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TracesConfig {
+    /// URL of the OTLP/HTTP endpoint, usually ending in `/v1/traces`.
+    pub url: String,
+    /// PEM file of the CAs to trust instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// File with a bearer token or the value of the `Authorization` header.
+    pub authorization_file: Option<PathBuf>,
+    /// Fraction of the requests without a `traceparent` header that are traced, from 0 to 1.
+    #[serde(default = "default_sample_ratio")]
+    pub sample_ratio: f64,
+}
+
+fn default_sample_ratio() -> f64 {
+    1.0
 }
 
 /// The `[tls]` section: the operator's certificate for the API.
@@ -180,6 +205,69 @@ impl AuditConfig {
     pub fn retention(&self) -> AuditRetention {
         let age = Millis(u64::from(self.retention_days) * 24 * 3600 * 1000);
         AuditRetention { age, bytes: u64::from(self.retention_mib) << 20 }
+    }
+}
+
+/// Configuration of a receiver of remote write or OTLP requests.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EndpointConfig {
+    /// Identifies the receiver in logs, metrics and the saved progress.
+    pub name: Name,
+    /// Full `http` or `https` URL, including the path.
+    pub url: String,
+    /// PEM file of the CAs to trust instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// File with a bearer token or a whole `Authorization` value, read for each request.
+    pub authorization_file: Option<PathBuf>,
+}
+
+/// The `[alerts]` section.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AlertsConfig {
+    /// Milliseconds between evaluations of the alert rules.
+    pub interval_ms: u64,
+}
+
+impl Default for AlertsConfig {
+    fn default() -> Self {
+        Self { interval_ms: 15_000 }
+    }
+}
+
+/// The `[telemetry]` section: retention and export of metrics.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct TelemetryConfig {
+    /// Directory of the history. Defaults to `telemetry` in the data directory.
+    pub directory: Option<PathBuf>,
+    /// Days for which every sample is kept.
+    pub raw_days: NonZeroU32,
+    /// Days for which hourly summaries are kept.
+    pub hourly_days: NonZeroU32,
+    /// Maximum size of the history in MiB.
+    pub size_mib: NonZeroU32,
+    /// Disk space in MiB to keep free, by deleting the oldest samples.
+    pub reserve_mib: u32,
+    /// Rate at which one host's samples are accepted.
+    pub samples_per_second: NonZeroU32,
+    pub remote_write: Vec<EndpointConfig>,
+    pub otlp_metrics: Vec<EndpointConfig>,
+}
+
+impl Default for TelemetryConfig {
+    fn default() -> Self {
+        Self {
+            directory: None,
+            raw_days: nonzero(7),
+            hourly_days: nonzero(396),
+            size_mib: nonzero(10_240),
+            reserve_mib: 1024,
+            samples_per_second: nonzero(200_000),
+            remote_write: Vec::new(),
+            otlp_metrics: Vec::new(),
+        }
     }
 }
 
@@ -352,6 +440,11 @@ impl Config {
         })
     }
 
+    /// Returns the directory of the metric history.
+    pub fn telemetry_dir(&self) -> PathBuf {
+        self.telemetry.directory.clone().unwrap_or_else(|| self.data_dir.join("telemetry"))
+    }
+
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.raft.tick_ms)
     }
@@ -384,6 +477,9 @@ impl Config {
         if !(1_000..=3_600_000).contains(&self.agents.disconnect_after_ms) {
             return value("agents.disconnect_after_ms", "must be 1000 to 3600000");
         }
+        if !(100..=300_000).contains(&self.alerts.interval_ms) {
+            return value("alerts.interval_ms", "must be 100 to 300000");
+        }
         let ttl = Millis(self.certificates.ttl_s.saturating_mul(1000));
         if !(Millis(10_000)..=CERTIFICATE_TTL_MAX).contains(&ttl) {
             return value("certificates.ttl_s", "must be 10 s to 366 days");
@@ -404,6 +500,17 @@ impl Config {
             && !["https://", "http://"].iter().any(|scheme| vault.address.starts_with(scheme))
         {
             return value("secrets.vault.address", "must be a URL such as https://vault:8200");
+        }
+        if let Some(traces) = &self.traces {
+            if !["https://", "http://"].iter().any(|scheme| traces.url.starts_with(scheme)) {
+                return value("traces.url", "must be a URL such as https://tempo:4318/v1/traces");
+            }
+            if !(0.0..=1.0).contains(&traces.sample_ratio) {
+                return value("traces.sample_ratio", "must be 0 to 1");
+            }
+        }
+        if self.telemetry.hourly_days < self.telemetry.raw_days {
+            return value("telemetry.hourly_days", "must be at least telemetry.raw_days");
         }
         if self.audit.retention_days == 0 {
             return value("audit.retention_days", "must be at least 1");

@@ -42,7 +42,11 @@ use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, SessionServer};
 use crate::secrets::{Keyring, KeyringError};
-use crate::telemetry::{self, MetricStore};
+use crate::telemetry::Telemetry;
+use crate::telemetry::alert::{AlertSender, AlertService};
+use crate::telemetry::query::QueryService;
+use crate::telemetry::export::Exporter;
+use crate::telemetry::spans::SpanForwarder;
 use crate::threads;
 use crate::tls::{self, CertificateError};
 
@@ -79,6 +83,8 @@ pub enum MemberError {
     Audit(#[from] AuditError),
     #[error(transparent)]
     Oidc(#[from] OidcError),
+    #[error("cannot open the metric history: {0}")]
+    Telemetry(#[from] novacron_tsdb::StoreError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
     #[error("cannot create the bandwidth profile directory: {0}")]
@@ -139,7 +145,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     let blobs = BlobStore::open(&dir)?;
-    let metrics = MetricStore::new(clock);
+    let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock)?;
+    let queries = QueryService::new(telemetry.clone());
+    let (remote_write, otlp) = (&config.telemetry.remote_write, &config.telemetry.otlp_metrics);
+    let exporter = Exporter::start(telemetry.clone(), remote_write, otlp, &dir)?;
     let bandwidth_profiles =
         BandwidthProfiles::open(&dir, clock).map_err(MemberError::BandwidthProfiles)?;
     let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
@@ -164,7 +173,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         auditor: auditor.clone(),
         audit: audit.clone(),
         blobs: blobs.clone(),
-        metrics: metrics.clone(),
+        telemetry: telemetry.clone(),
+        queries: queries.clone(),
+        exporter: exporter.clone(),
+        spans: spans.clone(),
         agent_events: agent_events_tx,
         snapshot_receiver: SnapshotReceiver::default(),
         cluster_info: ClusterInfo::follow(cluster.clone()),
@@ -179,7 +191,13 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let links = maintain_links(endpoint.clone(), sessions, own, contacts);
     let links = tokio::spawn(links);
     tokio::spawn(sync_revocations(endpoint.clone(), cluster.clone()));
-    tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
+    tokio::spawn(telemetry.clone().run());
+    let alerts = AlertService {
+        sender: AlertSender { cluster: cluster.clone(), keyring: keyring.clone(), clock },
+        queries: queries.clone(),
+        interval: Duration::from_millis(config.alerts.interval_ms),
+    };
+    tokio::spawn(alerts.run());
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
     tokio::spawn(resync(cluster.clone(), peers.clone(), keyring.clone(), clock));
     let installer = TrustInstaller {
@@ -226,7 +244,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         peers,
         blobs,
         limits: config.limits,
-        metrics,
+        telemetry: telemetry.clone(),
+        queries: queries.clone(),
+        exporter: exporter.clone(),
+        spans,
         oidc,
         auditor,
         audit,
@@ -270,6 +291,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         None => tokio::time::timeout(RAFT_SHUTDOWN_TIMEOUT, driver_task).await,
     };
     endpoint.close(CloseReason::ShuttingDown).await;
+    telemetry.flush().await;
     removal::check(&dir)?;
     match end {
         Ok(Ok(ended)) => Ok(ended?),

@@ -30,6 +30,9 @@ RULES = {
         r"must total at most|at most \d+ labels|the bus is full",
         r"must be (1 to|at most) \d+ bytes",
     ],
+    "parses a URL or a mail address": [
+        r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
+    ],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
 # Problem codes for values that must come from an earlier request, or match the content.

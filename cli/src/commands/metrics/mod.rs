@@ -1,5 +1,6 @@
 //! Commands that read the metrics history.
 
+pub(crate) mod alert;
 pub(super) mod chart;
 pub(super) mod query;
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
 use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_protocol::api::metrics::alert::ALERT_TEXT_LEN_MAX;
 use novacron_protocol::api::metrics::query::{self, QUERY_LABELS_MAX, QUERY_TEXT_LEN_MAX};
 use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
 use novacron_protocol::limits::{self, DISK_MAX, LABEL_LEN_MAX, TEXT_LEN_MAX};
@@ -19,6 +20,7 @@ const PRINTABLE: &str = r"[^\x00-\x1f\x7f-\x9f]";
 const DIGEST: &str = "[0-9a-f]{64}";
 /// Any duration of at least [`limits::STOP_AFTER_MIN`].
 const STOP_AFTER: &str = "([3-9][0-9]|[1-9][0-9]{2,10})([0-9]{3}m)?s|[1-9][0-9]{0,10}[mhd]";
+const TIME: &str = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]{1,9})?";
 /// A calendar date from 1970 on. The last two lines match leap days.
 const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
     ((0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|\
@@ -27,7 +29,7 @@ const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
 
 /// Adds bounds to the document's `components.schemas`.
 pub(super) fn bound_schemas(schemas: &mut Value) {
-    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()) {
+    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()) {
         for target in targets.split(' ') {
             let pointer = format!("/{}", target.replace('.', "/properties/"));
             let derived = schemas.pointer(&pointer).map(|schema| inlined(schema, schemas));
@@ -61,8 +63,7 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "digest" => pattern(DIGEST),
         "since" | "until" | "start" | "end" => {
             // The `date-time` format would also allow time zones and years before 1970.
-            let time = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]{1,9})?";
-            parameter["schema"] = string(&format!("({DATE})T{time}Z"));
+            parameter["schema"] = string(&format!("({DATE})T{TIME}Z"));
             return;
         }
         "path" => guest_path(),
@@ -150,6 +151,20 @@ fn other_bounds() -> Vec<(&'static str, Value)> {
         ("LabelMatcher.values/items", json!({ "maxLength": QUERY_TEXT_LEN_MAX })),
         ("ResizeVolume.size", range(1, DISK_MAX)),
         ("ResourceManifest_VolumeSpec.labels", json!({ "maxProperties": 0 })),
+    ]
+}
+
+fn alert_bounds() -> Vec<(&'static str, Value)> {
+    let closed = json!({ "additionalProperties": false });
+    vec![
+        ("AlertRuleSpec.summary", text(&format!("{PRINTABLE}+"), ALERT_TEXT_LEN_MAX)),
+        ("SilenceSpec.comment", text(&format!("{PRINTABLE}*"), ALERT_TEXT_LEN_MAX)),
+        ("SilenceSpec.starts_at SilenceSpec.ends_at", pattern(&format!("({DATE})T{TIME}Z"))),
+        ("SilenceSpec.repeat_days", range(1, u16::MAX)),
+        ("SilenceSpec.matchers", json!({ "minItems": 1 })),
+        ("AlertCondition/oneOf/0 AlertCondition/oneOf/1 AlertCondition/oneOf/2", closed.clone()),
+        ("AlertCondition/oneOf/3 AlertCondition/oneOf/4", closed.clone()),
+        ("ReceiverTarget/oneOf/0 ReceiverTarget/oneOf/1 ReceiverTarget/oneOf/2", closed),
     ]
 }
 

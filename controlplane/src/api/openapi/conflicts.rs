@@ -27,6 +27,8 @@ pub(super) fn add(document: &mut Value) {
         ("StopVm", vec![("A forced stop with a grace period", forced)]),
         ("CreateToken", join_token()),
         ("CreateUser", user()),
+        ("AlertRuleSpec", alert_rule()),
+        ("ReceiverSpec", receiver()),
     ] {
         debug_assert!(schemas[name].is_object(), "the OpenAPI document has no schema {name}");
         let described = conflicts.into_iter().map(|(description, mut schema)| {
@@ -129,6 +131,23 @@ fn user() -> Conflicts {
     vec![
         ("An OIDC user, who is created by logging in", has([kind("oidc")])),
         ("A service account with a password", has([kind("service"), ("password", set())])),
+    ]
+}
+
+fn alert_rule() -> Conflicts {
+    let no_limit = without("above", without("below", has([("type", is("threshold"))])));
+    vec![("A threshold without a limit", has([("condition", no_limit)]))]
+}
+
+fn receiver() -> Conflicts {
+    let target = |schema: Value| has([("target", schema)]);
+    let no_url = without("url", without("url_secret", has([("type", is("webhook"))])));
+    let no_user = without("user", has([("type", is("smtp"))]));
+    vec![
+        ("A webhook without a URL", target(no_url)),
+        ("A webhook with two URLs", target(has([("url", set()), ("url_secret", set())]))),
+        ("An SMTP user without a password", without("secret", target(has([("user", set())])))),
+        ("An SMTP password without a user", has([("target", no_user), ("secret", set())])),
     ]
 }
 

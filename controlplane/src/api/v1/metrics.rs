@@ -1,5 +1,9 @@
 //! `/metrics/...`: queries of metric history.
 
+pub(super) mod alert;
+
+mod scrape;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +29,7 @@ use crate::telemetry::query::QueryScope;
 pub(super) fn group() -> RouteGroup {
     RouteGroup::new("metrics", AccessKind::Metrics)
         .with(routes![query, names].map(Route::any_user))
+        .with(routes![scrape::targets, scrape::scrape_host])
         .with(routes![compact].map(|route| route.needs(Verb::Write, AccessKind::Cluster)))
 }
 

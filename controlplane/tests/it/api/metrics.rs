@@ -1,6 +1,8 @@
 //! Tests of `/metrics` and of the reference page generated from it.
 
+mod alerts;
 mod push;
+mod export;
 mod query;
 
 use std::fs;

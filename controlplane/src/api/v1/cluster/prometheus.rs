@@ -3,15 +3,18 @@
 //! `docs/reference/metrics.md` is generated from the help texts here.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::{fmt, fs};
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_protocol::Name;
+use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_transport::SessionStats;
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
     DescriptorEncoder, EncodeGaugeValue, EncodeMetric, prometheus_text,
@@ -24,6 +27,7 @@ use prometheus_client::registry::Registry;
 use super::dwcp;
 use crate::api::context::SharedApi;
 use crate::api::http::ApiResponse;
+use crate::telemetry::export::error_counts;
 use crate::threads::run_blocking;
 
 /// Get this member's metrics in the Prometheus text format.
@@ -51,9 +55,13 @@ impl Collector for MemberCollector {
         raft_metrics(&mut out, &self.0)?;
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
+        alert_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
+        telemetry_metrics(&mut out, &self.0)?;
+        export_metrics(&mut out, &self.0)?;
+        process_metrics(&mut out)?;
         transport_metrics(&mut out, &self.0)
     }
 }
@@ -102,19 +110,38 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.gauge("novacron_projects_at_quota", help, state.projects_at_quota())?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
+    let ended = state.events().operation_totals().map(|(kind, result, count)| {
+        ([("kind", kind.to_string()), ("result", result.to_owned())], ConstCounter::new(count))
+    });
+    let help = "Operations that ended since the cluster was created, by `kind` and `result`";
+    out.family("novacron_operations", help, ended)?;
     let help = "Number of data keys; more than 1 during a key rotation";
     out.gauge("novacron_data_keys", help, state.data_keys().count())?;
     let locked = state.data_keys().filter(|key| !api.keyring.is_unlocked(key)).count();
     out.gauge("novacron_data_keys_locked", "Data keys that this member cannot unwrap", locked)?;
-    out.gauge("novacron_telemetry_bytes", "Memory used by telemetry samples", api.metrics.bytes())?;
 
     let sample = |(class, count)| ([("status", format!("{class}xx"))], ConstCounter::new(count));
     let requests = api.requests.iter().map(sample);
     out.family("novacron_api_requests", "API responses, by HTTP `status` class", requests)?;
+    let latencies = api.requests.latencies().into_iter().map(|(method, route, histogram)| {
+        ([("method", method.to_owned()), ("route", route)], histogram)
+    });
+    let help = "Time until the start of an API response, by `method` and `route`";
+    out.family("novacron_api_request_seconds", help, latencies)?;
     let help = "Requests refused by a rate or concurrency limit";
     out.single("novacron_api_throttled", help, &ConstCounter::new(api.limits.refusals()))?;
     let help = "Requests denied by authentication or authorization";
     out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
+}
+
+fn alert_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let all = [AlertSeverity::Info, AlertSeverity::Warning, AlertSeverity::Critical];
+    let alerts = count_by("severity", all, state.alerts().map(|firing| firing.alert.severity));
+    out.family("novacron_alerts", "Number of firing alerts, by `severity`", alerts)?;
+    let outboxes = state.store::<ReceiverSpec>().iter().map(|it| state.alert_outbox(it.meta.id));
+    let pending: usize = outboxes.flatten().map(|outbox| outbox.pending.len()).sum();
+    out.gauge("novacron_alert_notifications_pending", "Notifications that await delivery", pending)
 }
 
 fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
@@ -172,6 +199,58 @@ fn storage_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "1 for each host (`peer`) in a `site`; join it with the `bulk` class of \
                 `dwcp_sent_bytes_total` for the image bytes sent to a site";
     out.family("novacron_host_site", help, sites)
+}
+
+fn telemetry_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let stats = api.telemetry.store.stats();
+    out.gauge("novacron_telemetry_disk_bytes", "Size of the metric history", stats.disk_bytes)?;
+    out.gauge("novacron_telemetry_series", "Number of series in the history", stats.series)?;
+    out.gauge("novacron_telemetry_samples", "Number of samples in the history", stats.samples)?;
+    let errors = error_counts(&api.telemetry, api.exporter.receivers()).into_iter();
+    let errors = errors.map(|(reason, n)| ([("reason", reason.to_owned())], ConstCounter::new(n)));
+    let help = "Samples, rows and blocks that were refused or lost, by `reason`";
+    out.family("novacron_telemetry_errors", help, errors)?;
+    let free = api.exporter.disk_avail_bytes().map(|bytes| ([], ConstGauge::new(bytes)));
+    let help = "Free space on the file system of the data directory";
+    out.family("novacron_member_disk_avail_bytes", help, free)
+}
+
+fn export_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let all =
+        || api.exporter.receivers().iter().map(|it| ([("receiver", it.name.to_string())], it));
+    let sent = all().map(|(labels, it)| (labels, it.sent_samples.clone()));
+    out.family("novacron_telemetry_export_samples", "Samples accepted by a `receiver`", sent)?;
+    let dropped = all().map(|(labels, it)| (labels, it.dropped_samples.clone()));
+    let help = "Samples that a `receiver` refused and that are not sent again";
+    out.family("novacron_telemetry_export_dropped_samples", help, dropped)?;
+    let failed = all().map(|(labels, it)| (labels, it.failed_requests.clone()));
+    let help = "Requests to a `receiver` that failed and are retried";
+    out.family("novacron_telemetry_export_failures", help, failed)?;
+    let lag = all().map(|(labels, it)| (labels, it.lag_s.clone()));
+    let help = "Age of the oldest samples not yet sent to a `receiver`";
+    out.family("novacron_telemetry_export_lag_seconds", help, lag)?;
+    let open = all().map(|(labels, it)| (labels, it.breaker_open.clone()));
+    let help = "1 while the circuit breaker pauses requests to a `receiver`";
+    out.family("novacron_telemetry_export_breaker_open", help, open)
+}
+
+/// Writes the standard process metrics, except those that cannot be read.
+fn process_metrics(out: &mut MetricWriter<'_>) -> fmt::Result {
+    if let Ok(stat) = Stat::from_file("/proc/self/stat") {
+        let cpu_s =
+            (stat.utime + stat.stime) as f64 / rustix::param::clock_ticks_per_second() as f64;
+        out.single("process_cpu_seconds", "User and system CPU time", &ConstCounter::new(cpu_s))?;
+        let resident = stat.rss * rustix::param::page_size() as u64;
+        out.gauge("process_resident_memory_bytes", "Resident set size", resident)?;
+        out.gauge("process_virtual_memory_bytes", "Size of the address space", stat.vsize)?;
+        out.gauge("process_threads", "Number of threads", stat.num_threads)?;
+    }
+    if let Ok(descriptors) = fs::read_dir("/proc/self/fd") {
+        out.gauge("process_open_fds", "Number of open file descriptors", descriptors.count())?;
+    }
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let limit = limit.map(|limit| ([], ConstGauge::new(limit)));
+    out.family("process_max_fds", "Limit of open file descriptors", limit)
 }
 
 fn transport_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

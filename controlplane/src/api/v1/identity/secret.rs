@@ -74,6 +74,10 @@ async fn update(
     let read = ctx.read_latest().await?;
     let old = find::object::<SecretSpec>(&read.state, ctx.project(), &ctx.target)?;
     check_unchanged("/name", &old.meta.name, &body.name)?;
+    // A receiver's secret can hold the URL to which the members send alerts.
+    if read.state.receiver_using(old).is_some() {
+        ctx.caller.require(&read.state, Verb::Write, AccessKind::Receivers, None)?;
+    }
     let spec = SecretSpec { value: seal(&ctx, Some(&old.spec.value), &body.spec.value).await? };
     let mut changes = diff::between("labels", &old.meta.labels, &body.labels);
     changes.extend((spec != old.spec).then(|| diff::redacted("value")));
