@@ -39,7 +39,6 @@ const TICK_MARGIN: Duration = Duration::from_millis(10);
 /// Produces this host's rows of samples.
 pub(crate) struct Collector {
     interval: Duration,
-    clock: Clock,
     usage: SharedUsage,
     kernel: BlockingReader,
     storage: BlockingReader,
@@ -64,7 +63,6 @@ impl Collector {
         let mut sensors = SensorReader::new("/sys/class".into());
         Self {
             interval,
-            clock,
             usage,
             kernel: BlockingReader::new("kernel", move || kernel.read()),
             storage: BlockingReader::new("storage", move || storage.read(clock.now())),
@@ -93,9 +91,7 @@ impl Collector {
         loop {
             // Rows are stamped with multiples of the interval, so reading at other times would
             // distort rates.
-            let interval_ms = self.interval.as_millis() as u64;
-            let wait_ms = interval_ms - self.clock.timestamp().0 % interval_ms;
-            let due = Instant::now() + Duration::from_millis(wait_ms) + TICK_MARGIN;
+            let due = Instant::now() + sender.until_next_row(self.interval) + TICK_MARGIN;
             sleep_until(due).await;
             let deadline = due + timeout;
             if Instant::now() >= deadline {

@@ -116,6 +116,14 @@ impl SampleSender {
         Self { shared, rows_tx }
     }
 
+    /// Returns the time until the next multiple of `interval` on the clock that stamps the rows.
+    pub(crate) fn until_next_row(&self, interval: Duration) -> Duration {
+        let clock = self.shared.status.lock().clock;
+        let now = clock.corrected(self.shared.wall.timestamp(), since_boot());
+        let interval_ms = (interval.as_millis() as u64).max(1);
+        Duration::from_millis(interval_ms - now.0 % interval_ms)
+    }
+
     /// Returns the span for a row that is sampled now, or `None` if no row is due.
     pub(crate) fn next_span(&self, interval: Duration) -> Option<TimeSpan> {
         let status = *self.shared.status.lock();
