@@ -69,7 +69,7 @@ impl AlertService {
         let AlertSender { cluster, clock, .. } = &self.sender;
         let rules = evaluator.start_round(&cluster.state());
         for rule in rules {
-            let at = clock.timestamp();
+            let at = self.queries.now();
             let command = match self.query(&rule, at).await {
                 Ok(results) => {
                     evaluator.evaluate(clock.now(), at, &cluster.state(), &rule, &results)

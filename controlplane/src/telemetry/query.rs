@@ -137,6 +137,11 @@ impl QueryService {
         Self { telemetry, queries: QuerySlots::new(), scans: QuerySlots::new() }
     }
 
+    /// Returns the current time on the clock with which samples are stamped.
+    pub(crate) fn now(&self) -> novacron_protocol::Timestamp {
+        self.telemetry.now()
+    }
+
     /// Runs a query in the slot that is reserved for alerts.
     ///
     /// # Errors
