@@ -424,6 +424,12 @@ impl Client {
         if let Some(key) = &request.idempotency_key {
             builder = builder.header(api::IDEMPOTENCY_KEY_HEADER, key);
         }
+        // OpenTelemetry passes trace context to child processes in this variable.
+        if let Ok(parent) = std::env::var("TRACEPARENT")
+            && let Ok(parent) = http::HeaderValue::from_str(&parent)
+        {
+            builder = builder.header("traceparent", parent);
+        }
         if let Some(etag) = request.etag {
             builder = builder.header("if-match", format!("\"{etag}\""));
         }

@@ -18,7 +18,8 @@ const INTRODUCTION: &str = "\
 Each daemon reads its TOML file, then the drop-ins in the matching `.d` directory (such as
 `/etc/novacron/agent.d/*.toml`) in name order, then the environment. Later sources override single keys:
 `NOVACRON_RAFT__TICK_MS=20` sets `raft.tick_ms`. An unknown key is an error. Validate a configuration with the
-daemon's `config check` command, and restart the daemon to apply it. `NOVACRON_LOG` sets the log level.
+daemon's `config check` command, and restart the daemon to apply it. `NOVACRON_LOG` sets the log level, and
+`NOVACRON_LOG_FORMAT=json` selects JSON logs.
 
 The value shown is the default, unless the description calls it an example.
 ";

@@ -207,6 +207,12 @@ impl HypervisorCalls {
     }
 }
 
+/// Carries the current trace to the worker thread that runs `call`.
+fn traced<T: 'static>(call: impl DriverCall<T>) -> impl DriverCall<T> {
+    let parent = trace::current();
+    move |hypervisor: &dyn Hypervisor| trace::resume("worker", parent).in_scope(|| call(hypervisor))
+}
+
 fn outcome(done: HypervisorResult<()>) -> TaskOutcome {
     done.map_or_else(HypervisorError::into_outcome, |()| TaskOutcome::Done)
 }

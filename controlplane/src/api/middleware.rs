@@ -1,9 +1,9 @@
 //! Middleware around every handler: assigns a request id, authenticates, applies rate limits,
-//! authorizes, audits, and renders errors as problem documents.
+//! authorizes, traces, audits, and renders errors as problem documents.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,11 +13,13 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
 use novacron_controlplane_core::store::default_project;
+use novacron_daemon::trace;
 use novacron_protocol::RequestId;
 use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::{API_BODY_BYTES_MAX, PUBLIC_BODY_BYTES_MAX};
+use tracing::{Instrument as _, Span};
 use uuid::Uuid;
 
 use super::auth::audit;
@@ -55,6 +57,8 @@ pub(crate) struct AccessRule {
 #[derive(Clone)]
 pub(crate) struct GuardedHandler {
     pub(crate) rule: AccessRule,
+    /// The path template, for metrics and traces. Empty for a fallback.
+    route: Arc<str>,
     handler: Arc<dyn Fn(Request, SharedApi) -> BoxFuture<'static, Response> + Send + Sync>,
 }
 
@@ -67,8 +71,14 @@ impl GuardedHandler {
                 streams_body: false,
                 conditional: false,
             },
+            route: Arc::default(),
             handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
         }
+    }
+
+    /// Sets the path template under which the handler is served.
+    pub(crate) fn at(self, route: &str) -> Self {
+        Self { route: route.into(), ..self }
     }
 
     /// Wraps the handler for requests that match no route. It needs no credentials and no body.
@@ -88,10 +98,11 @@ impl Handler<Self, SharedApi> for GuardedHandler {
 }
 
 async fn handle_request(
-    GuardedHandler { rule, handler }: GuardedHandler,
+    GuardedHandler { rule, route, handler }: GuardedHandler,
     request: Request,
     api: SharedApi,
 ) -> Response {
+    let (started, method) = (Instant::now(), request.method().clone());
     let id = random::uuid(api.clock.timestamp());
     let (mut parts, body) = request.into_parts();
     let address = ClientConnection::of(&parts).map(|connection| connection.client.ip());
@@ -102,9 +113,17 @@ async fn handle_request(
         parts.uri.path(),
     );
     let (body, rest) = body::reclaimable(body);
-    let mut caller = None;
+    let (mut caller, mut span) = (None, Span::none());
     let response = match admit(&api, rule, &origin, &mut caller, &mut parts, body).await {
-        Ok((body, _permit)) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
+        Ok((body, _permit)) => {
+            // Only authorized requests are traced, so that outsiders cannot flood the collector.
+            if caller.is_some() {
+                span = api.spans.request_span(&parts, &route);
+                trace::set(&span, "novacron.request.id", id);
+            }
+            let request = Request::from_parts(parts, body);
+            handler(request, Arc::clone(&api)).instrument(span.clone()).await
+        }
         Err(failure) => {
             // Free the memory of the request headers now. The next step reads and discards the rest
             // of the request body, which may take a long time.
@@ -113,6 +132,8 @@ async fn handle_request(
         }
     };
     let status = response.status();
+    api.requests.observe(&method, &route, status, started.elapsed());
+    trace::set_http_status(&span, status.as_u16());
     let failure =
         (status.is_client_error() || status.is_server_error()).then(|| error_of(&response));
     // Audit before draining the body, because a client that disconnects cancels this future.
@@ -125,12 +146,11 @@ async fn handle_request(
         Some(failure) => {
             // The detail is not logged, because it may quote a secret from the request body.
             let (code, action) = (&failure.problem.code, &origin.action);
-            tracing::debug!(%id, %action, %code, "request rejected");
+            span.in_scope(|| tracing::debug!(%id, %action, %code, "request rejected"));
             render(failure, id, response)
         }
         None => response,
     };
-    api.requests.count(response.status());
     let headers = response.headers_mut();
     if let Ok(mut id) =
         HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))

@@ -195,7 +195,7 @@ impl RouteTable {
         let mut router = Router::new().fallback(GuardedHandler::fallback(no_such_route));
         for route in self.0.into_iter().flat_map(|group| group.routes) {
             let method = route.method.try_into().expect("routes use standard methods");
-            router = router.route(&route.path, on(method, route.handler));
+            router = router.route(&route.path, on(method, route.handler.at(&route.path)));
         }
         router.method_not_allowed_fallback(GuardedHandler::fallback(method_not_allowed))
     }

@@ -13,7 +13,7 @@ use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::controllers::membership;
 use novacron_controlplane_core::outcome;
 use novacron_controlplane_core::{Envelope, State};
-use novacron_daemon::Clock;
+use novacron_daemon::{Clock, trace};
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
@@ -22,6 +22,7 @@ use novacron_protocol::{Digest, LogIndex, MemberId, RequestId};
 use novacron_transport::Session;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Span;
 use uuid::Uuid;
 
 use crate::cluster::batcher::{BatchError, BatchService, Batcher};
@@ -127,17 +128,23 @@ impl ClusterHandle {
     /// See [`ClusterError`]. A rejection by the state machine is returned in
     /// [`WriteResult::applied`].
     pub async fn propose(&self, mut envelope: Envelope) -> Result<WriteResult, ClusterError> {
+        let span = trace::child("raft propose");
+        envelope.trace = span.in_scope(trace::current);
         if envelope.command.has_plain_user_data() {
             return Err(unavailable("user-data must be encrypted before replication".to_owned()));
         }
         envelope.request.get_or_insert_with(fresh_key);
         let command =
             envelope.encode().map_err(|error| ClusterError::TooLarge(error.to_string()))?;
+        self.propose_encoded(&command).await.inspect_err(|error| trace::fail(&span, error))
+    }
+
+    async fn propose_encoded(&self, command: &[u8]) -> Result<WriteResult, ClusterError> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut status = self.raft.status();
         loop {
             let seen = *status.borrow_and_update();
-            let attempt = self.try_until_change(&mut status, seen, &command);
+            let attempt = self.try_until_change(&mut status, seen, command);
             let reason = match timeout_at(deadline, attempt).await {
                 Ok(ProposeAttempt::Done(written)) => return Ok(written),
                 Ok(ProposeAttempt::Fail(error)) => return Err(error),
@@ -286,8 +293,9 @@ impl ClusterHandle {
     /// Proposes commands forwarded by a follower, and returns one result for each.
     pub async fn propose_forwarded(&self, commands: &[Vec<u8>]) -> Vec<ProposalResult> {
         let (mut valid, mut rejected) = (Vec::new(), Vec::new());
+        let mut spans = Vec::new();
         for command in commands {
-            let stamped = self.stamp(command);
+            let stamped = self.stamp(command, &mut spans);
             rejected.push(stamped.map(|command| valid.push(command)).err());
         }
         let mut written = self.raft.propose_all(valid).await.into_iter().map(proposed);
@@ -299,10 +307,14 @@ impl ClusterHandle {
     }
 
     /// Overwrites a forwarded command's timestamp with the leader's current time, so that all
-    /// timestamps in a Raft term come from one clock.
-    fn stamp(&self, command: &[u8]) -> Result<Vec<u8>, String> {
+    /// timestamps in a Raft term come from one clock. Adds the span of a traced command to `spans`,
+    /// which the caller drops after the commit.
+    fn stamp(&self, command: &[u8], spans: &mut Vec<Span>) -> Result<Vec<u8>, String> {
         let mut envelope = Envelope::decode(command).map_err(|error| error.to_string())?;
         envelope.at = self.clock.timestamp();
+        if envelope.trace.is_some() {
+            spans.push(trace::resume("raft commit", envelope.trace));
+        }
         envelope.encode().map_err(|error| error.to_string())
     }
 

@@ -9,26 +9,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::membership::MembershipStep;
 use novacron_controlplane_core::controllers::upgrade;
 use novacron_controlplane_core::{Command, Envelope, State};
-use novacron_daemon::Clock;
+use novacron_daemon::{Clock, trace};
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::telemetry::trace::VmTrace;
 use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Millis, Term, Timestamp};
 use novacron_transport::{ClusterAuthority, Session, SessionError};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use tracing::Span;
 
 use crate::audit::AuditArchive;
 use crate::cluster::RaftStatus;
@@ -198,7 +201,9 @@ impl LeaderTerm<'_> {
             let state = states.current().clone();
             let commands = self.reconcile(&state);
             states.finish_pass();
+            let spans = placement_spans(&state, &commands);
             self.handle_agents_during(self.leader.propose(commands), inbox).await;
+            drop(spans);
             let reconcile_at = Instant::now() + self.idle_time(&state);
             // Agent heartbeats alone do not trigger a reconciliation pass, because a thousand hosts
             // send a thousand heartbeats per second.
@@ -391,6 +396,31 @@ async fn confirmed(raft: RaftHandle) -> bool {
     timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()
 }
 
+/// Starts a span for each placement that belongs to a traced operation.
+fn placement_spans(state: &State, commands: &[Command]) -> Vec<Span> {
+    let span_of = |command: &Command| {
+        let Command::Vm(VmCommand::Place { vm, host }) = command else { return None };
+        let span = trace::resume("place VM", state.open_operation_of(*vm)?.spec.trace);
+        trace::set(&span, "novacron.host.id", host);
+        Some(span)
+    };
+    commands.iter().filter_map(span_of).collect()
+}
+
+/// Tells an agent which VMs of `set` have a traced operation. The set itself cannot say so, because
+/// an operation ends without a new generation of the set.
+fn send_traces(session: &Session, state: &State, set: &DesiredSet) {
+    let traces = set.vms.iter().filter_map(|vm| {
+        let parent = state.open_operation_of(vm.id)?.spec.trace?;
+        Some(VmTrace { vm: vm.id, revision: vm.revision, parent })
+    });
+    let traces: Vec<_> = traces.collect();
+    if !traces.is_empty() {
+        // Losing this message only shortens the traces.
+        let _ = session.try_send(TrafficClass::Command, &ToAgent::Traces(traces));
+    }
+}
+
 /// Signs a host's desired state and queues it for the host's agent. Returns `false` if the caller
 /// should try again later.
 fn send_desired_set(
@@ -424,6 +454,7 @@ fn send_desired_set(
             return false;
         }
     };
+    send_traces(session, state, &set);
     match session.try_send(TrafficClass::Command, &ToAgent::Desired(signed)) {
         Ok(()) => true,
         Err(error @ SessionError::TooLong(_)) => {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, systemd};
 use novacron_protocol::wire::call::CallRejection;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
@@ -45,7 +46,7 @@ use crate::secrets::{Keyring, KeyringError};
 use crate::telemetry::Telemetry;
 use crate::telemetry::alert::{AlertSender, AlertService};
 use crate::telemetry::query::QueryService;
-use crate::telemetry::export::Exporter;
+use crate::telemetry::export::{ExportError, Exporter};
 use crate::telemetry::spans::SpanForwarder;
 use crate::threads;
 use crate::tls::{self, CertificateError};
@@ -83,6 +84,8 @@ pub enum MemberError {
     Audit(#[from] AuditError),
     #[error(transparent)]
     Oidc(#[from] OidcError),
+    #[error(transparent)]
+    Export(#[from] ExportError),
     #[error("cannot open the metric history: {0}")]
     Telemetry(#[from] novacron_tsdb::StoreError),
     #[error("cannot open the image store: {0}")]
@@ -115,6 +118,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let authority = AuthorityStore::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
     let oidc = config.oidc.clone().map(|oidc| OidcProvider::new(oidc, clock)).transpose()?;
+    let instance = config.member_name().map_or_else(|_| own.to_string(), |name| name.to_string());
+    let own_spans = SpanBatches::take("novacron-controlplane", &instance);
+    let spans = SpanForwarder::start(config.traces.as_ref(), own_spans)?;
     // Open the Raft log before writing any file. If the log is locked or has an unsupported format,
     // startup then fails without changing the data directory.
     let store = SegmentStore::open(&bootstrap::log_path(&dir))?;

@@ -12,8 +12,9 @@ use toml::{Table, Value};
 /// Prefix of environment variables that override configuration keys.
 const PREFIX: &str = "NOVACRON_";
 /// `NOVACRON_*` environment variables that are not configuration keys.
-const OTHER_VARIABLES: [&str; 5] = [
+const OTHER_VARIABLES: [&str; 6] = [
     "NOVACRON_LOG",
+    "NOVACRON_LOG_FORMAT",
     "NOVACRON_CONFIG",
     "NOVACRON_PROJECT",
     "NOVACRON_TOKEN",

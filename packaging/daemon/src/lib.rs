@@ -1,9 +1,10 @@
-//! Support code shared by both daemons: configuration, clock, logging and systemd integration.
+//! Support code shared by both daemons: configuration, clock, logging, traces and systemd.
 
 pub mod clock;
 pub mod config;
 pub mod encryption;
 pub mod log;
 pub mod systemd;
+pub mod trace;
 
 pub use clock::Clock;

@@ -13,7 +13,7 @@ use crate::migration::MigrationOutcome;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
 use crate::wire::join::MemberAddress;
-use crate::wire::telemetry::SampleBatch;
+use crate::wire::telemetry::trace::VmTrace;
 use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
 
 /// A message from an agent to a member.
@@ -27,11 +27,6 @@ pub enum FromAgent {
     /// The observed state of the host's VMs, sent to each new leader and on every change, in
     /// traffic class `command`.
     Report(HostReport),
-    /// An uncompressed batch of metric samples, sent in traffic class `telemetry`.
-    Telemetry(SampleBatch),
-    /// A compressed batch of metric samples. The compression crate `novacron-hde` encodes it as a
-    /// delta against earlier batches of the same session.
-    CompressedTelemetry(Vec<u8>),
     /// Asks the member to limit the rate at which it sends to this agent. The limit applies to the
     /// current session.
     RateMax(Option<Bitrate>),
@@ -63,7 +58,7 @@ impl FromAgent {
     pub fn from_frame(bytes: &[u8]) -> Result<Self, FromAgentError> {
         let message: Self = codec::decode(bytes, FRAME_BYTES_MAX)?;
         match &message {
-            Self::Heartbeat(_) | Self::Telemetry(_) | Self::CompressedTelemetry(_) => {}
+            Self::Heartbeat(_) => {}
             Self::Inventory(inventory) => check_inventory(inventory)?,
             Self::Report(report) => report.check()?,
             Self::Replicas(replicas) => check_replicas(replicas)?,
@@ -169,6 +164,9 @@ pub enum ToAgent {
     /// [`lease`](crate::vm::lease) to run high-availability VMs. The lease counts from `sent`, the
     /// time at which the agent sent the heartbeat.
     Lease { sent: Millis },
+    /// The host's VMs with a traced operation. If there are any, this precedes [`Self::Desired`] in
+    /// the same traffic class.
+    Traces(Vec<VmTrace>),
 }
 
 #[cfg(test)]

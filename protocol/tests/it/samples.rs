@@ -40,15 +40,18 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::{EntryKind, RaftMessage, RaftMessageKind};
-use novacron_protocol::wire::telemetry::HostMetrics;
+use novacron_protocol::wire::telemetry::trace::{TraceParent, VmTrace};
+use novacron_protocol::wire::telemetry::{
+    Metric, MetricKind, SeriesKey, TelemetryRequest, TelemetryResponse, Tier,
+};
 use novacron_protocol::{
     Bitrate, ByteCount, Digest, Generation, ImageId, LogIndex, MemberId, Millis, Term, Timestamp,
     VcpuCount,
 };
 
 use self::values::{
-    address, addresses, batch, cluster, desired_set, digest, file_of, host, join_request_of,
-    local_override, members, migration_target, name, observed, replica_file, spec, token_of,
+    address, addresses, cluster, desired_set, digest, file_of, host, join_request_of,
+    local_override, members, migration_target, name, observed, replica_file, span, spec, token_of,
     volume,
 };
 pub(crate) use self::values::{inventory, pin, raft_message, versions, vm};
@@ -185,8 +188,6 @@ samples!(from_agent: FromAgent {
         vms: vec![observed(VmState::Running, ""), observed(VmState::Failed, "no such image")],
         overrides: vec![(vm(), local_override())],
     }),
-    "telemetry": FromAgent::Telemetry(_) => FromAgent::Telemetry(batch()),
-    "compressed-telemetry": FromAgent::CompressedTelemetry(_) => FromAgent::CompressedTelemetry(vec![0, 1, 2, 3]),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
         replica_status().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
@@ -204,6 +205,11 @@ samples!(to_agent: ToAgent {
         ..SignedDesiredSet::unsigned(&desired_set())
     }),
     "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
+    "traces": ToAgent::Traces(_) => ToAgent::Traces(vec![VmTrace {
+        vm: vm(),
+        revision: Generation(7),
+        parent: TraceParent { trace_id: [1; 16], span_id: [2; 8] },
+    }]),
 });
 
 samples!(hypervisor_health: HypervisorHealth {
@@ -364,8 +370,24 @@ samples!(request: CallRequest {
     "blob": CallRequest::Blob { digest: _ } => CallRequest::Blob { digest: digest() },
     "propose": CallRequest::Propose { commands: _ } =>
         CallRequest::Propose { commands: vec![vec![1, 2, 3], vec![4]] },
-    "metrics": CallRequest::Metrics { host: _, since: _ } =>
-        CallRequest::Metrics { host: host(), since: Timestamp(1_700_000_000_000) },
+    "telemetry-push": CallRequest::Telemetry(TelemetryRequest::Push) =>
+        CallRequest::Telemetry(TelemetryRequest::Push),
+    "telemetry-spans": CallRequest::Telemetry(TelemetryRequest::Spans(_)) =>
+        CallRequest::Telemetry(TelemetryRequest::Spans(vec![1, 2])),
+    "telemetry-relay": CallRequest::Telemetry(TelemetryRequest::Relay) =>
+        CallRequest::Telemetry(TelemetryRequest::Relay),
+    "telemetry-status": CallRequest::Telemetry(TelemetryRequest::Status) =>
+        CallRequest::Telemetry(TelemetryRequest::Status),
+    "telemetry-inventory": CallRequest::Telemetry(TelemetryRequest::Inventory) =>
+        CallRequest::Telemetry(TelemetryRequest::Inventory),
+    "telemetry-fetch": CallRequest::Telemetry(TelemetryRequest::Fetch { source: _, tier: _, span: _ }) =>
+        CallRequest::Telemetry(TelemetryRequest::Fetch {
+            source: Peer::Host(host()), tier: Tier::Hourly, span: span(),
+        }),
+    "telemetry-query": CallRequest::Telemetry(TelemetryRequest::Query(_)) =>
+        CallRequest::Telemetry(TelemetryRequest::Query(vec![1, 2])),
+    "telemetry-exported": CallRequest::Telemetry(TelemetryRequest::Exported(_)) =>
+        CallRequest::Telemetry(TelemetryRequest::Exported(vec![1, 2])),
     "console-tail": CallRequest::ConsoleTail { vm: _, bytes_max: _ } =>
         CallRequest::ConsoleTail { vm: vm(), bytes_max: 65_536 },
     "install-snapshot": CallRequest::InstallSnapshot { message: _, state_len: _, digest: _, from: _ } =>
@@ -479,8 +501,12 @@ samples!(response: CallResponse {
         ProposalResult::Applied { index: LogIndex(42), outcome: vec![0] },
         ProposalResult::Rejected(CallRejection::Busy),
     ]),
-    "metrics": CallResponse::Metrics(_) =>
-        CallResponse::Metrics(Some(HostMetrics { batches: vec![batch()] })),
+    "telemetry-push": CallResponse::Telemetry(TelemetryResponse::Push { now: _, have: _ }) =>
+        CallResponse::Telemetry(TelemetryResponse::Push { now: Timestamp(9), have: span().into() }),
+    "telemetry-status": CallResponse::Telemetry(TelemetryResponse::Status { ready: _, now: _ }) =>
+        CallResponse::Telemetry(TelemetryResponse::Status { ready: true, now: Timestamp(9) }),
+    "telemetry-body": CallResponse::Telemetry(TelemetryResponse::Body) =>
+        CallResponse::Telemetry(TelemetryResponse::Body),
     "console": CallResponse::Console(_) => CallResponse::Console(b"login: ".to_vec()),
     "done": CallResponse::Done => CallResponse::Done,
     "rejected": CallResponse::Rejected(_) =>
@@ -589,8 +615,11 @@ samples!(raft: RaftMessage {
     } => raft_message(RaftMessageKind::Append),
 });
 
-samples!(telemetry: HostMetrics {
-    "metrics": HostMetrics { batches: _ } => HostMetrics { batches: vec![batch()] },
+samples!(telemetry: SeriesKey {
+    "series": SeriesKey { metric: _, vm: _ } => SeriesKey {
+        metric: Metric::new("reads_total", &[("device", "vda")], MetricKind::Counter, 3).unwrap(),
+        vm: Some(vm()),
+    },
 });
 
 samples!(join_token: JoinToken {

@@ -189,7 +189,7 @@ impl Machine {
                 self.fencer.renew(sent.into());
                 agent.core.handle_lease(now, sent.into());
             }
-            ToAgent::Members(_) => {}
+            ToAgent::Members(_) | ToAgent::Traces(_) => {}
         }
     }
 

@@ -47,7 +47,8 @@ impl Transaction<'_> {
             OperationSubject::Image(_) | OperationSubject::Host(_) => None,
         };
         let (actor, deadline) = (self.actor.clone(), self.clock + kind.timeout());
-        let spec = OperationSpec { kind, subject, previous_target, actor, deadline };
+        let trace = self.trace;
+        let spec = OperationSpec { kind, subject, previous_target, actor, deadline, trace };
         let project = match subject {
             OperationSubject::Vm(vm) => self.project_of(ResourceId::Vm(vm)).cloned(),
             OperationSubject::Image(image) => self.project_of(ResourceId::Image(image)).cloned(),
@@ -75,7 +76,8 @@ impl Transaction<'_> {
     /// Ends an operation. Has no effect if the operation has already ended.
     pub(crate) fn end_operation(&mut self, id: OperationId, status: OperationStatus) {
         let Some(operation) = self.operation(id).filter(|it| it.is_open()) else { return };
-        let mut message = format!("{} {status}", operation.spec.kind);
+        let kind = operation.spec.kind;
+        let mut message = format!("{kind} {status}");
         let warning = operation.status.warning.clone();
         if let Some(reason) = status.reason().or(warning.as_deref()) {
             message = format!("{message}: {reason}");
@@ -85,6 +87,7 @@ impl Transaction<'_> {
         {
             self.drop_action(vm);
         }
+        self.events.count_operation(kind, &status);
         let finished = OperationProgress { state: status, finished_at: Some(self.clock), warning };
         self.modify::<OperationSpec, _>(id, |_, progress| *progress = finished);
         self.emit(EventKind::OperationEnded, ResourceId::Operation(id), message);

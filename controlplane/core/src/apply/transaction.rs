@@ -3,6 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::wire::telemetry::trace::TraceParent;
 use novacron_protocol::{HostId, Name, VmId};
 
 use crate::outcome::Rejection;
@@ -24,18 +25,25 @@ pub(crate) struct Transaction<'a> {
     pub(crate) actor: &'a Actor,
     /// The project of new VMs, images and volumes. `None` is the default project.
     pub(crate) target_project: Option<Name>,
+    /// The trace that new operations belong to.
+    pub(crate) trace: Option<TraceParent>,
     /// Number of events emitted so far by the Raft log entry being applied.
     ordinal: u32,
 }
 
 impl<'a> Transaction<'a> {
     pub(crate) fn new(state: &'a mut State, actor: &'a Actor) -> Self {
-        Self { state, actor, target_project: None, ordinal: 0 }
+        Self { state, actor, target_project: None, trace: None, ordinal: 0 }
     }
 
     #[must_use]
     pub(crate) fn in_project(self, target_project: Option<Name>) -> Self {
         Self { target_project, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn in_trace(self, trace: Option<TraceParent>) -> Self {
+        Self { trace, ..self }
     }
 
     /// Returns the project of new VMs, images and volumes.

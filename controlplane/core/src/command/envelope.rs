@@ -5,6 +5,7 @@ use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::version::{SUPPORTED, Version};
+use novacron_protocol::wire::telemetry::trace::TraceParent;
 use novacron_protocol::{Digest, Name, RequestId, Timestamp};
 
 use super::Command;
@@ -26,6 +27,8 @@ pub struct Envelope {
     pub project: Option<Name>,
     /// The API request that caused the command. A command with an origin is audited.
     pub origin: Option<RequestOrigin>,
+    /// The span that proposed the command, if its request is traced.
+    pub trace: Option<TraceParent>,
     pub command: Command,
 }
 
@@ -62,6 +65,7 @@ impl Envelope {
             request: None,
             project: None,
             origin: None,
+            trace: None,
             command,
         }
     }

@@ -3,6 +3,7 @@
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::telemetry::trace::TraceParent;
 use novacron_protocol::{HostId, ImageId, LogIndex, Millis, Name, OperationId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,9 @@ pub struct OperationSpec {
     pub previous_target: Option<TargetState>,
     pub actor: Actor,
     pub deadline: Timestamp,
+    /// The span that started the operation, if its request is traced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trace: Option<TraceParent>,
 }
 
 impl Spec for OperationSpec {
