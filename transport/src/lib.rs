@@ -21,6 +21,7 @@ pub mod pki;
 pub mod renew;
 pub mod session;
 pub mod stats;
+pub mod telemetry;
 
 pub use close::CloseReason;
 pub use endpoint::{
@@ -30,7 +31,6 @@ pub use endpoint::{
 pub use links::{LinkEvent, Links};
 pub use novacron_protocol::wire::hello::Peer;
 pub use novacron_transport_core::fallback::PacketTransport;
-pub use novacron_transport_core::freshness::sample_due;
 pub use novacron_transport_core::pba::{self, Prediction};
 pub use pki::authority::{AuthorityError, ClusterAuthority};
 pub use pki::certificate::{PeerCertificate, Serial};

@@ -93,6 +93,12 @@ impl Links {
         links.values().filter_map(|handle| handle.wanted_tx.borrow().clone()).collect()
     }
 
+    /// Returns the ids of all current members, whether or not they are connected.
+    pub fn members(&self) -> Vec<MemberId> {
+        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.iter().filter(|(_, it)| it.wanted_tx.borrow().is_some()).map(|(id, _)| *id).collect()
+    }
+
     /// The member's session, when it is up.
     pub fn session(&self, member: MemberId) -> Option<Session> {
         let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);

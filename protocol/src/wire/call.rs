@@ -20,7 +20,7 @@ use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
 use crate::vm::{ConsoleKind, DesiredSet, GuestIdentity, VmSnapshot, VmState};
 use crate::wire::agent::{FromAgentError, check_inventory};
-use crate::wire::telemetry::HostMetrics;
+use crate::wire::telemetry::{TelemetryRequest, TelemetryResponse};
 use crate::{
     ByteCount, Digest, HostId, ImageId, LogIndex, MemberId, Millis, Name, Timestamp, VmId,
 };
@@ -34,8 +34,8 @@ pub enum CallRequest {
     Blob { digest: Digest },
     /// Forwards encoded commands to the leader and waits until all are applied.
     Propose { commands: Vec<Vec<u8>> },
-    /// Fetches up to an hour of a host's metrics from a member.
-    Metrics { host: HostId, since: Timestamp },
+    /// Sends metrics or traces to a member, or fetches metrics from it.
+    Telemetry(TelemetryRequest),
     /// Fetches the tail of a VM's serial console log from its agent.
     ConsoleTail { vm: VmId, bytes_max: u32 },
     /// Sends a Raft snapshot from the leader to a member. `state_len` and `digest` describe the
@@ -179,8 +179,8 @@ pub enum CallResponse {
     Blob { stored_len: u64 },
     /// The result of each forwarded command, in request order.
     Proposed(Vec<ProposalResult>),
-    /// A host's metric samples; `None` if the member has stored none.
-    Metrics(Option<HostMetrics>),
+    /// The response to [`CallRequest::Telemetry`].
+    Telemetry(TelemetryResponse),
     /// The tail of a serial console log.
     Console(Vec<u8>),
     /// The request succeeded and has no result.

@@ -23,7 +23,7 @@ use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::raft::{
     EntryKind, RaftConfiguration, RaftEntry, RaftMessage, SnapshotMeta,
 };
-use novacron_protocol::wire::telemetry::{HostMetrics, HostSample, SampleBatch, VmSample};
+use novacron_protocol::wire::telemetry::{Coverage, TelemetryRequest, TelemetryResponse, TimeSpan};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, DialAddress, Digest, Generation, HostId, ImageId, Labels,
     LogIndex, MemberId, Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
@@ -247,8 +247,6 @@ pub(crate) fn from_agent() -> impl Strategy<Value = FromAgent> {
                 overrides: Vec::new()
             })
         ),
-        batch().prop_map(FromAgent::Telemetry),
-        vec(any::<u8>(), 0..40).prop_map(FromAgent::CompressedTelemetry),
         option::of(any::<u64>().prop_map(Bitrate)).prop_map(FromAgent::RateMax),
         one_of(samples::from_agent()),
     ]
@@ -427,8 +425,7 @@ pub(crate) fn request() -> impl Strategy<Value = CallRequest> {
             .prop_map(|(digest, signature)| CallRequest::DeltaBlob { digest, signature }),
         vec(bytes(), 0..4).prop_map(|commands| CallRequest::Propose { commands }),
         option::of(number(MemberId)).prop_map(|to| CallRequest::TransferLeadership { to }),
-        (id(HostId::from_uuid), number(Timestamp))
-            .prop_map(|(host, since)| CallRequest::Metrics { host, since }),
+        bytes().prop_map(|query| CallRequest::Telemetry(TelemetryRequest::Query(query))),
         (id(VmId::from_uuid), any::<u32>())
             .prop_map(|(vm, bytes_max)| CallRequest::ConsoleTail { vm, bytes_max }),
         (message(), any::<u64>(), digest(), any::<u64>()).prop_map(
@@ -457,7 +454,8 @@ pub(crate) fn response() -> impl Strategy<Value = CallResponse> {
         any::<u64>().prop_map(|stored_len| CallResponse::Blob { stored_len }),
         any::<u64>().prop_map(|delta_len| CallResponse::DeltaBlob { delta_len }),
         vec(proposed(), 0..4).prop_map(CallResponse::Proposed),
-        option::of(metrics()).prop_map(CallResponse::Metrics),
+        (number(Timestamp), coverage())
+            .prop_map(|(now, have)| CallResponse::Telemetry(TelemetryResponse::Push { now, have })),
         bytes().prop_map(CallResponse::Console),
         text().prop_map(|why| CallResponse::Rejected(CallRejection::Rejected(why))),
         one_of(samples::response()),
@@ -520,39 +518,14 @@ pub(crate) fn message() -> impl Strategy<Value = RaftMessage> {
     )
 }
 
-fn batch() -> impl Strategy<Value = SampleBatch> {
-    let host = (any::<u16>(), any::<u32>(), any::<[u64; 6]>()).prop_map(
-        |(cpu_busy_permille, load1_milli, [a, b, c, d, e, f])| HostSample {
-            cpu_busy_permille,
-            load1_milli,
-            memory_used_bytes: a,
-            memory_total_bytes: b,
-            disk_used_bytes: c,
-            disk_total_bytes: d,
-            net_rx_bytes_per_s: e,
-            net_tx_bytes_per_s: f,
-        },
-    );
-    let vm = (id(VmId::from_uuid), any::<u32>(), any::<[u64; 5]>()).prop_map(
-        |(vm, cpu_milli, [a, b, c, d, e])| VmSample {
-            vm,
-            cpu_milli,
-            memory_bytes: a,
-            disk_read_bytes_per_s: b,
-            disk_write_bytes_per_s: c,
-            net_rx_bytes_per_s: d,
-            net_tx_bytes_per_s: e,
-        },
-    );
-    (number(Timestamp), host, vec(vm, 0..4)).prop_map(|(at, host, vms)| SampleBatch {
-        at,
-        host,
-        vms,
+pub(crate) fn coverage() -> impl Strategy<Value = Coverage> {
+    vec((0..1000_u64, 1..100_u64), 0..6).prop_map(|spans| {
+        let mut coverage = Coverage::default();
+        for (after, len) in spans {
+            coverage.insert(TimeSpan { after: Timestamp(after), through: Timestamp(after + len) });
+        }
+        coverage
     })
-}
-
-pub(crate) fn metrics() -> impl Strategy<Value = HostMetrics> {
-    vec(batch(), 0..4).prop_map(|batches| HostMetrics { batches })
 }
 
 /// Generates image chunks of arbitrary length, to build manifests whose chunks may not add up to

@@ -24,7 +24,7 @@ use novacron_protocol::wire::join::{AdmissionRequest, JoinRequest, JoinResponse}
 use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
-use novacron_protocol::wire::telemetry::HostMetrics;
+use novacron_protocol::wire::telemetry::{Coverage, SeriesKey};
 use novacron_protocol::{ByteCount, Digest, HostId};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -80,7 +80,7 @@ fn decoders() -> Vec<Decoder> {
         Decoder::of::<CallRequest>("request", large, samples::request()),
         Decoder::of::<CallResponse>("response", large, samples::response()),
         Decoder::of::<FromMember>("from member", large, samples::from_member()),
-        Decoder::of::<HostMetrics>("metrics", large, samples::telemetry()),
+        Decoder::of::<SeriesKey>("series", large, samples::telemetry()),
     ]
 }
 
@@ -201,7 +201,7 @@ round_trips! {
     request_round_trips: CallRequest = arbitrary::request();
     response_round_trips: CallResponse = arbitrary::response();
     raft_message_round_trips: RaftMessage = arbitrary::message();
-    metrics_round_trips: HostMetrics = arbitrary::metrics();
+    coverage_round_trips: Coverage = arbitrary::coverage();
 }
 
 proptest! {

@@ -9,7 +9,8 @@ use novacron_hde::delta::{BaseSignature, DedupDecoder, DeltaReceiver, PAGE_BYTES
 use novacron_hde::limits::DEDUP_FRAME_BYTES_MAX;
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
 use novacron_hde::{DecodedPiece, StreamDecoder};
-use novacron_protocol::Digest;
+use novacron_protocol::wire::telemetry::{BatchBuilder, Metric, MetricKind, SeriesKey, TimeSpan};
+use novacron_protocol::{Digest, Timestamp};
 
 /// Maximum decompressed size of a stream, in bytes.
 const CONTENT_MAX: u64 = 1 << 20;
@@ -74,8 +75,16 @@ fn signature(bytes: &[u8]) {
 
 fn samples(bytes: &[u8], part: usize) {
     let mut decoder = BatchDecoder::default();
-    for message in bytes.chunks(part.max(4)) {
-        let Ok(batch) = decoder.decode(message) else { continue };
+    // Random bytes rarely form a valid layout, so start with one.
+    let mut row = BatchBuilder::default();
+    for (name, kind) in [("used", MetricKind::Gauge), ("sent_total", MetricKind::Counter)] {
+        let metric = Metric::new(name, &[], kind, 0).expect("a valid metric");
+        row.push(SeriesKey { metric, vm: None }, 1);
+    }
+    let row = row.finish(TimeSpan { after: Timestamp(0), through: Timestamp(1) }).expect("a row");
+    let first = BatchEncoder::default().encode(&row).expect("a valid batch");
+    for message in [&first[..]].into_iter().chain(bytes.chunks(part.max(4))) {
+        let Ok(batch) = decoder.decode(message) else { return };
         let mut encoder = BatchEncoder::default();
         let again = encoder.encode(&batch).expect("a decoded batch can be encoded");
         assert_eq!(BatchDecoder::default().decode(&again), Ok(batch));

@@ -8,7 +8,6 @@
 //! | [`certificate`] | certificate renewal timing |
 //! | [`class`] | queue limits per traffic class |
 //! | [`fallback`] | choice between UDP and TCP |
-//! | [`freshness`] | telemetry deadlines |
 //! | [`header`] | stream type byte |
 //! | [`hedge`] | duplicate sending of urgent messages |
 //! | [`link`] | reconnect state machine |
@@ -26,7 +25,6 @@ pub mod backoff;
 pub mod certificate;
 pub mod class;
 pub mod fallback;
-pub mod freshness;
 pub mod header;
 pub mod hedge;
 pub mod link;

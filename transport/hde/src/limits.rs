@@ -36,6 +36,3 @@ pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;
 /// Maximum decoded size of one frame of a deduplicated migration stream. The decoder buffers a
 /// whole frame to verify its checksum. It rejects larger frames before allocating memory.
 pub const DEDUP_FRAME_BYTES_MAX: usize = 1 << 20;
-
-/// Maximum VMs in one telemetry batch, equal to the per-host limit. Larger batches are rejected.
-pub const BATCH_VMS_MAX: usize = novacron_protocol::limits::VMS_PER_HOST_MAX;

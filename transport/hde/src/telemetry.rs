@@ -1,295 +1,258 @@
-//! Compresses batches of host and VM metrics.
+//! Compresses batches of metric samples.
 //!
-//! Each metric is sent as the difference from its value in the previous batch. A range coder (a
-//! form of arithmetic coding) compresses these differences. A session's encoder and decoder must
-//! therefore keep identical state.
+//! Each sample is sent as its difference from a prediction: a gauge keeps its value, and a counter
+//! repeats its previous increase. A range coder compresses the differences. A decoder must
+//! therefore receive every message of its encoder, in order and intact.
 //!
-//! A message holds a sequence number, a checksum of the batch and the compressed data. A message
-//! with sequence number 0 is a keyframe, which can be decoded without earlier messages. A keyframe
-//! is sent every [`KEYFRAME_INTERVAL`] messages, so the decoder soon recovers from a lost or
-//! corrupt message.
+//! A message starts with a flag byte. If it is 1, the layout has changed and follows as a 32-bit
+//! little-endian length and a zstd frame. The rest of the message is the range coder's output.
 
 mod model;
 mod range;
 
-use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
+use std::sync::Arc;
+
+use novacron_protocol::encoding::codec;
+use novacron_protocol::limits::FRAME_BYTES_MAX;
+use novacron_protocol::wire::telemetry::{
+    BATCH_SAMPLES_MAX, Batch, HOURLY_SERIES_MAX, LAYOUT_SERIES_MAX, Layout, MISSING, Metric,
+    MetricKind, SeriesKey,
+};
 use novacron_protocol::{Timestamp, VmId};
 
-use crate::limits::BATCH_VMS_MAX;
 use model::{ColumnModel, TrackedValue};
 use range::{BitCoder, BitModel, RangeDecoder, RangeEncoder};
 
-/// Encodes the telemetry batches of one session.
+/// Number of probability models for values. Metrics share them, to bound the memory per source.
+const VALUE_MODELS: usize = 16;
+/// Maximum uncompressed size of a layout that is read from a member's store.
+const STORED_LAYOUT_BYTES_MAX: usize = 64 << 20;
+const SAME_LAYOUT: u8 = 0;
+const NEW_LAYOUT: u8 = 1;
+
+/// A layout on the wire: each metric once, with the VMs that have it.
+type GroupedLayout = Vec<(Arc<Metric>, Vec<Option<VmId>>)>;
+
+/// Encodes the batches of one source. They may be in any order of time.
 #[derive(Debug, Clone, Default)]
 pub struct BatchEncoder {
-    state: Box<BatchState>,
-    /// Sequence number of the next telemetry message.
-    number: u8,
+    state: Box<CoderState>,
 }
 
-/// Decodes the telemetry batches of one session. Uses 5 KiB plus 120 bytes per VM.
-#[derive(Debug, Clone, Default)]
+/// Decodes the messages of one [`BatchEncoder`]. Uses 6 KiB, the layout, and 40 bytes per series.
+#[derive(Debug, Clone)]
 pub struct BatchDecoder {
-    state: Box<BatchState>,
-    /// Sequence number expected on the next telemetry message, or `None` while the decoder waits
-    /// for a self-contained message (keyframe).
-    number: Option<u8>,
+    state: Box<CoderState>,
+    series_max: usize,
+    layout_bytes_max: usize,
 }
 
 /// Error encoding or decoding a telemetry batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    #[error("telemetry batch has {0} VMs, more than the limit of {BATCH_VMS_MAX}")]
-    TooManyVms(usize),
-    /// The batch's VMs must be sorted by id, without duplicates.
-    #[error("telemetry batch has unsorted or duplicate VMs")]
-    Unsorted,
+    #[error("telemetry batch has more than {0} series")]
+    TooManySeries(usize),
+    #[error("telemetry batch has more than {BATCH_SAMPLES_MAX} samples")]
+    TooManySamples,
     #[error("malformed telemetry batch: {0}")]
-    Malformed(&'static str),
-    /// The telemetry message depends on an earlier message that this decoder did not receive.
-    /// Decoding resumes at the next self-contained message (keyframe).
-    #[error("telemetry decoder is out of sync until the next keyframe")]
-    OutOfSync,
+    Malformed(String),
 }
 
-/// The previous telemetry batch and the range coder's probability models. The encoder and the
-/// decoder keep identical copies.
+/// Predictions and probability models, of which the encoder and decoder keep identical copies.
+///
+/// Each `code_` method encodes its argument or, given a decoder, ignores it. It returns the coded
+/// value, or `None` if the input is invalid.
 #[derive(Debug, Clone, Default)]
-struct BatchState {
+struct CoderState {
+    layout: Layout,
+    series: Vec<SeriesState>,
+    rows: TrackedValue,
+    /// Time of the previous row.
     at: TrackedValue,
-    /// Milliseconds between the last two telemetry batches.
-    interval: u64,
-    host: [TrackedValue; HOST_COLUMNS],
-    /// Latest metric values of each VM, sorted by VM id.
-    vms: Vec<VmRow>,
-    columns: ColumnModels,
+    interval_ms: TrackedValue,
+    header_model: ColumnModel,
+    value_models: [ColumnModel; VALUE_MODELS],
+    has_gaps: BitModel,
+    /// Indexed by whether the series' previous sample was missing.
+    is_missing: [BitModel; 2],
 }
 
-#[derive(Debug, Clone, Copy)]
-struct VmRow {
-    id: VmId,
-    row: [TrackedValue; VM_COLUMNS],
+#[derive(Debug, Clone, Copy, Default)]
+struct SeriesState {
+    /// A gauge's previous value, or a counter's previous increase.
+    tracked: TrackedValue,
+    /// A counter's previous value. Zero for a gauge.
+    base: u64,
+    model: usize,
+    is_counter: bool,
+    was_missing: bool,
 }
-
-/// Range coder probability models for all fields of a telemetry batch.
-#[derive(Debug, Clone, Default)]
-struct ColumnModels {
-    at: ColumnModel,
-    host: [ColumnModel; HOST_COLUMNS],
-    vm: [ColumnModel; VM_COLUMNS],
-    same_vms: BitModel,
-    stays: BitModel,
-    joining: ColumnModel,
-}
-
-const HOST_COLUMNS: usize = 8;
-const VM_COLUMNS: usize = 6;
-const HEAD_BYTES: usize = 3;
-/// Number of telemetry messages between keyframes, which decode without earlier messages. For 10
-/// VMs a keyframe adds about 250 bytes, or 4 bytes per message on average.
-pub const KEYFRAME_INTERVAL: u8 = 64;
 
 impl BatchEncoder {
-    /// Encodes `batch`. Later messages depend on this one until the next keyframe.
+    /// Encodes `batch`. All later messages depend on this one.
     ///
     /// # Errors
-    /// [`BatchError`] if the batch has too many VMs or they are not sorted and unique.
-    pub fn encode(&mut self, batch: &SampleBatch) -> Result<Vec<u8>, BatchError> {
-        if batch.vms.len() > BATCH_VMS_MAX {
-            return Err(BatchError::TooManyVms(batch.vms.len()));
-        }
-        if !batch.vms.is_sorted_by(|a, b| a.vm < b.vm) {
-            return Err(BatchError::Unsorted);
-        }
-        if self.number == 0 {
-            *self.state = BatchState::default();
+    /// [`BatchError::Malformed`] if the layout cannot be compressed.
+    pub fn encode(&mut self, batch: &Batch) -> Result<Vec<u8>, BatchError> {
+        let state = &mut self.state;
+        let mut message = vec![SAME_LAYOUT];
+        if !Arc::ptr_eq(&state.layout, batch.layout()) && state.layout != *batch.layout() {
+            let packed = pack_layout(batch.layout())?;
+            let len = u32::try_from(packed.len()).map_err(malformed)?;
+            message[0] = NEW_LAYOUT;
+            message.extend(len.to_le_bytes());
+            message.extend(packed);
+            state.set_layout(Arc::clone(batch.layout()));
         }
         let mut coder = RangeEncoder::new();
-        self.state.code(&mut coder, Some(batch))?;
-        let [low, high] = self.state.check();
-        let mut message = vec![self.number, low, high];
+        let rows = batch.times().len() as u64;
+        state.code_header(&mut coder, rows, batch.span().after).ok_or_else(overflow)?;
+        for (at, row) in batch.rows() {
+            state.code_row(&mut coder, at, row, |_| {}).ok_or_else(overflow)?;
+        }
         message.extend(coder.finish());
-        self.number = (self.number + 1) % KEYFRAME_INTERVAL;
         Ok(message)
     }
+}
 
-    /// Makes the next message a keyframe. Call it if the previous message was not sent.
-    pub fn force_keyframe(&mut self) {
-        self.number = 0;
+impl Default for BatchDecoder {
+    /// Returns a decoder with the limits for an agent's batches.
+    fn default() -> Self {
+        let state = Box::default();
+        Self { state, series_max: LAYOUT_SERIES_MAX, layout_bytes_max: FRAME_BYTES_MAX }
     }
 }
 
 impl BatchDecoder {
-    /// Decodes the next message.
+    /// Returns a decoder for batches from a member's store, whose layouts can be larger.
+    pub fn for_stored() -> Self {
+        let state = Box::default();
+        Self { state, series_max: HOURLY_SERIES_MAX, layout_bytes_max: STORED_LAYOUT_BYTES_MAX }
+    }
+
+    /// Decodes the next message. Batches share one [`Layout`] until it changes.
     ///
     /// # Errors
-    /// [`BatchError::OutOfSync`] after a lost message; other variants if the message is invalid.
-    pub fn decode(&mut self, message: &[u8]) -> Result<SampleBatch, BatchError> {
-        let ([number, check @ ..], payload) = message
-            .split_first_chunk::<HEAD_BYTES>()
-            .ok_or(BatchError::Malformed("truncated header"))?;
-        let expected = self.number.take();
-        if *number == 0 {
-            *self.state = BatchState::default();
-        } else if expected != Some(*number) {
-            return Err(BatchError::OutOfSync);
-        }
-        let mut coder = RangeDecoder::new(payload);
-        self.state.code(&mut coder, None)?;
-        if *check != self.state.check() || coder.unread() > 0 {
-            return Err(BatchError::OutOfSync);
-        }
-        self.number = number.checked_add(1);
-        self.state.batch()
-    }
-}
-
-impl BatchState {
-    /// Encodes the telemetry batch `next`, or decodes a batch if `next` is `None`. Stores the
-    /// batch's values in `self`, because the following batch is encoded relative to them.
-    fn code(
-        &mut self,
-        coder: &mut impl BitCoder,
-        next: Option<&SampleBatch>,
-    ) -> Result<(), BatchError> {
-        const MALFORMED: BatchError = BatchError::Malformed("value exceeds 64 bits");
-        self.code_vms(coder, next)?;
-        let before = self.at.value;
-        self.at.value = before.wrapping_add(self.interval);
-        let at = next.map_or(0, |batch| batch.at.0);
-        self.columns.at.code(coder, &mut self.at, at).ok_or(MALFORMED)?;
-        self.interval = self.at.value.wrapping_sub(before);
-        let host = next.map_or([0; HOST_COLUMNS], |batch| host_row(&batch.host));
-        for ((column, number), value) in self.columns.host.iter_mut().zip(&mut self.host).zip(host)
-        {
-            column.code(coder, number, value).ok_or(MALFORMED)?;
-        }
-        let rows: Option<Vec<[u64; VM_COLUMNS]>> =
-            next.map(|batch| batch.vms.iter().map(vm_row).collect());
-        for (at, column) in self.columns.vm.iter_mut().enumerate() {
-            for (index, vm) in self.vms.iter_mut().enumerate() {
-                let value = rows.as_ref().map_or(0, |rows| rows[index][at]);
-                column.code(coder, &mut vm.row[at], value).ok_or(MALFORMED)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Encodes or decodes which VMs were added or removed since the previous telemetry batch. The
-    /// previous metric values of an added VM are taken to be zero.
-    fn code_vms(
-        &mut self,
-        coder: &mut impl BitCoder,
-        next: Option<&SampleBatch>,
-    ) -> Result<(), BatchError> {
-        let has = |id: VmId| {
-            let found =
-                |batch: &SampleBatch| batch.vms.binary_search_by_key(&id, |vm| vm.vm).is_ok();
-            next.is_some_and(found)
+    /// If the message is invalid or exceeds a limit. Later messages can then not be decoded.
+    pub fn decode(&mut self, message: &[u8]) -> Result<Batch, BatchError> {
+        let payload = match message {
+            [SAME_LAYOUT, payload @ ..] => payload,
+            [NEW_LAYOUT, rest @ ..] => self.read_layout(rest)?,
+            _ => return Err(malformed("invalid flag byte")),
         };
-        let same = next.is_some_and(|batch| {
-            batch.vms.iter().map(|vm| vm.vm).eq(self.vms.iter().map(|vm| vm.id))
+        let (state, mut coder) = (&mut self.state, RangeDecoder::new(payload));
+        let (rows, after) = state.code_header(&mut coder, 0, Timestamp(0)).ok_or_else(overflow)?;
+        let rows = usize::try_from(rows).unwrap_or(usize::MAX);
+        if rows.saturating_mul(state.series.len().max(1)) > BATCH_SAMPLES_MAX {
+            return Err(BatchError::TooManySamples);
+        }
+        let mut times = Vec::with_capacity(rows);
+        let mut values = Vec::with_capacity(rows * state.series.len());
+        for _ in 0..rows {
+            let at = state.code_row(&mut coder, Timestamp(0), &[], |value| values.push(value));
+            times.push(at.ok_or_else(overflow)?);
+        }
+        if coder.unread() > 0 {
+            return Err(malformed("trailing bytes"));
+        }
+        Batch::new(Arc::clone(&state.layout), after, times, values).map_err(malformed)
+    }
+
+    /// Reads the layout at the start of `bytes` and returns the remaining bytes.
+    fn read_layout<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], BatchError> {
+        let (packed, rest) = bytes
+            .split_first_chunk::<4>()
+            .and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize))
+            .ok_or_else(|| malformed("truncated layout"))?;
+        let len = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
+        let len = len.filter(|len| *len <= self.layout_bytes_max as u64);
+        let len = len.ok_or_else(|| malformed("invalid layout size"))? as usize;
+        let plain = zstd::bulk::decompress(packed, len).map_err(malformed)?;
+        let groups: GroupedLayout = codec::decode(&plain, len).map_err(malformed)?;
+        if groups.iter().any(|(_, vms)| vms.is_empty()) {
+            return Err(malformed("a metric has no series"));
+        }
+        if groups.iter().map(|(_, vms)| vms.len()).sum::<usize>() > self.series_max {
+            return Err(BatchError::TooManySeries(self.series_max));
+        }
+        let keys = groups.into_iter().flat_map(|(metric, vms)| {
+            vms.into_iter().map(move |vm| SeriesKey { metric: Arc::clone(&metric), vm })
         });
-        if coder.bit(&mut self.columns.same_vms, u32::from(!same)) == 0 {
-            return Ok(());
-        }
-        let stays = &mut self.columns.stays;
-        self.vms.retain(|vm| coder.bit(stays, u32::from(!has(vm.id))) == 0);
-        let joining: Vec<VmId> = next.map_or(Vec::new(), |batch| {
-            let known = |id: &VmId| self.vms.binary_search_by_key(id, |vm| vm.id).is_ok();
-            batch.vms.iter().map(|vm| vm.vm).filter(|id| !known(id)).collect()
-        });
-        let mut count = TrackedValue::default();
-        let result = self.columns.joining.code(coder, &mut count, joining.len() as u64);
-        result.ok_or(BatchError::Malformed("invalid VM count"))?;
-        let count = usize::try_from(count.value).unwrap_or(usize::MAX);
-        let total = self.vms.len().saturating_add(count);
-        if total > BATCH_VMS_MAX {
-            return Err(BatchError::TooManyVms(total));
-        }
-        for at in 0..count {
-            let id = joining.get(at).map_or(0, |id| id.as_uuid().as_u128());
-            let high = coder.raw_bits(64, (id >> 64) as u64);
-            let id = u128::from(high) << 64 | u128::from(coder.raw_bits(64, id as u64));
-            self.vms.push(VmRow { id: vm_id(id), row: [TrackedValue::default(); VM_COLUMNS] });
-        }
-        self.vms.sort_unstable_by_key(|vm| vm.id);
-        match self.vms.is_sorted_by(|a, b| a.id < b.id) {
-            true => Ok(()),
-            false => Err(BatchError::Malformed("duplicate VM id")),
-        }
-    }
-
-    /// Returns a 16-bit checksum of the telemetry batch's timestamp and its host and VM metrics.
-    fn check(&self) -> [u8; 2] {
-        let host = self.host.iter();
-        let numbers = host.chain(self.vms.iter().flat_map(|vm| &vm.row));
-        let crc = |crc, value: u64| crc32c::crc32c_append(crc, &value.to_le_bytes());
-        let check = numbers.fold(crc(0, self.at.value), |sum, number| crc(sum, number.value));
-        (check as u16 ^ (check >> 16) as u16).to_le_bytes()
-    }
-
-    fn batch(&self) -> Result<SampleBatch, BatchError> {
-        let host = host_sample(self.host.map(|number| number.value))?;
-        let vms: Result<_, _> = self.vms.iter().map(vm_sample).collect();
-        Ok(SampleBatch { at: Timestamp(self.at.value), host, vms: vms? })
+        self.state.set_layout(keys.collect());
+        Ok(rest)
     }
 }
 
-fn vm_id(id: u128) -> VmId {
-    VmId::from_uuid(uuid::Uuid::from_u128(id))
+impl CoderState {
+    /// Switches to `layout`. Series that are also in the old layout keep their predictions.
+    fn set_layout(&mut self, layout: Layout) {
+        let mut series = Vec::with_capacity(layout.len());
+        for (position, keys) in layout.chunk_by(|a, b| a.metric.name == b.metric.name).enumerate() {
+            series.extend(keys.iter().map(|key| SeriesState {
+                model: position % VALUE_MODELS,
+                is_counter: key.metric.kind == MetricKind::Counter,
+                ..self.layout.binary_search(key).map(|at| self.series[at]).unwrap_or_default()
+            }));
+        }
+        (self.layout, self.series) = (layout, series);
+    }
+
+    fn code_header(
+        &mut self,
+        coder: &mut impl BitCoder,
+        rows: u64,
+        after: Timestamp,
+    ) -> Option<(u64, Timestamp)> {
+        self.header_model.code(coder, &mut self.rows, rows)?;
+        self.header_model.code(coder, &mut self.at, after.0)?;
+        Some((self.rows.value, Timestamp(self.at.value)))
+    }
+
+    /// Passes each of the row's values to `output`, and returns the row's time.
+    fn code_row(
+        &mut self,
+        coder: &mut impl BitCoder,
+        at: Timestamp,
+        row: &[i64],
+        mut output: impl FnMut(i64),
+    ) -> Option<Timestamp> {
+        self.header_model.code(coder, &mut self.interval_ms, at.0.wrapping_sub(self.at.value))?;
+        self.at.value = self.at.value.wrapping_add(self.interval_ms.value);
+        let has_gaps = coder.bit(&mut self.has_gaps, row.contains(&MISSING).into()) == 1;
+        for (index, series) in self.series.iter_mut().enumerate() {
+            let value = row.get(index).copied().unwrap_or(0);
+            let model = &mut self.is_missing[usize::from(series.was_missing)];
+            series.was_missing = has_gaps && coder.bit(model, (value == MISSING).into()) == 1;
+            if series.was_missing {
+                output(MISSING);
+                continue;
+            }
+            let relative = value.cast_unsigned().wrapping_sub(series.base);
+            self.value_models[series.model].code(coder, &mut series.tracked, relative)?;
+            let value = series.base.wrapping_add(series.tracked.value);
+            if series.is_counter {
+                series.base = value;
+            }
+            output(value.cast_signed());
+        }
+        Some(Timestamp(self.at.value))
+    }
 }
 
-fn host_row(sample: &HostSample) -> [u64; HOST_COLUMNS] {
-    [
-        sample.cpu_busy_permille.into(),
-        sample.load1_milli.into(),
-        sample.memory_used_bytes,
-        sample.memory_total_bytes,
-        sample.disk_used_bytes,
-        sample.disk_total_bytes,
-        sample.net_rx_bytes_per_s,
-        sample.net_tx_bytes_per_s,
-    ]
+fn pack_layout(layout: &[SeriesKey]) -> Result<Vec<u8>, BatchError> {
+    let groups: GroupedLayout = layout
+        .chunk_by(|a, b| a.metric == b.metric)
+        .map(|keys| (Arc::clone(&keys[0].metric), keys.iter().map(|key| key.vm).collect()))
+        .collect();
+    zstd::bulk::compress(&codec::encode(&groups).map_err(malformed)?, 3).map_err(malformed)
 }
 
-fn host_sample(row: [u64; HOST_COLUMNS]) -> Result<HostSample, BatchError> {
-    const RANGE: BatchError = BatchError::Malformed("value out of range");
-    let [busy, load, memory_used, memory_total, disk_used, disk_total, rx, tx] = row;
-    Ok(HostSample {
-        cpu_busy_permille: busy.try_into().map_err(|_| RANGE)?,
-        load1_milli: load.try_into().map_err(|_| RANGE)?,
-        memory_used_bytes: memory_used,
-        memory_total_bytes: memory_total,
-        disk_used_bytes: disk_used,
-        disk_total_bytes: disk_total,
-        net_rx_bytes_per_s: rx,
-        net_tx_bytes_per_s: tx,
-    })
+fn malformed(cause: impl std::fmt::Display) -> BatchError {
+    BatchError::Malformed(cause.to_string())
 }
 
-fn vm_row(sample: &VmSample) -> [u64; VM_COLUMNS] {
-    [
-        sample.cpu_milli.into(),
-        sample.memory_bytes,
-        sample.disk_read_bytes_per_s,
-        sample.disk_write_bytes_per_s,
-        sample.net_rx_bytes_per_s,
-        sample.net_tx_bytes_per_s,
-    ]
-}
-
-fn vm_sample(vm: &VmRow) -> Result<VmSample, BatchError> {
-    let [cpu, memory, read, write, rx, tx] = vm.row.map(|number| number.value);
-    Ok(VmSample {
-        vm: vm.id,
-        cpu_milli: cpu.try_into().map_err(|_| BatchError::Malformed("value out of range"))?,
-        memory_bytes: memory,
-        disk_read_bytes_per_s: read,
-        disk_write_bytes_per_s: write,
-        net_rx_bytes_per_s: rx,
-        net_tx_bytes_per_s: tx,
-    })
+fn overflow() -> BatchError {
+    malformed("a value exceeds 64 bits")
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::raft::{
     EntryKind, RaftConfiguration, RaftEntry, RaftMessage, RaftMessageKind, SnapshotMeta,
 };
-use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
+use novacron_protocol::wire::telemetry::TimeSpan;
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId, Millis,
     Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
@@ -272,27 +272,8 @@ pub(super) fn migration_target() -> MigrationTarget {
     MigrationTarget { attempt: 3, to: host(), address: address("192.0.2.7:7412") }
 }
 
-pub(super) fn batch() -> SampleBatch {
-    let host = HostSample {
-        cpu_busy_permille: 125,
-        load1_milli: 900,
-        memory_used_bytes: 3 << 30,
-        memory_total_bytes: 32 << 30,
-        disk_used_bytes: 20 << 30,
-        disk_total_bytes: 1 << 40,
-        net_rx_bytes_per_s: 1_000,
-        net_tx_bytes_per_s: 70_000,
-    };
-    let vm = VmSample {
-        vm: vm(),
-        cpu_milli: 1_500,
-        memory_bytes: 512 << 20,
-        disk_read_bytes_per_s: 0,
-        disk_write_bytes_per_s: 4_096,
-        net_rx_bytes_per_s: 250,
-        net_tx_bytes_per_s: 251,
-    };
-    SampleBatch { at: Timestamp(1_700_000_000_000), host, vms: vec![vm] }
+pub(super) fn span() -> TimeSpan {
+    TimeSpan { after: Timestamp(1_700_000_000_000), through: Timestamp(1_700_000_010_000) }
 }
 
 /// Returns a Raft message with a distinct value in every field.
