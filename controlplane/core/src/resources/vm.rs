@@ -118,6 +118,10 @@ pub struct StoredVmStatus {
     pub action: Option<OneShotKind>,
     /// The assigned host, or `None` while the VM is unplaced.
     pub host: Option<HostId>,
+    /// The hosts that the VM has most recently left, oldest first. They may still hold metrics of
+    /// the VM that they have not sent.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub former_hosts: Vec<HostId>,
     /// Version of this VM's desired state. Each change to the VM increments its host's `generation`
     /// counter and copies the new value here.
     pub revision: Generation,
@@ -160,6 +164,25 @@ pub struct StoredVmStatus {
     pub replicas: ReplicaSet,
 }
 
+impl StoredVmStatus {
+    const FORMER_HOSTS_MAX: usize = 16;
+
+    /// Returns whether the VM is on `host`, is migrating to it, or has recently left it.
+    pub fn has_been_on(&self, host: HostId) -> bool {
+        self.host == Some(host)
+            || self.migration.as_ref().is_some_and(|migration| migration.peer == host)
+            || self.former_hosts.contains(&host)
+    }
+
+    pub(crate) fn add_former_host(&mut self, host: HostId) {
+        self.former_hosts.retain(|former| *former != host);
+        self.former_hosts.push(host);
+        if self.former_hosts.len() > Self::FORMER_HOSTS_MAX {
+            self.former_hosts.remove(0);
+        }
+    }
+}
+
 impl Default for StoredVmStatus {
     fn default() -> Self {
         Self {
@@ -175,6 +198,7 @@ impl Default for StoredVmStatus {
             actions: 0,
             action: None,
             host: None,
+            former_hosts: Vec::new(),
             revision: Generation(0),
             lease_generation: Generation(0),
             seen: None,

@@ -721,3 +721,15 @@ fn finished_revert_is_not_sent_to_the_destination() {
         .unwrap();
     assert_eq!(lab.state.vm(vm(VM)).unwrap().desired_on(host(2)).action, None);
 }
+
+#[test]
+fn both_hosts_may_report_metrics_of_a_migrated_vm() {
+    let mut world = World::new();
+    let allowed = |world: &World| {
+        [1, 2].map(|n| world.lab.state.vm(vm(VM)).unwrap().status.has_been_on(host(n)))
+    };
+    assert_eq!(allowed(&world), [true, false]);
+    world.play(Event::Migrate);
+    world.settle();
+    assert_eq!(allowed(&world), [true, true]);
+}

@@ -94,6 +94,7 @@ impl Transaction<'_> {
         let leftover = DesiredVm { retention: leftover_retention(&vm), ..vm.desired() };
         let action = vm.status.action.take();
         vm.status.host = None;
+        vm.status.add_former_host(from);
         vm.status.seen = None;
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;

@@ -258,10 +258,13 @@ impl Transaction<'_> {
             (vm.meta.created_at, vm.meta.owner) = (old.meta.created_at, old.meta.owner.clone());
             vm.status.has_secure_boot_keys = old.status.has_secure_boot_keys;
             vm.status.replicas = old.status.replicas.clone();
+            vm.status.former_hosts.clone_from(&old.status.former_hosts);
             if old.status.host == Some(host_id) {
                 vm.status.hardware_revision = old.status.hardware_revision;
                 vm.status.arrival_revision = old.status.arrival_revision;
                 vm.status.held_memory = old.status.held_memory;
+            } else if let Some(former) = old.status.host {
+                vm.status.add_former_host(former);
             }
         }
         let vm = vm.measured();

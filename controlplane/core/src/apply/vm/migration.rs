@@ -168,6 +168,7 @@ impl Transaction<'_> {
             return;
         };
         vm.status.host = Some(migration.peer);
+        vm.status.add_former_host(from);
         // Disks that were detached from the VM do not migrate with it, so stop tracking them.
         vm.status.detached.clear();
         // The guest and its snapshots record spec revisions, which come from the source host's
