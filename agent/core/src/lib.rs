@@ -27,6 +27,7 @@ pub mod leadership;
 pub mod lease;
 pub mod migration;
 pub mod replication;
+pub mod sample_clock;
 pub mod telemetry;
 pub mod vm;
 

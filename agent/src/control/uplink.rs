@@ -121,11 +121,6 @@ impl Uplink {
         Some((ip, self.endpoint.local_addr().port()).into())
     }
 
-    /// Returns the ids of the connected members.
-    pub fn connected(&self) -> impl Iterator<Item = MemberId> {
-        self.links.sessions().into_iter().map(|(member, _)| member)
-    }
-
     /// Serves a member's messages and RPCs until its session ends.
     pub(crate) fn serve(&self, member: MemberId, session: Session, outbound: MigrationSource) {
         tokio::spawn(receive_messages(member, session.clone(), self.messages_tx.clone()));

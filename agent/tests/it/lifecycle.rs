@@ -135,14 +135,8 @@ async fn vm_follows_desired_state_on_libvirt() {
     let mut vm = desired_vm(1);
     agent.desire(1, &[vm.clone()]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
-    let batch = agent
-        .receive(|message| match message {
-            FromAgent::Telemetry(batch) if !batch.vms.is_empty() => Some(batch),
-            _ => None,
-        })
-        .await;
-    assert_eq!(batch.vms[0].vm, vm.id);
-    assert!(batch.host.memory_total_bytes > 0);
+    let batch = agent.batch(|batch| batch.layout().iter().any(|key| key.vm == Some(vm.id))).await;
+    assert!(batch.layout().iter().any(|key| key.metric.name == "novacron_agent_spool_bytes"));
 
     for (generation, target, state) in [
         (2, TargetState::Stopped, VmState::Stopped),
@@ -226,7 +220,7 @@ async fn agent_restart_touches_no_vm() {
     let agent = site.member.accept(1).await;
     let report = agent.report(2, |_| true).await;
     assert_eq!((report.vms[0].state, report.vms[0].restarts), (VmState::Running, 1));
-    agent.receive(|message| matches!(message, FromAgent::Telemetry(_)).then_some(())).await;
+    agent.batch(|_| true).await;
     assert_eq!(std::fs::metadata(&domains).unwrap().modified().unwrap(), untouched);
     running.stop();
 }

@@ -40,7 +40,7 @@ async fn thousand_idle_vms_use_little_memory() {
         // The timeout restarts with each agent report, so the test passes on a slow machine as long
         // as reports keep arriving.
         while agent.receive(running).await < VMS_PER_HOST_MAX {}
-        agent.receive(|it| matches!(it, FromAgent::Telemetry(_)).then_some(())).await;
+        agent.batch(|batch| batch.layout().iter().any(|key| key.vm.is_some())).await;
         let resident = resident_mib(&program);
         println!("{VMS_PER_HOST_MAX} VMs on {scheme}: {resident} MiB");
         program.kill().unwrap();

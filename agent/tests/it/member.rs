@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use novacron_daemon::Clock;
 use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_hde::telemetry::BatchDecoder;
 use novacron_protocol::encoding::codec;
@@ -17,12 +18,16 @@ use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::join::{AdmissionRequest, HostWelcome, JoinResponse, MemberAddress};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::telemetry::{Batch, Coverage, TelemetryRequest, TelemetryResponse};
 use novacron_protocol::{
     ClusterId, DialAddress, Digest, Generation, HostId, MemberId, Term, TokenId,
 };
+use novacron_transport::telemetry::PushReceiver;
 use novacron_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, KeyRequest, Session,
+    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingCall, IncomingPeer,
+    KeyRequest, Session, SessionError,
 };
+use tokio::sync::watch;
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -92,9 +97,10 @@ impl Member {
         let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
         let Some(IncomingPeer::Session(session)) = incoming else { panic!("{incoming:?}") };
         let (blobs, sent_bytes) = (Arc::clone(&self.blobs), Arc::clone(&self.sent_bytes));
-        tokio::spawn(serve_blobs(session.clone(), blobs, sent_bytes));
+        let (samples_tx, samples) = watch::channel(None);
+        tokio::spawn(serve_calls(session.clone(), blobs, sent_bytes, samples_tx));
         let authority = Arc::clone(&self.authority);
-        let agent = Agent { session, authority, samples: Mutex::default() };
+        let agent = Agent { session, authority, samples };
         agent.send(ToAgent::Leadership { term: Term(term), leader: Some(ME) }).await;
         agent.send(ToAgent::Members(self.addresses())).await;
         agent
@@ -113,7 +119,8 @@ impl Member {
 pub(crate) struct Agent {
     pub(crate) session: Session,
     authority: Arc<ClusterAuthority>,
-    samples: Mutex<BatchDecoder>,
+    /// The batch of samples that arrived last.
+    samples: watch::Receiver<Option<Batch>>,
 }
 
 impl Agent {
@@ -135,20 +142,22 @@ impl Agent {
         let received = async {
             loop {
                 let (_, bytes) = self.session.recv().await.unwrap();
-                let message = match codec::decode(&bytes, FRAME_BYTES_MAX).unwrap() {
-                    FromAgent::CompressedTelemetry(coded) => {
-                        let batch = self.samples.lock().unwrap().decode(&coded).unwrap();
-                        FromAgent::Telemetry(batch)
-                    }
-                    FromAgent::Telemetry(_) => panic!("telemetry must be delta-encoded"),
-                    other => other,
-                };
+                let message = codec::decode(&bytes, FRAME_BYTES_MAX).unwrap();
                 if let Some(found) = wanted(message) {
                     return found;
                 }
             }
         };
         timeout(WAIT_LIMIT, received).await.expect("timed out waiting for a message from the agent")
+    }
+
+    /// Waits for a new batch of samples for which `wanted` returns true.
+    pub(crate) async fn batch(&self, wanted: impl Fn(&Batch) -> bool) -> Batch {
+        let mut samples = self.samples.clone();
+        samples.mark_unchanged();
+        timeout(WAIT_LIMIT, samples.changed()).await.expect("no samples arrive").unwrap();
+        let found = samples.wait_for(|batch| batch.as_ref().is_some_and(&wanted));
+        timeout(WAIT_LIMIT, found).await.expect("no batch matches").unwrap().clone().unwrap()
     }
 
     /// Waits for a status report from the agent that meets two conditions. It refers to version
@@ -169,15 +178,37 @@ impl Agent {
     }
 }
 
-async fn serve_blobs(
+async fn receive_samples(
+    call: IncomingCall,
+    samples_tx: watch::Sender<Option<Batch>>,
+) -> Result<(), SessionError> {
+    let (now, have) = (Clock::start().timestamp(), Coverage::default());
+    let response = CallResponse::Telemetry(TelemetryResponse::Push { now, have });
+    let mut receiver = PushReceiver::new(call.open_channel(&response).await?);
+    let mut decoder = BatchDecoder::default();
+    while let Some(frames) = receiver.frames().await? {
+        for frame in frames {
+            samples_tx.send_replace(Some(decoder.decode(&frame).unwrap()));
+        }
+    }
+    receiver.finish();
+    Ok(())
+}
+
+async fn serve_calls(
     session: Session,
     blobs: Arc<Mutex<HashMap<Digest, Bytes>>>,
     sent_bytes: Arc<AtomicUsize>,
+    samples_tx: watch::Sender<Option<Batch>>,
 ) {
     while let Ok(call) = session.accept_call().await {
         let (digest, signature) = match call.request() {
             CallRequest::SitePeers { .. } => {
                 let _ = call.respond(&CallResponse::SitePeers(Vec::new())).await;
+                continue;
+            }
+            CallRequest::Telemetry(TelemetryRequest::Push) => {
+                tokio::spawn(receive_samples(call, samples_tx.clone()));
                 continue;
             }
             CallRequest::Blob { digest } => (digest, None),
