@@ -10,7 +10,6 @@ use super::auth::authenticate::Authenticator;
 use super::auth::counts::LoginCounts;
 use super::auth::limits::RateLimits;
 use super::auth::oidc::OidcProvider;
-use super::http::counts::RequestCounts;
 use crate::audit::AuditArchive;
 use crate::backup::BackupSource;
 use crate::blobs::BlobStore;
@@ -21,7 +20,11 @@ use crate::config::LimitsConfig;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
-use crate::telemetry::MetricStore;
+use crate::telemetry::export::RequestCounts;
+use crate::telemetry::Telemetry;
+use crate::telemetry::query::QueryService;
+use crate::telemetry::export::Exporter;
+use crate::telemetry::spans::SpanForwarder;
 
 /// Dependencies of the API, supplied by the member at startup.
 #[derive(Debug, Clone)]
@@ -30,12 +33,16 @@ pub struct ApiContext {
     pub peers: PeerSessions,
     pub keyring: Keyring,
     pub blobs: BlobStore,
-    pub metrics: MetricStore,
+    pub telemetry: Telemetry,
+    pub queries: QueryService,
+    pub exporter: Exporter,
+    pub spans: SpanForwarder,
     pub auditor: Auditor,
     pub audit: AuditArchive,
     pub clock: Clock,
     pub oidc: Option<Arc<OidcProvider>>,
     pub limits: LimitsConfig,
+    pub requests: Arc<RequestCounts>,
     pub authority: AuthorityStore,
 }
 
@@ -46,7 +53,10 @@ pub(crate) struct Api {
     pub(crate) peers: PeerSessions,
     pub(crate) keyring: Keyring,
     pub(crate) blobs: BlobStore,
-    pub(crate) metrics: MetricStore,
+    pub(crate) telemetry: Telemetry,
+    pub(crate) queries: QueryService,
+    pub(crate) exporter: Exporter,
+    pub(crate) spans: SpanForwarder,
     pub(crate) auditor: Auditor,
     pub(crate) audit: AuditArchive,
     pub(crate) clock: Clock,
@@ -58,7 +68,7 @@ pub(crate) struct Api {
     pub(crate) kinds: Vec<KindInfo>,
     /// The OpenAPI document as JSON, generated on first use.
     pub(crate) openapi: LazyLock<String>,
-    pub(crate) requests: RequestCounts,
+    pub(crate) requests: Arc<RequestCounts>,
     pub(crate) logins: LoginCounts,
     /// Limits the number of open consoles on this member.
     pub(crate) consoles: Arc<Semaphore>,
@@ -76,11 +86,15 @@ impl Api {
             blobs,
             oidc,
             limits,
-            metrics,
+            telemetry,
+            queries,
+            exporter,
+            spans,
             auditor,
             audit,
             clock,
             authority,
+            requests,
         } = context;
         Self {
             authenticator: Authenticator::new(cluster.clone(), clock),
@@ -88,7 +102,7 @@ impl Api {
             kinds,
             oidc,
             openapi: LazyLock::new(openapi),
-            requests: RequestCounts::default(),
+            requests,
             logins: LoginCounts::default(),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             authority: authority.clone(),
@@ -103,7 +117,10 @@ impl Api {
             peers,
             keyring,
             blobs,
-            metrics,
+            telemetry,
+            queries,
+            exporter,
+            spans,
             auditor,
             audit,
             clock,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_controlplane_core::Actor;
-use novacron_hde::telemetry::{BatchDecoder, BatchError};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;
@@ -14,6 +13,7 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
+use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse};
 use novacron_protocol::{HostId, MemberId, Term};
 use novacron_transport::{
     CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
@@ -34,7 +34,10 @@ use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::secrets::Keyring;
-use crate::telemetry::MetricStore;
+use crate::telemetry::Telemetry;
+use crate::telemetry::export::Exporter;
+use crate::telemetry::query::QueryService;
+use crate::telemetry::spans::SpanForwarder;
 
 /// Maximum number of requests to join the cluster that are handled concurrently. Each join writes a
 /// Raft log entry.
@@ -54,7 +57,10 @@ pub struct SessionServer {
     pub auditor: Auditor,
     pub audit: AuditArchive,
     pub blobs: BlobStore,
-    pub metrics: MetricStore,
+    pub telemetry: Telemetry,
+    pub queries: QueryService,
+    pub exporter: Exporter,
+    pub spans: SpanForwarder,
     pub agent_events: mpsc::Sender<AgentEvent>,
     pub snapshot_receiver: SnapshotReceiver,
     pub cluster_info: watch::Receiver<ClusterInfo>,
@@ -207,29 +213,12 @@ impl SessionServer {
     }
 
     async fn receive_from_agent(&self, session: &Session, host: HostId) -> SessionError {
-        let mut samples = BatchDecoder::default();
         loop {
             let bytes = match session.recv().await {
                 Ok((_, bytes)) => bytes,
                 Err(end) => return end,
             };
             let agent_message = match FromAgent::from_frame(&bytes) {
-                Ok(FromAgent::Telemetry(batch)) => {
-                    self.metrics.push(host, batch);
-                    continue;
-                }
-                Ok(FromAgent::CompressedTelemetry(message)) => match samples.decode(&message) {
-                    Ok(batch) => {
-                        let plain = codec::encode(&batch).map_or(0, |plain| plain.len());
-                        session.count_compressed(plain as u64, message.len() as u64);
-                        self.metrics.push(host, batch);
-                        continue;
-                    }
-                    // These metric samples cannot be decoded. They are a delta against earlier
-                    // samples, which the agent dropped because its send queue was full.
-                    Err(BatchError::OutOfSync) => continue,
-                    Err(error) => return violation(session, &error.to_string()),
-                },
                 Ok(FromAgent::RateMax(rate)) => {
                     session.set_rate_max(rate);
                     continue;
@@ -345,8 +334,8 @@ impl SessionServer {
             (CallRequest::StoreRootKeys(roots), Peer::Member(_)) => {
                 self.keyring.store_roots(roots).await
             }
-            (CallRequest::Metrics { host, since }, Peer::Member(_)) => {
-                CallResponse::Metrics(self.metrics.range(host, since))
+            (CallRequest::Telemetry(request), _) => {
+                return Box::pin(self.handle_telemetry(session, call, request)).await;
             }
             (CallRequest::AuditProgress, Peer::Member(_)) => {
                 CallResponse::AuditProgress { through: self.audit.stored() }
@@ -366,11 +355,43 @@ impl SessionServer {
                 }
                 Err(reason) => reject(CallRejection::Rejected(reason.to_owned())),
             },
-            _ => reject(CallRejection::Forbidden(format!(
-                "{peer} is not allowed to make this request"
-            ))),
+            _ => reject(forbidden(peer)),
         };
         call.respond(&response).await
+    }
+
+    async fn handle_telemetry(
+        &self,
+        session: &Session,
+        call: IncomingCall,
+        request: TelemetryRequest,
+    ) -> Result<(), SessionError> {
+        let (telemetry, peer) = (&self.telemetry, session.peer());
+        let body = match (request, peer) {
+            (TelemetryRequest::Push, Peer::Host(host)) => {
+                return telemetry.serve_push(session, host, call).await;
+            }
+            (TelemetryRequest::Spans(spans), _) => self.spans.serve(spans).await,
+            (TelemetryRequest::Push, _) | (_, Peer::Host(_)) => Err(forbidden(peer)),
+            (TelemetryRequest::Relay, _) => return telemetry.serve_relay(peer, call).await,
+            (TelemetryRequest::Status, _) => return call.respond(&telemetry.serve_status()).await,
+            (TelemetryRequest::Inventory, _) => {
+                telemetry.serve_inventory().await.map_err(CallRejection::from)
+            }
+            (TelemetryRequest::Fetch { source, tier, span }, _) => {
+                telemetry.serve_fetch(source, tier, span).await.map_err(CallRejection::from)
+            }
+            (TelemetryRequest::Query(query), _) => tokio::select! {
+                result = self.queries.serve(query) => result,
+                () = call.abandoned() => return Ok(()),
+            },
+            (TelemetryRequest::Exported(progress), _) => self.exporter.serve(progress).await,
+        };
+        let accepted = CallResponse::Telemetry(TelemetryResponse::Body);
+        match body {
+            Ok(body) => call.respond_with_bytes(&accepted, body.into()).await,
+            Err(rejection) => call.respond(&reject(rejection)).await,
+        }
     }
 
     fn renew(&self, peer: Peer, csr: &[u8]) -> CallResponse {
@@ -418,6 +439,10 @@ impl SessionServer {
             Err(rejection) => reject(CallRejection::Unavailable(rejection.to_string())),
         }
     }
+}
+
+fn forbidden(peer: Peer) -> CallRejection {
+    CallRejection::Forbidden(format!("{peer} is not allowed to make this request"))
 }
 
 fn reject(rejection: CallRejection) -> CallResponse {
