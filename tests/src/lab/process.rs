@@ -153,6 +153,14 @@ impl Daemon {
         tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default()
     }
 
+    /// Returns how often the daemon has logged `text`, over all of its runs.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    pub fn count_in_log(&self, text: &str) -> Result<usize> {
+        Ok(std::fs::read_to_string(&self.log)?.matches(text).count())
+    }
+
     /// Returns the daemon's resident memory in bytes, from `/proc/<pid>/status`.
     ///
     /// # Errors
