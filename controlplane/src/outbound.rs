@@ -1,7 +1,7 @@
-//! HTTP client for external services: OIDC providers, Vault and ACME servers.
+//! HTTP client for external services: OIDC providers, Vault, ACME servers and telemetry receivers.
 //!
 //! Requests carry credentials, so the client follows no redirects, ignores proxy variables, and
-//! uses plain HTTP only on the loopback interface.
+//! by default uses plain HTTP only on the loopback interface.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -21,6 +21,7 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct Outbound {
     agent: ureq::Agent,
+    allows_http: bool,
 }
 
 /// Failure to set up the HTTP client or to complete a request.
@@ -60,7 +61,13 @@ impl Outbound {
             .user_agent(concat!("novacron-controlplane/", env!("CARGO_PKG_VERSION")))
             .timeout_global(Some(TIMEOUT))
             .build();
-        Ok(Self { agent: config.new_agent() })
+        Ok(Self { agent: config.new_agent(), allows_http: false })
+    }
+
+    /// Allows plain HTTP to any host. Use it only for URLs that an administrator configured.
+    #[must_use]
+    pub fn allow_http(self) -> Self {
+        Self { allows_http: true, ..self }
     }
 
     /// Sends `request` and buffers the response, whatever its status.
@@ -82,7 +89,7 @@ impl Outbound {
     ) -> Result<Response<Vec<u8>>, OutboundError> {
         // Errors name only the host, because the rest of a URL can hold credentials.
         let host = request.uri().host().unwrap_or("a URL without a host").to_owned();
-        if !is_secure(request.uri()) {
+        if !self.allows_http && !is_secure(request.uri()) {
             return Err(OutboundError::Insecure(host));
         }
         self.run(request).map_err(|cause| OutboundError::Request { host, cause: Box::new(cause) })

@@ -3,7 +3,6 @@
 pub(crate) mod body;
 pub(crate) mod concurrency;
 pub mod cork;
-pub(crate) mod counts;
 pub(crate) mod extract;
 pub(crate) mod page;
 pub(crate) mod problem;

@@ -244,7 +244,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         tokio::spawn(run_backup_schedule(backups, schedule.clone()));
     }
 
+    let requests = Arc::default();
+    exporter.sample_member(telemetry.clone(), Arc::clone(&requests));
     let context = ApiContext {
+        requests,
         keyring: keyring.clone(),
         cluster: cluster.clone(),
         peers,
@@ -298,6 +301,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     endpoint.close(CloseReason::ShuttingDown).await;
     telemetry.flush().await;
+    exporter.save().await;
     removal::check(&dir)?;
     match end {
         Ok(Ok(ended)) => Ok(ended?),

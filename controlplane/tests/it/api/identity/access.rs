@@ -14,7 +14,7 @@ impl TestMember {
     }
 
     /// Creates a user with a cluster-wide binding and returns their token.
-    pub(super) fn cluster_user(&self, name: &str, role: &str) -> String {
+    pub(crate) fn cluster_user(&self, name: &str, role: &str) -> String {
         let token = self.unbound_user(name);
         self.post("/bindings", cluster_binding(name, role)).expect(201);
         token

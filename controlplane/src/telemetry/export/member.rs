@@ -1,0 +1,107 @@
+//! Stores the member's own health as series, for queries and alert rules.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::Timestamp;
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::telemetry::MetricKind::{Counter, Gauge};
+use novacron_protocol::wire::telemetry::{
+    Batch, BatchBuilder, MISSING, Metric, SeriesKey, Tier, TimeSpan,
+};
+
+use super::requests::RequestCounts;
+use super::sender::ReceiverStats;
+use crate::telemetry::Telemetry;
+use crate::threads::run_blocking;
+
+const INTERVAL_MS: u64 = 10_000;
+
+/// Produces the `novacron_member_*` series.
+#[derive(Debug, Clone)]
+pub(super) struct MemberSampler {
+    pub(super) telemetry: Telemetry,
+    pub(super) receivers: Vec<Arc<ReceiverStats>>,
+    pub(super) requests: Arc<RequestCounts>,
+    /// A directory on the file system whose free space is reported.
+    pub(super) data_dir: PathBuf,
+}
+
+impl MemberSampler {
+    /// Stores one row every 10 seconds.
+    pub(super) async fn run(self) {
+        let own = self.telemetry.own();
+        loop {
+            let now = self.telemetry.now();
+            let wait_ms = INTERVAL_MS - now.0 % INTERVAL_MS;
+            tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+            // A row covers the time since the newest stored row. Before this member has fetched
+            // what it lacks, that would hide the rows that only the other owner has.
+            if !self.telemetry.is_ready() {
+                continue;
+            }
+            let (this, source) = (self.clone(), Peer::Member(own));
+            let row = run_blocking(move || this.sample(source, Timestamp(now.0 + wait_ms))).await;
+            if let Some(row) = row
+                && let Err(error) = self.telemetry.ingest(source, row).await
+            {
+                tracing::warn!(%error, "cannot store this member's metrics");
+            }
+        }
+    }
+
+    /// Builds the row for time `through`. Returns `None` if the clock is behind the stored rows.
+    fn sample(&self, source: Peer, through: Timestamp) -> Option<Batch> {
+        let mut row = BatchBuilder::default();
+        let mut push = |name: &str, labels: &[(&str, &str)], value: u64| {
+            let kind = if name.ends_with("_total") { Counter } else { Gauge };
+            let metric = Metric::new(&format!("novacron_member_{name}"), labels, kind, 0);
+            let key = SeriesKey { metric: metric.expect("member metrics are valid"), vm: None };
+            row.push(key, i64::try_from(value).unwrap_or(MISSING));
+        };
+        for (class, count) in self.requests.iter() {
+            push("requests_total", &[("status", format!("{class}xx").as_str())], count);
+        }
+        push("slow_requests_total", &[], self.requests.slow());
+        push(
+            "leader_changes_total",
+            &[],
+            self.telemetry.cluster.raft_metrics().leader_changes.get(),
+        );
+        if let Some(bytes) = avail_bytes(&self.data_dir) {
+            push("disk_avail_bytes", &[], bytes);
+        }
+        for receiver in &self.receivers {
+            let lag_s = receiver.lag_s.get().unsigned_abs();
+            push("export_lag_seconds", &[("receiver", receiver.name.as_str())], lag_s);
+        }
+        for (reason, count) in error_counts(&self.telemetry, &self.receivers) {
+            push("telemetry_errors_total", &[("reason", reason)], count);
+        }
+        let stored = self.telemetry.store.coverage(source, Tier::Raw);
+        let after =
+            stored.spans().last().map_or(Timestamp(through.0 - INTERVAL_MS), |it| it.through);
+        row.finish(TimeSpan { after, through }).ok()
+    }
+}
+
+/// Returns how often this member has lost or refused samples, by reason.
+pub(crate) fn error_counts(
+    telemetry: &Telemetry,
+    receivers: &[Arc<ReceiverStats>],
+) -> Vec<(&'static str, u64)> {
+    let stats = telemetry.store.stats();
+    let mut counts = telemetry.errors();
+    counts.extend([
+        ("rejected-samples", stats.rejected_samples),
+        ("corrupt-blocks", stats.corrupt_blocks),
+        ("evicted-blocks", stats.evicted_blocks),
+        ("export-dropped", receivers.iter().map(|it| it.dropped_samples.get()).sum()),
+    ]);
+    counts
+}
+
+pub(super) fn avail_bytes(dir: &Path) -> Option<u64> {
+    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
