@@ -85,7 +85,10 @@ impl Member {
     }
 
     /// Appends `text` to the configuration file, which the member reads when it starts.
-    pub(super) fn append_config(&self, text: &str) -> Result<()> {
+    ///
+    /// # Errors
+    /// If the file cannot be updated.
+    pub fn append_config(&self, text: &str) -> Result<()> {
         Ok(fs::write(&self.config, fs::read_to_string(&self.config)? + text)?)
     }
 
