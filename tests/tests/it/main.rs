@@ -17,6 +17,7 @@ mod networks;
 mod replication;
 mod restore;
 mod states;
+mod telemetry;
 mod vm_operations;
 mod watchdog;
 
