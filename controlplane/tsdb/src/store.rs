@@ -37,6 +37,8 @@ use self::source::SourceStore;
 
 /// Names the format's version, so that files of another version are never taken for corrupt ones.
 const FORMAT_DIRECTORY: &str = "v1";
+/// The space that a file system wastes per file: on average, half of a 4 KiB block.
+const FILE_OVERHEAD_BYTES: u64 = 2_048;
 const TIERS: [Tier; 2] = [Tier::Raw, Tier::Hourly];
 
 /// Limits of a [`Store`]. Retention is rounded up to whole UTC days.
@@ -238,14 +240,14 @@ impl Store {
     /// Does one step of compression or retention, and returns whether to call again at once.
     ///
     /// `must_free` is the disk space that is still lacking; measure it before each call. Unless it
-    /// is zero, the step deletes the oldest block, which needs no free space.
+    /// is zero, the step deletes an old block, which needs no free space.
     ///
     /// # Errors
     /// If the step fails. The next call continues with the next source.
     pub fn maintain(&self, now: Timestamp, must_free: ByteCount) -> Result<bool, StoreError> {
         let mut last = self.last_maintained.lock();
         let urgent = self.disk_full.swap(false, Relaxed) || must_free > ByteCount::ZERO;
-        if urgent && self.evict(&TIERS, false)? {
+        if urgent && self.evict(true)? {
             return Ok(true);
         }
         let cutoff =
@@ -312,33 +314,34 @@ impl Store {
         stats
     }
 
-    /// Evicts one block if the store is too large. Summaries may keep half of the space.
+    /// Evicts one block if the store is too large.
     fn limit_size(&self) -> Result<bool, StoreError> {
-        let (mut raw, mut hourly) = (0_u64, 0_u64);
-        self.for_each(|_, data| {
-            raw += data.raw.bytes();
-            hourly += data.hourly.bytes();
-        });
-        if raw + hourly <= self.options.bytes_max.0 {
-            Ok(false)
-        } else if hourly > self.options.bytes_max.0 / 2 {
-            self.evict(&[Tier::Hourly], false)
-        } else {
-            self.evict(&[Tier::Raw], true)
-        }
+        let mut bytes = 0_u64;
+        self.for_each(|_, data| bytes += data.raw.bytes() + data.hourly.bytes());
+        Ok(bytes > self.options.bytes_max.0 && self.evict(false)?)
     }
 
-    /// Expires the oldest block in `tiers`, and returns whether there was one.
-    fn evict(&self, tiers: &[Tier], summarize: bool) -> Result<bool, StoreError> {
-        let mut oldest: Vec<(Timestamp, Peer, Tier)> = Vec::new();
+    /// Expires the oldest block of the largest sources, and returns whether there was one. Unless
+    /// it is `urgent`, raw rows are summarized, and summaries may keep half of a source's space.
+    fn evict(&self, urgent: bool) -> Result<bool, StoreError> {
+        let mut oldest: Vec<(Timestamp, Peer, Tier, u64)> = Vec::new();
         self.for_each(|source, data| {
-            for &tier in tiers {
-                oldest.extend(data.tier(tier).oldest_block_end().map(|end| (end, source, tier)));
+            let (raw, hourly) = (data.raw.bytes(), data.hourly.bytes());
+            let files = (data.raw.blocks.len() + data.hourly.blocks.len()) as u64;
+            let size = raw + hourly + files * FILE_OVERHEAD_BYTES;
+            let larger = if hourly > raw { Tier::Hourly } else { Tier::Raw };
+            for tier in TIERS.into_iter().filter(|tier| urgent || *tier == larger) {
+                let end = data.tier(tier).oldest_block_end();
+                oldest.extend(end.map(|end| (end, source, tier, size)));
             }
         });
-        let Some((end, source, tier)) = oldest.into_iter().min() else { return Ok(false) };
-        let deleted = self.access(source, |data| {
-            if summarize { data.roll_up(end) } else { data.tier(tier).expire(end) }
+        // A source that floods the store must lose its own history, not that of smaller sources.
+        let largest = oldest.iter().map(|(.., size)| *size).max().unwrap_or(0);
+        oldest.retain(|(.., size)| *size >= largest - largest / 4);
+        let Some((end, source, tier, _)) = oldest.into_iter().min() else { return Ok(false) };
+        let deleted = self.access(source, |data| match tier {
+            Tier::Raw if !urgent => data.roll_up(end),
+            _ => data.tier(tier).expire(end),
         })?;
         self.evicted_blocks.fetch_add(deleted, Relaxed);
         Ok(true)

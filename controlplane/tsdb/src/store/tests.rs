@@ -247,7 +247,7 @@ fn size_limit_summarizes_the_oldest_samples() {
 }
 
 #[test]
-fn lack_of_space_deletes_the_oldest_block_of_any_source() {
+fn lack_of_space_deletes_the_oldest_block_of_similar_sources() {
     let dir = tempdir().unwrap();
     let store = open(&dir);
     fill(&store, A, 10..90);
@@ -306,4 +306,19 @@ fn flood_of_series_spares_known_series_and_other_sources() {
         assert_eq!(scan(&store, A, "vm", TimeSpan::ALL).1, [0, 5]);
         assert_holds(&store, B, 100..102);
     }
+}
+
+#[test]
+fn flood_of_rows_evicts_only_its_own_source() {
+    let dir = tempdir().unwrap();
+    let mut store = open(&dir);
+    fill(&store, A, 0..10);
+    fill(&store, B, 10..650);
+    store.compact().unwrap();
+    assert!(store.maintain(at(650), ByteCount(1)).unwrap());
+    let floor = store.floor(B, Tier::Raw);
+    store.options.bytes_max = ByteCount(store.stats().disk_bytes - 1);
+    settle(&store, at(650));
+    assert!(at(10) < floor && floor < store.floor(B, Tier::Raw));
+    assert_holds(&store, A, 0..10);
 }
