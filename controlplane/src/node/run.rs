@@ -86,8 +86,6 @@ pub enum MemberError {
     Oidc(#[from] OidcError),
     #[error(transparent)]
     Export(#[from] ExportError),
-    #[error("cannot open the metric history: {0}")]
-    Telemetry(#[from] novacron_tsdb::StoreError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
     #[error("cannot create the bandwidth profile directory: {0}")]
@@ -151,7 +149,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     let blobs = BlobStore::open(&dir)?;
-    let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock)?;
+    let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock);
     let queries = QueryService::new(telemetry.clone());
     let (remote_write, otlp) = (&config.telemetry.remote_write, &config.telemetry.otlp_metrics);
     let exporter = Exporter::start(telemetry.clone(), remote_write, otlp, &dir)?;

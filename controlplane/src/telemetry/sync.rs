@@ -10,6 +10,7 @@ mod relay;
 mod repair;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,6 +43,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum time between log lines about errors with the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a member leaves pushes and queries to the others after a write error.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 const ERROR_REASONS: [&str; 5] = ["clock", "disk-full", "foreign-series", "malformed", "store"];
 
 /// Handle to this member's metric history and its replication.
@@ -56,6 +59,8 @@ pub struct Telemetry {
 
 #[derive(Debug)]
 struct SyncShared {
+    /// Whether the store's directory could be opened.
+    is_open: bool,
     own: MemberId,
     directory: PathBuf,
     reserve_bytes: u64,
@@ -73,12 +78,23 @@ struct SyncStatus {
     /// Whether this member has fetched what it missed before it started.
     has_caught_up: bool,
     is_disk_full: bool,
+    /// The monotonic time until which the store counts as failing, after a write error.
+    failing_until: Duration,
     /// The other members that were ready when last asked.
     ready_peers: Vec<MemberId>,
     /// Added to this member's clock if it disagrees with the majority of members.
     clock_correction_ms: i64,
     /// By reason: the number of errors, and the monotonic time from which one may be logged.
     errors: BTreeMap<&'static str, (u64, Duration)>,
+}
+
+impl SyncStatus {
+    fn is_ready(&self, now: Duration) -> bool {
+        // Agents retry their first owner for as long as it is ready. Without another member, a
+        // store that fails for one source must still serve the rest.
+        let is_replaced = now < self.failing_until && !self.ready_peers.is_empty();
+        self.has_caught_up && !self.is_disk_full && !is_replaced
+    }
 }
 
 /// Why samples were not stored.
@@ -113,14 +129,13 @@ impl From<IngestError> for CallRejection {
 impl Telemetry {
     /// Opens the store. Replication and retention start with [`Self::run`].
     ///
-    /// # Errors
-    /// If the telemetry directory cannot be created or read.
+    /// If the directory cannot be opened, this member leaves all metrics to the other members.
     pub fn open(
         config: &Config,
         cluster: ClusterHandle,
         peers: PeerSessions,
         clock: Clock,
-    ) -> Result<Self, StoreError> {
+    ) -> Self {
         let (directory, config) = (config.telemetry_dir(), &config.telemetry);
         let days = |days: NonZeroU32| Millis(u64::from(days.get()) * 24 * 3_600_000);
         let options = StoreOptions {
@@ -129,8 +144,14 @@ impl Telemetry {
             bytes_max: ByteCount(u64::from(config.size_mib.get()) << 20),
             ..StoreOptions::default()
         };
-        let store = Arc::new(Store::open(&directory, options)?);
+        let opened = Store::open(&directory, options).inspect_err(|error| {
+            let directory = directory.display();
+            tracing::error!(%directory, %error, "this member stores no metrics until it restarts");
+        });
+        let is_open = opened.is_ok();
+        let store = Arc::new(opened.unwrap_or_else(|_| Store::empty(&directory, options)));
         let shared = Arc::new(SyncShared {
+            is_open,
             own: cluster.status().member,
             directory,
             reserve_bytes: u64::from(config.reserve_mib) << 20,
@@ -141,7 +162,7 @@ impl Telemetry {
             relays: Mutex::default(),
             repair_due: Notify::new(),
         });
-        Ok(Self { store, cluster, peers, clock, shared })
+        Self { store, cluster, peers, clock, shared }
     }
 
     /// Starts the tasks that poll the other members, repair the store and apply retention.
@@ -232,13 +253,20 @@ impl Telemetry {
         .await
     }
 
-    fn check_space(&self) -> Result<(), StoreError> {
+    fn check_writable(&self) -> Result<(), StoreError> {
+        if !self.shared.is_open {
+            return Err(io::Error::other("its directory could not be opened at startup").into());
+        }
         if self.shared.status.lock().is_disk_full { Err(StoreError::Full) } else { Ok(()) }
     }
 
     fn append(&self, source: Peer, tier: Tier, batch: &Batch) -> Result<(), StoreError> {
-        self.check_space()?;
-        self.store.append(source, tier, batch)
+        self.check_writable()?;
+        self.store.append(source, tier, batch).inspect_err(|error| {
+            if matches!(error, StoreError::Io(_)) {
+                self.shared.status.lock().failing_until = self.clock.now() + FAILURE_PAUSE;
+            }
+        })
     }
 
     /// Returns the times for which this member needs no rows of `source`.

@@ -106,31 +106,36 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens or creates a store. Blocks with damaged headers are truncated and counted.
+    /// Opens or creates a store. Blocks with damaged headers are truncated, and files that cannot
+    /// be accessed are skipped. Both count as corrupt.
     ///
     /// # Errors
-    /// If `dir` cannot be created, or a file in it cannot be accessed.
+    /// If `dir` cannot be created or listed.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self, StoreError> {
-        let dir = dir.join(FORMAT_DIRECTORY);
-        fs::create_dir_all(&dir)?;
-        let (mut sources, mut damaged) = (BTreeMap::new(), 0);
-        for entry in fs::read_dir(&dir)? {
+        let store = Self::empty(dir, options);
+        fs::create_dir_all(&store.dir)?;
+        for entry in fs::read_dir(&store.dir)? {
             if let Some(source) = source::parse_directory(&entry?.path()) {
-                let mut data = SourceStore::new(&dir, source, options.block_rows);
-                damaged += data.load()?;
-                sources.insert(source, Arc::new(Mutex::new(data)));
+                let mut data = store.empty_source(source);
+                store.corrupt_blocks.fetch_add(data.load().unwrap_or(1), Relaxed);
+                store.sources.lock().insert(source, Arc::new(Mutex::new(data)));
             }
         }
-        Ok(Self {
-            dir,
+        Ok(store)
+    }
+
+    /// Returns a store without rows, and does not access `dir`.
+    pub fn empty(dir: &Path, options: StoreOptions) -> Self {
+        Self {
+            dir: dir.join(FORMAT_DIRECTORY),
             options,
-            sources: Mutex::new(sources),
+            sources: Mutex::default(),
             last_maintained: Mutex::new(None),
             disk_full: AtomicBool::new(false),
             rejected_samples: AtomicU64::new(0),
-            corrupt_blocks: AtomicU64::new(damaged),
+            corrupt_blocks: AtomicU64::new(0),
             evicted_blocks: AtomicU64::new(0),
-        })
+        }
     }
 
     /// Stores the rows that are not yet covered. Batches may arrive in any order. Expired samples

@@ -41,6 +41,6 @@ impl Telemetry {
         if self.store.maintain(self.now(), must_free)? {
             return Ok(true);
         }
-        self.check_space().map(|()| false)
+        self.check_writable().map(|()| false)
     }
 }

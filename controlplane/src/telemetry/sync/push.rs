@@ -67,10 +67,10 @@ impl Telemetry {
     }
 
     fn admit(&self, host: HostId) -> Result<Arc<Mutex<Instant>>, CallRejection> {
-        self.check_space().map_err(IngestError::from)?;
+        self.check_writable().map_err(IngestError::from)?;
         // Otherwise every agent would resend its whole spool to a member that lost its disk.
         if !self.is_ready() {
-            let cause = "this member is still fetching metrics from the other members";
+            let cause = "this member is still fetching metrics, or has failed to store them";
             return Err(CallRejection::Unavailable(cause.to_owned()));
         }
         let mut limiters = self.shared.limiters.lock();

@@ -20,10 +20,9 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const OFFSET_MAX_MS: u64 = 5_000;
 
 impl Telemetry {
-    /// Returns whether this member has caught up with the others and has disk space.
+    /// Returns whether this member has caught up with the others and can store samples.
     pub fn is_ready(&self) -> bool {
-        let status = self.shared.status.lock();
-        status.has_caught_up && !status.is_disk_full
+        self.shared.is_open && self.shared.status.lock().is_ready(self.clock.now())
     }
 
     /// Returns the sorted ids of the members that are reachable and ready.
@@ -123,7 +122,18 @@ fn clock_correction_ms(mut offsets_ms: Vec<i64>) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use super::super::SyncStatus;
     use super::*;
+
+    #[test]
+    fn a_failing_member_yields_only_if_another_is_ready() {
+        let failing_until = Duration::from_secs(60);
+        let mut status = SyncStatus { has_caught_up: true, failing_until, ..SyncStatus::default() };
+        assert!(status.is_ready(Duration::ZERO));
+        status.ready_peers.push(MemberId(2));
+        assert!(!status.is_ready(Duration::ZERO));
+        assert!(status.is_ready(failing_until));
+    }
 
     #[test]
     fn only_a_majority_corrects_a_members_clock() {

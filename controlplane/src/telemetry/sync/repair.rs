@@ -136,7 +136,7 @@ impl Telemetry {
         mut span: TimeSpan,
     ) -> Result<(), IngestError> {
         while !span.is_empty() {
-            self.check_space()?;
+            self.check_writable()?;
             let body = self.call(member, TelemetryRequest::Fetch { source, tier, span }).await?;
             let through = self.write(move |this| this.append_fetched(source, tier, &body)).await?;
             if through <= span.after {

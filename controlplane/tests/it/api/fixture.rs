@@ -136,7 +136,7 @@ impl TestMember {
         runtime.spawn(keyring.clone().run());
         let blobs = BlobStore::open(&config.data_dir).unwrap();
         let audit = AuditArchive::open(&config.data_dir).unwrap();
-        let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock).unwrap();
+        let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock);
         let exporter = runtime.block_on(async {
             telemetry.catch_up().await;
             Exporter::start(telemetry.clone(), &[], &[], &config.data_dir).unwrap()

@@ -27,7 +27,7 @@ pub(super) struct History {
     /// Rows up to this time have expired, even if a block still contains them.
     pub(super) floor: Timestamp,
     pub(super) coverage: Coverage,
-    /// Non-empty blocks in order of creation. They may interleave in time, but share no row.
+    /// Non-empty blocks in order of creation. They may interleave in time.
     pub(super) blocks: Vec<Block>,
     pub(super) buffer: RowBuffer,
     /// One metric per stored name, sorted, with the floor at which it can be forgotten.
@@ -46,7 +46,7 @@ impl History {
     }
 
     /// Indexes this tier's files among `paths`, and returns how many were damaged.
-    pub(super) fn load(&mut self, paths: &[PathBuf]) -> Result<u64, StoreError> {
+    pub(super) fn load(&mut self, paths: &[PathBuf]) -> u64 {
         let own =
             paths.iter().filter(|path| path.extension().is_some_and(|end| end == self.extension));
         let numbered: BTreeMap<u64, &PathBuf> = own
@@ -55,13 +55,17 @@ impl History {
         let mut damaged = 0;
         for (number, path) in numbered {
             self.next_number = number.saturating_add(1);
-            let (block, layouts, intact) = Block::load(path.clone())?;
+            let Ok((block, layouts, intact)) = Block::load(path.clone()) else {
+                // The file stays, because it may be intact and the only copy.
+                damaged += 1;
+                continue;
+            };
             damaged += u64::from(!intact);
             for layout in layouts {
                 self.index(&layout, block.last_at());
             }
             if block.bytes == 0 {
-                fs::remove_file(path)?;
+                let _ = fs::remove_file(path);
             } else {
                 self.blocks.push(block);
             }
@@ -70,7 +74,7 @@ impl History {
         let saved = fs::read(self.path("floor")).unwrap_or_default();
         self.floor = codec::decode(&saved).unwrap_or_default();
         self.rebuild_coverage();
-        Ok(damaged)
+        damaged
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -140,6 +144,10 @@ impl History {
             block.append(&self.buffer)?;
         } else {
             fs::create_dir_all(&self.dir)?;
+            // Do not overwrite the blocks of a directory that could not be listed at startup.
+            while self.path(&self.next_number.to_string()).metadata().is_ok_and(|it| it.len() > 0) {
+                self.next_number += 1;
+            }
             let mut block = Block::new(self.path(&self.next_number.to_string()));
             block.append(&self.buffer)?;
             self.blocks.push(block);
@@ -230,8 +238,12 @@ impl History {
         }
         runs.sort_by_key(|(run, _)| *run);
 
-        let mut batches = Vec::new();
+        let mut batches: Vec<Batch> = Vec::new();
         for (mut run, block) in runs {
+            // Rows are stored twice if they were fetched again while their block was inaccessible.
+            if let Some(previous) = batches.last() {
+                run.after = run.after.max(previous.span().through);
+            }
             while !run.is_empty() {
                 let chunks = match block {
                     Some(block) => block.open(run, None)?,

@@ -54,12 +54,12 @@ impl SourceStore {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "partial") {
-                fs::remove_file(path)?;
+                let _ = fs::remove_file(path);
             } else {
                 paths.push(path);
             }
         }
-        Ok(self.raw.load(&paths)? + self.hourly.load(&paths)?)
+        Ok(self.raw.load(&paths) + self.hourly.load(&paths))
     }
 
     pub(super) fn tier(&mut self, tier: Tier) -> &mut History {

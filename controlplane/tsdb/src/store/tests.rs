@@ -322,3 +322,24 @@ fn flood_of_rows_evicts_only_its_own_source() {
     assert!(at(10) < floor && floor < store.floor(B, Tier::Raw));
     assert_holds(&store, A, 0..10);
 }
+
+#[test]
+fn inaccessible_files_are_skipped_and_return_without_duplicates() {
+    let dir = tempdir().unwrap();
+    let store = open(&dir);
+    fill(&store, A, 0..70);
+    store.flush().unwrap();
+    let (block, moved) = (first_block(&store), dir.path().join("moved"));
+    fs::rename(&block, &moved).unwrap();
+    fs::create_dir(&block).unwrap();
+    fs::write(store.dir.join("member-2"), "not a directory").unwrap();
+
+    let store = open(&dir);
+    assert_eq!(store.stats().corrupt_blocks, 2);
+    assert_holds(&store, A, 64..70);
+    fill(&store, A, 30..70);
+    store.flush().unwrap();
+    fs::remove_dir(&block).unwrap();
+    fs::rename(&moved, &block).unwrap();
+    assert_holds(&open(&dir), A, 0..70);
+}
