@@ -8,6 +8,7 @@ mod push;
 mod readers;
 mod relay;
 mod repair;
+mod retention_clock;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,6 +33,7 @@ use novacron_tsdb::{Store, StoreError, StoreOptions};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::retention_clock::RetentionClock;
 use crate::cluster::ClusterHandle;
 use crate::config::Config;
 use crate::peers::{PeerError, PeerSessions};
@@ -62,6 +64,7 @@ struct SyncShared {
     /// Whether the store's directory could be opened.
     is_open: bool,
     own: MemberId,
+    retention_clock: Mutex<RetentionClock>,
     directory: PathBuf,
     reserve_bytes: u64,
     samples_per_second: NonZeroU32,
@@ -153,6 +156,7 @@ impl Telemetry {
         let shared = Arc::new(SyncShared {
             is_open,
             own: cluster.status().member,
+            retention_clock: Mutex::new(RetentionClock::load(&directory, clock.now())),
             directory,
             reserve_bytes: u64::from(config.reserve_mib) << 20,
             samples_per_second: config.samples_per_second,

@@ -38,7 +38,8 @@ impl Telemetry {
         self.shared.status.lock().is_disk_full = free < reserve;
         // Delete old samples before the reserve is reached, so that new ones are still accepted.
         let must_free = ByteCount((reserve + reserve / 16).saturating_sub(free));
-        if self.store.maintain(self.now(), must_free)? {
+        let now = self.shared.retention_clock.lock().advance(self.now(), self.clock.now());
+        if self.store.maintain(now, must_free)? {
             return Ok(true);
         }
         self.check_writable().map(|()| false)
