@@ -56,8 +56,7 @@ impl SampleClock {
         let interval_ms = (interval.as_millis() as u64).max(1);
         let through = Timestamp(self.corrected(wall, now).0 / interval_ms * interval_ms);
         let last_row = self.last_row.filter(|at| !self.is_future(*at, now));
-        let after = last_row.unwrap_or(Timestamp(through.0.saturating_sub(interval_ms)));
-        (after < through).then_some(TimeSpan { after, through })
+        Some(TimeSpan::of_row(last_row, through, interval_ms)).filter(|span| !span.is_empty())
     }
 
     /// Returns `wall`, or the member's time if the two differ too much.
@@ -103,6 +102,13 @@ mod tests {
         assert_eq!(row(&mut clock, 9010, 10), Some((1000, 1010)));
         assert_eq!(row(&mut clock, 3, 20), Some((1010, 1020)));
         assert_eq!(row(&mut clock, 1030, 27), Some((1020, 1030)), "3 s ahead is tolerated");
+    }
+
+    #[test]
+    fn a_row_does_not_cover_the_time_that_a_clock_jump_skipped() {
+        let mut clock = SampleClock::default();
+        row(&mut clock, 1000, 0);
+        assert_eq!(row(&mut clock, 900_000, 10), Some((899_990, 900_000)));
     }
 
     #[test]

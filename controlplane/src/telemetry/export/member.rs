@@ -80,9 +80,9 @@ impl MemberSampler {
             push("telemetry_errors_total", &[("reason", reason)], count);
         }
         let stored = self.telemetry.store.coverage(source, Tier::Raw);
-        let after =
-            stored.spans().last().map_or(Timestamp(through.0 - INTERVAL_MS), |it| it.through);
-        row.finish(TimeSpan { after, through }).ok()
+        // Later spans come from a clock that was ahead.
+        let previous = stored.spans().iter().rfind(|it| it.after < through).map(|it| it.through);
+        row.finish(TimeSpan::of_row(previous, through, INTERVAL_MS)).ok()
     }
 }
 

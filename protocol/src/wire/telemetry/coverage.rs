@@ -9,6 +9,7 @@ use bincode::{Decode, Encode};
 use crate::Timestamp;
 
 const SPANS_MAX: usize = 1_024;
+const PAUSE_MAX_MS: u64 = 3_600_000;
 
 /// The resolution of stored history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -27,6 +28,14 @@ pub struct TimeSpan {
 
 impl TimeSpan {
     pub const ALL: Self = Self { after: Timestamp::ZERO, through: Timestamp(u64::MAX) };
+
+    /// Returns the span of a row at `through` that follows a row at `previous`. A pause of over an
+    /// hour stays uncovered: if it was a clock jump, rows for that time are still to come.
+    pub fn of_row(previous: Option<Timestamp>, through: Timestamp, interval_ms: u64) -> Self {
+        let start = Timestamp(through.0.saturating_sub(interval_ms));
+        let recent = previous.filter(|at| start.0.saturating_sub(at.0) <= PAUSE_MAX_MS);
+        Self { after: recent.unwrap_or(start), through }
+    }
 
     pub fn is_empty(self) -> bool {
         self.after >= self.through
