@@ -29,8 +29,11 @@ impl Telemetry {
         }
     }
 
-    /// Runs one step of maintenance, and returns whether more is due.
-    fn maintain(&self) -> Result<bool, StoreError> {
+    /// Runs one step of maintenance, and returns whether more is due. Blocks.
+    ///
+    /// # Errors
+    /// If the store fails, or the disk reserve cannot be restored.
+    pub fn maintain(&self) -> Result<bool, StoreError> {
         let disk = rustix::fs::statvfs(&self.shared.directory)
             .map_err(|error| StoreError::Io(error.into()))?;
         let (free, reserve) =

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use novacron_controlplane::telemetry::Telemetry;
 use novacron_hde::telemetry::BatchEncoder;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::TrafficClass;
@@ -14,6 +15,7 @@ use novacron_transport::telemetry::PushChannel;
 use novacron_transport::{
     Endpoint, EndpointOptions, Identity, IdentityStore, IncomingPeer, KeyRequest, SessionError,
 };
+use serde_json::{Value, json};
 
 use crate::api::fixture::TestMember;
 
@@ -87,4 +89,77 @@ fn future_malformed_and_repeated_rows_are_not_stored() {
     push(&member, host, b"not a batch").unwrap_err();
     assert_eq!(stored_samples(&member, host), 1);
     assert_eq!(errors(&member), [("clock", 1), ("malformed", 1)]);
+}
+
+/// Opens the member's history again, with `section` as its `[telemetry]` configuration.
+fn reopen(member: &mut TestMember, section: &Value) {
+    let config = serde_json::from_value(json!({
+        "data_dir": member.data,
+        "listen": "127.0.0.1:7410",
+        "api_listen": member.address,
+        "telemetry": section,
+    }));
+    member.telemetry.store.flush().unwrap();
+    let (cluster, peers) = (member.cluster.clone(), member.telemetry.peers.clone());
+    member.telemetry = Telemetry::open(&config.unwrap(), cluster, peers, member.clock);
+    member.runtime.block_on(member.telemetry.catch_up());
+}
+
+/// Pushes one sample that is `age_s` old.
+fn push_aged(member: &TestMember, host: HostId, age_s: u64) -> Result<(), SessionError> {
+    let at = Timestamp(member.clock.timestamp().0 - age_s * 1000);
+    push(member, host, &row(at, &[("load", None)]))
+}
+
+#[test]
+fn below_the_disk_reserve_history_is_deleted_and_samples_are_refused() {
+    let mut member = TestMember::start();
+    let host = member.host("h1");
+    push_aged(&member, host, 10).unwrap();
+    reopen(&mut member, &json!({ "reserve_mib": u32::MAX }));
+    assert_eq!(stored_samples(&member, host), 1);
+    assert!(member.telemetry.maintain().unwrap());
+    let refusal = push_aged(&member, host, 0).unwrap_err().to_string();
+    assert!(refusal.contains("disk is full"), "{refusal}");
+    assert_eq!(member.telemetry.store.stats().disk_bytes, 0);
+    assert!(member.telemetry.readers().is_empty());
+}
+
+#[test]
+fn a_host_above_its_rate_is_delayed_and_loses_nothing() {
+    let mut member = TestMember::start();
+    let host = member.host("h1");
+    // A row with a new layout costs 33 samples, or two seconds. The burst allows one second.
+    reopen(&mut member, &json!({ "samples_per_second": 16 }));
+    let started = member.clock.now();
+    for age_s in [10, 0] {
+        push_aged(&member, host, age_s).unwrap();
+    }
+    assert!(member.clock.now() >= started + Duration::from_secs(1));
+    assert_eq!(stored_samples(&member, host), 2);
+}
+
+#[test]
+fn a_member_that_cannot_open_its_history_refuses_samples_and_is_no_reader() {
+    let mut member = TestMember::start();
+    let file = member.data.join("file");
+    std::fs::write(&file, "not a directory").unwrap();
+    reopen(&mut member, &json!({ "directory": file }));
+    let refusal = push_aged(&member, member.host("h1"), 0).unwrap_err().to_string();
+    assert!(refusal.contains("could not be opened"), "{refusal}");
+    assert!(member.telemetry.readers().is_empty());
+}
+
+#[test]
+fn a_restart_with_the_clock_years_ahead_expires_nothing() {
+    let mut member = TestMember::start();
+    let (host, age_s) = (member.host("h1"), 1000 * 86_400);
+    push_aged(&member, host, age_s).unwrap();
+    let stopped_ms = member.clock.timestamp().0 - age_s * 1000;
+    for (saved, samples) in [(stopped_ms.to_string(), 1), (String::new(), 0)] {
+        std::fs::write(member.data.join("telemetry/retention-clock"), saved).unwrap();
+        reopen(&mut member, &json!({ "reserve_mib": 0 }));
+        while member.telemetry.maintain().unwrap() {}
+        assert_eq!(stored_samples(&member, host), samples);
+    }
 }
