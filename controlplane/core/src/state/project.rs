@@ -70,6 +70,10 @@ impl State {
         });
         let kind = match event.kind {
             EventKind::VolumeChanged => AccessKind::Volumes,
+            // An alert for a deleted VM or a group of VMs can name any project's VMs.
+            EventKind::AlertFired | EventKind::AlertResolved if project.is_none() => {
+                AccessKind::Alerts
+            }
             _ => event.object.map_or(AccessKind::Events, |id| id.kind().access()),
         };
         let may_name_any_vm = project.is_none()

@@ -198,12 +198,17 @@ fn project_users_see_only_the_alerts_of_their_vms() {
     let (rule, fired) = ("test".parse().unwrap(), Vec::from(fired));
     member.propose(Command::Alert(AlertCommand::Transition { rule, fired, resolved: Vec::new() }));
     member.project("shop", json!({}));
+    let role = json!({ "rules": [{ "verbs": ["read"], "kinds": ["events"] }] });
+    create(&member, "roles", "events", &role).expect(201);
     for (token, count) in [
         (member.user("ann", "viewer"), 2),
         (member.project_user("bob", "default", "viewer"), 1),
         (member.project_user("cy", "shop", "admin"), 0),
+        (member.cluster_user("di", "events"), 0),
     ] {
         let alerts = member.request("GET", "/alerts").bearer(&token).send(None).expect(200);
         assert_eq!(alerts.json["items"].as_array().unwrap().len(), count);
+        let events = member.request("GET", "/events?all_projects=true").bearer(&token).send(None);
+        assert_eq!(events.expect(200).json.to_string().matches("alert.fired").count(), count);
     }
 }
