@@ -49,9 +49,13 @@ pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, Q
             [Last, Slope].map(|function| instant(query, function, long_window(query))).into()
         }
         AlertCondition::Deviation { query, .. } => {
-            let (query, range) = instant(query, query.function, long_window(query));
-            let start = UtcTime(Timestamp(at.0.checked_sub(4 * WEEK_MS).unwrap_or(at.0)));
-            vec![(query, QueryRange { start, step_ms: Some(WEEK_MS), ..range })]
+            // Earlier weeks are stored as hourly summaries, so only whole hours are comparable.
+            let window_ms = long_window(query).next_multiple_of(HOUR_MS);
+            let (query, _) = instant(query, query.function, window_ms);
+            let end_ms = at.0 / HOUR_MS * HOUR_MS;
+            let start_ms = end_ms.checked_sub(4 * WEEK_MS).unwrap_or(end_ms);
+            let [start, end] = [start_ms, end_ms].map(|ms| UtcTime(Timestamp(ms)));
+            vec![(query, QueryRange { start, end, step_ms: Some(WEEK_MS) })]
         }
         // Beyer et al., "The Site Reliability Workbook", chapter 5: multiwindow alerts.
         AlertCondition::BurnRate { errors, total, .. } => {
