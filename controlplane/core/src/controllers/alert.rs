@@ -93,9 +93,12 @@ impl AlertEvaluator {
         rule: &AlertRule,
         results: &[QueryResult],
     ) -> Option<Command> {
-        if results.iter().any(|result| result.partial) {
+        let is_partial = results.iter().any(|result| result.partial);
+        if is_partial {
             self.handle_error(rule, "some hosts' metrics are unavailable".to_owned());
-            return None;
+            if !condition::tolerates_partial_results(&rule.spec.condition) {
+                return None;
+            }
         }
         let sites = lost_sites(state);
         let is_cut_off = |labels: &SeriesLabels| match state.alert_host(labels) {
@@ -114,6 +117,11 @@ impl AlertEvaluator {
         let progress = self.rules.entry(rule.meta.name.clone()).or_default();
         let before = std::mem::take(progress);
         (progress.generation, progress.rounds_to_skip) = (before.generation, before.rounds_to_skip);
+        if is_partial {
+            progress.error.clone_from(&before.error);
+            progress.met_since.clone_from(&before.met_since);
+            progress.met_since.retain(|labels, _| !findings.contains_key(labels));
+        }
 
         let no_alerts = BTreeMap::new();
         let firing = state.alerts.firing.get(&rule.meta.name).unwrap_or(&no_alerts);
@@ -121,6 +129,7 @@ impl AlertEvaluator {
         let (mut fired, mut resolved, mut room) = (Vec::new(), Vec::new(), RULE_ALERTS_MAX - 1);
         for (labels, known) in firing.iter().filter(|(labels, _)| **labels != overflow) {
             let continues = match findings.get(labels) {
+                _ if is_partial => true,
                 Some(detail) => detail.is_some(),
                 None if is_cut_off(labels) => true,
                 None => {
@@ -163,7 +172,7 @@ impl AlertEvaluator {
                 fired.push(new_alert(rule, overflow, &format!("{omitted} more alerts"), at));
             }
             // After a leader change, the omitted alerts are pending again.
-            (true, 0) if !any_pending => resolved.push(overflow),
+            (true, 0) if !any_pending && !is_partial => resolved.push(overflow),
             _ => {}
         }
         let (rule, changed) = (rule.meta.name.clone(), !fired.is_empty() || !resolved.is_empty());

@@ -69,6 +69,23 @@ pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, Q
     }
 }
 
+/// Whether `condition` may fire although some sources could not be read. Missing samples would
+/// distort sums, counts and aggregates across hosts, and would look like an absence.
+pub(super) fn tolerates_partial_results(condition: &AlertCondition) -> bool {
+    let tolerates = |query: &SeriesQuery| {
+        let is_aggregated = query.aggregate.is_some() || !query.group_by.is_empty();
+        !matches!(query.function, WindowFunction::Sum | WindowFunction::Count)
+            && (!is_aggregated || query.group_by.iter().any(|label| label == "host"))
+    };
+    match condition {
+        AlertCondition::Threshold { query, divide_by, .. } => {
+            std::iter::once(query).chain(divide_by).all(tolerates)
+        }
+        AlertCondition::Forecast { query, .. } => tolerates(query),
+        _ => false,
+    }
+}
+
 /// Checks each series against `condition`. `results` are in the order of [`queries`].
 pub(super) fn check(
     condition: &AlertCondition,

@@ -299,3 +299,16 @@ fn flood_of_alerts_and_a_dead_receiver_are_bounded() {
     let outbox = lab.cluster.state.alert_outbox(object(RECEIVER)).unwrap();
     assert_eq!((outbox.pending.values().flatten().count(), outbox.dropped), (OUTBOX_ALERTS_MAX, 2));
 }
+
+#[test]
+fn unreadable_host_hides_no_alert_of_another_and_is_not_absent() {
+    let partial = |values: &[f64]| QueryResult { partial: true, ..web_on("h1", values) };
+    let mut lab = AlertLab::new(above_one(), 60_000);
+    assert_eq!(lab.step(0, partial(&[2.0])), "");
+    assert_eq!(lab.step(30, partial(&[])), "");
+    assert_eq!(lab.step(30, partial(&[2.0])), "+test vm=web");
+
+    let mut lab = AlertLab::new(AlertCondition::Absence { query: query() }, 0);
+    lab.round(600, &[web(1.0), partial(&[])]);
+    assert_eq!(lab.deliver(RECEIVER), "");
+}
