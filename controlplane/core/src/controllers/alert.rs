@@ -100,6 +100,8 @@ impl AlertEvaluator {
                 return None;
             }
         }
+        let no_alerts = BTreeMap::new();
+        let firing = state.alerts.firing.get(&rule.meta.name).unwrap_or(&no_alerts);
         let sites = lost_sites(state);
         let is_cut_off = |labels: &SeriesLabels| match state.alert_host(labels) {
             Some(host) => is_unreachable(host),
@@ -109,7 +111,7 @@ impl AlertEvaluator {
             AlertCondition::HostUnreachable => (unreachable_hosts(state, &sites), Duration::ZERO),
             AlertCondition::RuleFailure => (self.failures(), Duration::ZERO),
             other => {
-                let mut findings = condition::check(other, results, state, at);
+                let mut findings = condition::check(other, results, firing, state, at);
                 findings.retain(|labels, _| !is_cut_off(labels));
                 (findings, NO_DATA_GRACE)
             }
@@ -123,8 +125,6 @@ impl AlertEvaluator {
             progress.met_since.retain(|labels, _| !findings.contains_key(labels));
         }
 
-        let no_alerts = BTreeMap::new();
-        let firing = state.alerts.firing.get(&rule.meta.name).unwrap_or(&no_alerts);
         let overflow = SeriesLabels::from([("alert_overflow".to_owned(), "true".to_owned())]);
         let (mut fired, mut resolved, mut room) = (Vec::new(), Vec::new(), RULE_ALERTS_MAX - 1);
         for (labels, known) in firing.iter().filter(|(labels, _)| **labels != overflow) {

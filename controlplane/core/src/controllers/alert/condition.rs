@@ -10,6 +10,7 @@ use novacron_protocol::api::metrics::query::{
 use novacron_protocol::vm::VmState;
 use novacron_protocol::{Millis, Timestamp};
 
+use crate::resources::alert::FiringAlert;
 use crate::resources::vm::ObservedState;
 use crate::state::State;
 
@@ -90,6 +91,7 @@ pub(super) fn tolerates_partial_results(condition: &AlertCondition) -> bool {
 pub(super) fn check(
     condition: &AlertCondition,
     results: &[QueryResult],
+    firing: &BTreeMap<SeriesLabels, FiringAlert>,
     state: &State,
     at: Timestamp,
 ) -> Findings {
@@ -113,7 +115,9 @@ pub(super) fn check(
             }
             AlertCondition::Absence { query } => {
                 let window = Millis(query.window_ms.unwrap_or(QUERY_WINDOW_MS_DEFAULT));
-                let is_due = reporting_since(state, labels).is_some_and(|it| at - it >= window);
+                // A reconnection delays a new alert, but does not resolve a firing one.
+                let is_due = reporting_since(state, labels)
+                    .is_some_and(|since| at - since >= window || firing.contains_key(labels));
                 (is_due && value_of(1).is_none()).then(|| format!("no samples for {window}"))
             }
             AlertCondition::Forecast { zero_within_ms, .. } => {

@@ -312,3 +312,16 @@ fn unreadable_host_hides_no_alert_of_another_and_is_not_absent() {
     lab.round(600, &[web(1.0), partial(&[])]);
     assert_eq!(lab.deliver(RECEIVER), "");
 }
+
+#[test]
+fn reconnection_without_samples_does_not_repeat_an_absence_alert() {
+    let mut lab = AlertLab::new(AlertCondition::Absence { query: query() }, 0);
+    let absent = [web(1.0), QueryResult::default()];
+    lab.round(600, &absent);
+    lab.connect(1, Connectivity::Disconnected);
+    lab.connect(1, Connectivity::Connected);
+    for _ in 0..8 {
+        lab.round(60, &absent);
+    }
+    assert_eq!(lab.deliver(RECEIVER), "+test vm=web");
+}
