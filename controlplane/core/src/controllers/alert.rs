@@ -160,10 +160,13 @@ impl AlertEvaluator {
             }
             let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
             let alert = new_alert(rule, labels, &detail, at);
-            if room > 0 && bytes <= LABELS_BYTES_MAX {
+            // Silenced alerts must leave room for those that someone will be notified of.
+            let is_silenced = state.is_silenced(&alert, at);
+            let reserved = if is_silenced { RULE_ALERTS_MAX / 2 } else { 0 };
+            if room > reserved && bytes <= LABELS_BYTES_MAX {
                 room -= 1;
                 fired.push(alert);
-            } else if !state.is_silenced(&alert, at) {
+            } else if !is_silenced {
                 omitted += 1;
             }
         }

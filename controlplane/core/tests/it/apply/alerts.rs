@@ -325,3 +325,12 @@ fn reconnection_without_samples_does_not_repeat_an_absence_alert() {
     }
     assert_eq!(lab.deliver(RECEIVER), "+test vm=web");
 }
+
+#[test]
+fn flood_of_silenced_alerts_leaves_room_for_others() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.silence("disk!=", None);
+    let mut result = disks(150, 2.0);
+    result.series.extend(web(2.0).series);
+    assert_eq!(lab.step(0, result), "+test vm=web");
+}
