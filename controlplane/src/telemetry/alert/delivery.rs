@@ -81,6 +81,8 @@ impl AlertSender {
     /// Delivers the notifications of `receiver` until it is deleted.
     pub(super) async fn serve(self, receiver: ObjectId) {
         let (mut pause, mut refresh_at) = (POLL_INTERVAL, Instant::now());
+        // An accepted notification stays queued until that is committed, but is not sent again.
+        let mut accepted: Option<NotificationId> = None;
         loop {
             let state = self.cluster.state();
             let Some(object) = state.store::<ReceiverSpec>().get(receiver) else { return };
@@ -88,8 +90,12 @@ impl AlertSender {
             let next = state.alert_outbox(receiver).and_then(|outbox| outbox.pending.get_min());
             if let Some((id, alerts)) = next {
                 let kind = if id.firing { "firing" } else { "resolved" };
-                let result =
-                    self.send(spec, &format!("{receiver}-{}-{kind}", id.index), alerts).await;
+                let result = if accepted == Some(*id) {
+                    Ok(())
+                } else {
+                    self.send(spec, &format!("{receiver}-{}-{kind}", id.index), alerts).await
+                };
+                accepted = result.is_ok().then_some(*id);
                 if let Err(error) = &result {
                     tracing::warn!(receiver = %name, %error, "cannot deliver alerts");
                 }
@@ -108,6 +114,9 @@ impl AlertSender {
                         break;
                     }
                 }
+            }
+            if next.is_none() {
+                pause = POLL_INTERVAL;
             }
             drop(state);
             sleep(pause).await;
