@@ -1,6 +1,7 @@
 //! Tests of `/metrics` and of the reference page generated from it.
 
 mod alerts;
+mod conditions;
 mod push;
 mod export;
 mod query;
