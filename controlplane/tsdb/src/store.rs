@@ -202,6 +202,17 @@ impl Store {
         self.access(source, SourceStore::latest).ok()?
     }
 
+    /// Like [`Self::latest`], but ignores runs of rows that end after `limit`, which a wrong clock
+    /// can leave behind.
+    pub fn latest_until(&self, source: Peer, limit: Timestamp) -> Option<Batch> {
+        self.latest(source).filter(|row| row.span().through <= limit).or_else(|| {
+            let coverage = self.coverage(source, Tier::Raw);
+            let through = coverage.spans().iter().rfind(|span| span.through <= limit)?.through;
+            let span = TimeSpan { after: Timestamp(through.0 - 1), through };
+            self.read(source, Tier::Raw, span, 1).ok()?.pop()
+        })
+    }
+
     /// Visits each selected series of `metric` that has data in `span`. An hour is included if its
     /// last sample is. The callbacks run under the source's lock and must not call the store.
     ///

@@ -343,3 +343,11 @@ fn inaccessible_files_are_skipped_and_return_without_duplicates() {
     fs::rename(&moved, &block).unwrap();
     assert_holds(&open(&dir), A, 0..70);
 }
+
+#[test]
+fn row_from_the_future_does_not_hide_the_current_row() {
+    let dir = tempdir().unwrap();
+    let store = open(&dir);
+    fill(&store, A, [0, 9_000, 1].into_iter());
+    assert_eq!(flatten(store.latest_until(A, at(5))), flatten([row(1)]));
+}

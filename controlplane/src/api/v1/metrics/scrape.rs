@@ -97,7 +97,7 @@ pub(crate) async fn scrape_host(mut ctx: RequestContext) -> ApiResult {
             };
             is_visible.then(|| series_labels(state, source, key))
         };
-        let latest = ctx.api.telemetry.store.latest(source);
+        let latest = ctx.api.telemetry.store.latest_until(source, now + STALE_AFTER);
         let latest = latest.filter(|row| now < row.span().through + STALE_AFTER);
         let text = latest.map(|row| render(exported_series(&[(source, row)], &labels)));
         let body = text.unwrap_or_default().into_bytes();
