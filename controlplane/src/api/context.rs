@@ -20,10 +20,10 @@ use crate::config::LimitsConfig;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
-use crate::telemetry::export::RequestCounts;
 use crate::telemetry::Telemetry;
-use crate::telemetry::query::QueryService;
 use crate::telemetry::export::Exporter;
+use crate::telemetry::export::RequestCounts;
+use crate::telemetry::query::QueryService;
 use crate::telemetry::spans::SpanForwarder;
 
 /// Dependencies of the API, supplied by the member at startup.

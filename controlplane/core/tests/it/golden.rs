@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
-    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand, KeyCommand,
-    LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser, OperationCommand, PkiCommand,
-    Redemption, RequestKey, ResealedValue, StartPolicy, VmAction, VmCommand,
+    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand,
+    KeyCommand, LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser, OperationCommand,
+    PkiCommand, Redemption, RequestKey, ResealedValue, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,

@@ -22,8 +22,8 @@ use novacron_controlplane::raft::{
 };
 use novacron_controlplane::secrets::Keyring;
 use novacron_controlplane::telemetry::Telemetry;
-use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane::telemetry::export::Exporter;
+use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane::telemetry::spans::SpanForwarder;
 use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,

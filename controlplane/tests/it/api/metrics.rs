@@ -2,8 +2,8 @@
 
 mod alerts;
 mod conditions;
-mod push;
 mod export;
+mod push;
 mod query;
 
 use std::fs;

@@ -1,9 +1,8 @@
 //! Metric collection, history, export, alerts and traces.
 
-
 mod alerts;
+mod export;
 mod guest_load;
 mod history;
-mod export;
 mod query;
 mod traces;
