@@ -1,5 +1,7 @@
 //! Runs queries on all members that store history, and merges their results.
 
+mod slots;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,17 +21,15 @@ use novacron_protocol::wire::telemetry::{
 };
 use novacron_protocol::{MemberId, Name, VmId};
 use novacron_tsdb::query::{PartialResult, QueryError, QueryLimit, QueryPlan};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use self::slots::QuerySlots;
 use super::labels::{series_labels, source_labels};
 use super::sync::Telemetry;
 
-const USER_QUERIES_MAX: usize = 2;
+pub(crate) use self::slots::QueryOrigin;
+
 const SCAN_TIMEOUT: Duration = Duration::from_secs(QueryLimit::Seconds.maximum());
-/// Time that a query may wait for its turn. Together with the scan, it must fit in the response
-/// timeout of [`Telemetry::call`].
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for another member to queue a scan, run it and send the result.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 const REACHABILITY_INTERVAL: Duration = Duration::from_millis(250);
@@ -82,37 +82,6 @@ struct ScanRequest {
     origin: QueryOrigin,
 }
 
-#[derive(Debug, Clone, Copy, Encode, Decode)]
-enum QueryOrigin {
-    User,
-    Alerts,
-}
-
-/// Limits concurrency. Alerts have their own slot, so that users cannot delay them.
-#[derive(Debug, Clone)]
-struct QuerySlots {
-    users: Arc<Semaphore>,
-    alerts: Arc<Semaphore>,
-}
-
-impl QuerySlots {
-    fn new() -> Self {
-        Self {
-            users: Arc::new(Semaphore::new(USER_QUERIES_MAX)),
-            alerts: Arc::new(Semaphore::new(1)),
-        }
-    }
-
-    async fn acquire(&self, origin: QueryOrigin) -> Result<OwnedSemaphorePermit, QueryError> {
-        let slots = match origin {
-            QueryOrigin::User => &self.users,
-            QueryOrigin::Alerts => &self.alerts,
-        };
-        let permit = timeout(QUEUE_TIMEOUT, Arc::clone(slots).acquire_owned()).await;
-        permit.ok().and_then(Result::ok).ok_or(QueryError::Busy)
-    }
-}
-
 /// Stops a blocking scan when the future that waits for it is dropped.
 struct CancelOnDrop(Arc<AtomicBool>);
 
@@ -156,25 +125,12 @@ impl QueryService {
         self.run_from(QueryOrigin::Alerts, query, range, scope).await
     }
 
-    /// Runs a query in one of the slots that API users share.
-    ///
-    /// # Errors
-    /// As for [`Self::run`].
-    pub async fn run_for_user(
-        &self,
-        query: &SeriesQuery,
-        range: &QueryRange,
-        scope: &QueryScope,
-    ) -> Result<QueryResult, QueryError> {
-        self.run_from(QueryOrigin::User, query, range, scope).await
-    }
-
     /// Lists the metrics that the reachable members store, by name.
     ///
     /// # Errors
     /// [`QueryError::Busy`] if the request waits too long for its turn.
-    pub async fn names(&self) -> Result<Vec<MetricInfo>, QueryError> {
-        let _permit = self.queries.acquire(QueryOrigin::User).await?;
+    pub(crate) async fn names(&self, origin: QueryOrigin) -> Result<Vec<MetricInfo>, QueryError> {
+        let _permit = self.queries.acquire(&origin).await?;
         let mut others = self.telemetry.readers();
         others.retain(|member| *member != self.telemetry.own());
         let calls = join_all(
@@ -213,7 +169,8 @@ impl QueryService {
         .await
     }
 
-    async fn run_from(
+    /// Like [`Self::run`], but in a slot that `origin` may use.
+    pub(crate) async fn run_from(
         &self,
         origin: QueryOrigin,
         query: &SeriesQuery,
@@ -221,7 +178,7 @@ impl QueryService {
         scope: &QueryScope,
     ) -> Result<QueryResult, QueryError> {
         let plan = QueryPlan::new(query.clone(), *range)?;
-        let permit = self.queries.acquire(origin).await?;
+        let permit = self.queries.acquire(&origin).await?;
         let ready = self.telemetry.readers();
         let readers = if ready.is_empty() { vec![self.telemetry.own()] } else { ready.clone() };
         let mut request = ScanRequest {
@@ -329,7 +286,7 @@ impl QueryService {
 
     async fn scan_locally(&self, request: ScanRequest) -> Result<PartialResult, QueryError> {
         let plan = QueryPlan::new(request.query.clone(), request.range)?;
-        let permit = self.scans.acquire(request.origin).await?;
+        let permit = self.scans.acquire(&request.origin).await?;
         let guard = CancelOnDrop(Arc::default());
         let (telemetry, cancelled) = (self.telemetry.clone(), Arc::clone(&guard.0));
         let scan = blocking(move || {

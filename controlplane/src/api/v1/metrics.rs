@@ -24,13 +24,13 @@ use crate::api::http::extract::bad_param;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, QueryParams};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::telemetry::query::QueryScope;
+use crate::telemetry::query::{QueryOrigin, QueryScope};
 
 pub(super) fn group() -> RouteGroup {
     RouteGroup::new("metrics", AccessKind::Metrics)
         .with(routes![query, names].map(Route::any_user))
         .with(routes![scrape::targets, scrape::scrape_host])
-        .with(routes![compact].map(|route| route.needs(Verb::Write, AccessKind::Cluster)))
+        .with(routes![compact].map(|route| route.needs(Verb::Write, AccessKind::Members)))
 }
 
 /// Query the history of a metric.
@@ -70,7 +70,8 @@ async fn query(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     admit(&ctx, &read.state, &query.metric, all_projects)?;
     let scope = scope_of(&ctx, &read.state, all_projects);
-    let result = ctx.api.queries.run_for_user(&query, &range, &scope).await.map_err(problem)?;
+    let origin = origin_of(&ctx, &read.state);
+    let result = ctx.api.queries.run_from(origin, &query, &range, &scope).await.map_err(problem)?;
     Ok(ApiResponse::ok(&result).read_from(&read))
 }
 
@@ -79,7 +80,7 @@ async fn query(mut ctx: RequestContext) -> ApiResult {
     responses((status = 200, description = "The metrics, by name", body = MetricNames)))]
 async fn names(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let items = ctx.api.queries.names().await.map_err(problem)?;
+    let items = ctx.api.queries.names(origin_of(&ctx, &read.state)).await.map_err(problem)?;
     Ok(ApiResponse::ok(&MetricNames { items }).read_from(&read))
 }
 
@@ -144,6 +145,16 @@ fn admit(
     match state.project(ctx.project().as_str()) {
         Some(project) if kind.in_project() => ctx.api.limits.admit_project(project),
         _ => Ok(()),
+    }
+}
+
+/// The origin does not depend on the request, so a caller cannot choose a second one.
+fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
+    let may_read =
+        |project: Option<&Name>| ctx.caller.may(state, Verb::Read, AccessKind::Vms, project);
+    match state.store::<ProjectSpec>().iter().find(|it| may_read(Some(&it.meta.name))) {
+        Some(project) if !may_read(None) => QueryOrigin::Project(project.meta.name.clone()),
+        _ => QueryOrigin::User(ctx.caller.user),
     }
 }
 
