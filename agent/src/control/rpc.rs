@@ -1,6 +1,7 @@
 //! Handlers for RPCs from control-plane members.
 
 mod export;
+mod serial;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use self::serial::SerialConsoles;
 use crate::blocking;
 use crate::disk::StorageError;
 use crate::hypervisor::HypervisorError;
@@ -37,6 +39,7 @@ pub struct RpcHandler {
     queries_tx: mpsc::Sender<LoopQuery>,
     /// Limits the number of open consoles.
     consoles: Arc<Semaphore>,
+    serial: Arc<SerialConsoles>,
     slow_calls: Arc<Semaphore>,
     exports: Arc<Semaphore>,
 }
@@ -57,6 +60,8 @@ const SLOW_CALLS_MAX: usize = 2;
 /// How long an RPC may wait for one of the [`SLOW_CALLS_MAX`] slots for slow hypervisor calls.
 /// After this time, the RPC is rejected as busy.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Amount of earlier output that a new viewer of a serial console receives.
+const SERIAL_HISTORY_BYTES: u32 = 32 << 10;
 const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 
 impl RpcHandler {
@@ -68,7 +73,16 @@ impl RpcHandler {
         let consoles = Arc::new(Semaphore::new(CONSOLES_PER_HOST_MAX));
         let slow_calls = Arc::new(Semaphore::new(SLOW_CALLS_MAX));
         let exports = Arc::new(Semaphore::new(EXPORTS_PER_HOST_MAX));
-        Self { vms: copier.vms.clone(), copier, workers, queries_tx, consoles, slow_calls, exports }
+        Self {
+            vms: copier.vms.clone(),
+            copier,
+            workers,
+            queries_tx,
+            consoles,
+            serial: Arc::default(),
+            slow_calls,
+            exports,
+        }
     }
 
     pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
@@ -149,14 +163,21 @@ impl RpcHandler {
         let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
             return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
         };
-        let opened = self.call(move |hypervisor| hypervisor.open_port(vm, port)).await;
-        let local = opened.and_then(|socket| {
-            let adopted = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
-            adopted.map_err(|error| CallRejection::Unavailable(error.to_string()))
-        });
+        let local = match port {
+            ConsoleKind::Serial => self.serial.join(vm, Box::pin(self.open_port(vm, port))).await,
+            ConsoleKind::Vnc => self.open_port(vm, port).await,
+        };
         match local {
             Ok(local) => {
-                let remote = call.open_channel(&CallResponse::Done).await?;
+                let mut response = CallResponse::Done;
+                // Reading the log after joining can repeat a few bytes, but loses none.
+                if port == ConsoleKind::Serial
+                    && let history @ CallResponse::Console(_) =
+                        self.console_tail(vm, SERIAL_HISTORY_BYTES).await
+                {
+                    response = history;
+                }
+                let remote = call.open_channel(&response).await?;
                 tokio::spawn(async move {
                     let ended = tunnel::forward(local, remote).await;
                     tracing::debug!(%vm, %port, ?ended, "a console was closed");
@@ -166,6 +187,12 @@ impl RpcHandler {
             }
             Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
         }
+    }
+
+    async fn open_port(&self, vm: VmId, port: ConsoleKind) -> Result<UnixStream, CallRejection> {
+        let socket = self.call(move |hypervisor| hypervisor.open_port(vm, port)).await?;
+        let adopted = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
+        adopted.map_err(|error| CallRejection::Unavailable(error.to_string()))
     }
 
     /// Runs a hypervisor call on a worker thread.

@@ -308,7 +308,8 @@ fn render_scsi_controller(xml: &mut XmlWriter, spec: &DomainSpec, address: PciAd
 fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
     let chipset = spec.chipset();
     // VNC has no listening socket; clients are passed in through libvirt.
-    xml.open("graphics", &[("type", "vnc")]);
+    // The share policy keeps a client that asks for exclusive access from disconnecting others.
+    xml.open("graphics", &[("type", "vnc"), ("sharePolicy", "ignore")]);
     xml.empty("listen", &[("type", "none")]);
     xml.close("graphics");
     xml.open("video", &[]);

@@ -70,7 +70,8 @@ pub enum CallRequest {
     HostState,
     /// Lists a VM's snapshots on its agent.
     Snapshots { vm: VmId },
-    /// Opens a bidirectional stream to a guest's serial or VNC console.
+    /// Opens a bidirectional stream to a guest's serial or VNC console. The response is `Console`
+    /// with the recent output of a serial console, or else `Done`.
     Console { vm: VmId, port: ConsoleKind },
     /// Asks an agent to create, grow or delete a volume.
     Volume(VolumeRequest),

@@ -40,8 +40,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// stream when the guest stops.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens a guest's serial console. Disconnects any previous session, which is often the same user's
-/// broken connection.
+/// Opens a guest's serial console. Disconnects any previous session, such as `virsh console`.
 pub(super) fn serial(uri: &str, vm: VmId) -> CallResult<UnixStream> {
     let io = |error: io::Error| CallError::Refused(format!("cannot open console: {error}"));
     let connect = Connect::open(Some(uri))?;

@@ -40,7 +40,15 @@ const MESSAGE_BYTES_MAX: usize = 256 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PINGS_UNANSWERED_MAX: u32 = 3;
 
-const HOST_UNREACHABLE: &str = "the VM's host became unreachable";
+/// A WebSocket close code and its text. RFC 6455 leaves the codes from 4000 to applications.
+type CloseReason = (u16, &'static str);
+
+const GUEST_CLOSED: CloseReason = (4000, "the VM stopped, restarted or migrated");
+const HOST_UNREACHABLE: CloseReason = (4001, "the VM's host became unreachable");
+const ACCESS_REVOKED: CloseReason =
+    (close_code::POLICY, "access was revoked, or this member has no leader");
+const MEMBER_STOPPING: CloseReason =
+    (close_code::RESTART, "this member is shutting down; reconnect");
 
 /// Get the most recent output of a VM's serial console.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/console", operation_id = "console",
@@ -64,9 +72,14 @@ pub(crate) async fn tail(mut ctx: RequestContext) -> ApiResult {
 
 /// Connect to a VM's serial console.
 ///
-/// Upgrades to a WebSocket (RFC 6455) whose binary messages carry terminal bytes. The console is
-/// exclusive: a new connection closes the previous one.
+/// Upgrades to a WebSocket (RFC 6455) whose binary messages carry terminal bytes. All clients see
+/// the output and may type.
+///
+/// Close codes: 4000 if the VM stopped, restarted or migrated; 4001 if its host became unreachable;
+/// 1012 if this member is shutting down; 1008 if access was revoked or cannot be confirmed.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/serial",
+    params(("history" = Option<bool>, Query,
+        description = "Send up to 32 KiB of earlier output as the first message, even if empty")),
     responses((status = 101, description = "The connection is upgraded to a WebSocket")))]
 pub(crate) async fn serial(
     ctx: RequestContext,
@@ -79,7 +92,8 @@ pub(crate) async fn serial(
 /// Connect to a VM's VNC display.
 ///
 /// Upgrades to a WebSocket (RFC 6455) whose binary messages carry the RFB protocol (RFC 6143). The
-/// VM's `display` must be `vnc`.
+/// VM's `display` must be `vnc`. Several clients may connect. The close codes are those of the
+/// serial console.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/vnc",
     responses((status = 101, description = "The connection is upgraded to a WebSocket")))]
 pub(crate) async fn vnc(
@@ -138,7 +152,7 @@ pub(super) fn rejected_by_host(vm: &Vm, reason: &str) -> ApiError {
 }
 
 async fn open(
-    ctx: RequestContext,
+    mut ctx: RequestContext,
     port: ConsoleKind,
     stopping: ShutdownSignal,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
@@ -147,6 +161,7 @@ async fn open(
         ApiError::new(ProblemCode::InvalidHeader, error.body_text())
             .hint("this route requires a WebSocket; use `novacron vm console` or `novacron vm vnc`")
     })?;
+    let wants_history = port == ConsoleKind::Serial && ctx.params.flag("history")?;
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let host = Peer::Host(host_of(&read.state, vm, port)?);
@@ -158,8 +173,9 @@ async fn open(
     let session = ctx.api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
     let request = CallRequest::Console { vm: vm.meta.id, port };
     let opened = session.open_channel(TrafficClass::Console, &request).await;
-    let channel = match opened.map_err(PeerError::from)? {
-        (CallResponse::Done, channel) => channel,
+    let (history, channel) = match opened.map_err(PeerError::from)? {
+        (CallResponse::Done, channel) => (Vec::new(), channel),
+        (CallResponse::Console(history), channel) => (history, channel),
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
             return Err(rejected_by_host(vm, &reason));
         }
@@ -173,13 +189,16 @@ async fn open(
     let (cluster, caller) = (ctx.api.cluster.clone(), ctx.caller.clone());
     let revoked = revoked(cluster, ctx.api.clock, caller, Verb::Connect, AccessKind::Vms);
     Ok(upgrade.max_message_size(MESSAGE_BYTES_MAX).on_upgrade(async move |mut socket| {
+        if wants_history && send(&mut socket, Message::Binary(history.into())).await.is_none() {
+            return;
+        }
         let reason = tokio::select! {
             reason = splice(&mut socket, channel) => reason,
-            () = revoked => Some("access was revoked, or this member has no leader"),
-            () = stopping.cancelled() => Some("this member is shutting down; reconnect"),
+            () = revoked => Some(ACCESS_REVOKED),
+            () = stopping.cancelled() => Some(MEMBER_STOPPING),
         };
-        if let Some(reason) = reason {
-            let close = CloseFrame { code: close_code::AWAY, reason: reason.into() };
+        if let Some((code, reason)) = reason {
+            let close = CloseFrame { code, reason: reason.into() };
             // Ignore a failure to send the close frame: the client may already have disconnected.
             let _ = send(&mut socket, Message::Close(Some(close))).await;
         }
@@ -213,38 +232,41 @@ pub(super) fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostI
 
 /// Relays bytes in both directions until one side closes. Returns the close reason, or `None` if
 /// the client disconnected.
-async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<&'static str> {
+async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<CloseReason> {
     let (mut output, mut input) = channel.split();
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let mut unanswered = 0;
     loop {
         tokio::select! {
-            chunk = output.chunk() => match chunk {
-                Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
-                Ok(None) => return Some("the VM stopped, or another client opened the console"),
-                Err(_) => return Some(HOST_UNREACHABLE),
-            },
-            message = socket.recv() => {
-                unanswered = 0;
-                let bytes = match message?.ok()? {
-                    Message::Binary(bytes) => bytes,
-                    Message::Text(text) => text.into(),
-                    // Ignore pings here, because the WebSocket library answers them automatically.
-                    Message::Ping(_) | Message::Pong(_) => continue,
-                    Message::Close(_) => return None,
-                };
-                if input.write(bytes).await.is_err() {
-                    return Some(HOST_UNREACHABLE);
+                    chunk = output.chunk() => match chunk {
+                        Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
+                        Ok(None) => return Some(GUEST_CLOSED),
+                        Err(_) => return Some(HOST_UNREACHABLE),
+                    },
+                    message = socket.recv() => {
+                        unanswered = 0;
+                        let bytes = match message?.ok()? {
+                            Message::Binary(bytes) => bytes,
+                            Message::Text(text) => text.into(),
+                            // Ignore pings here, because the WebSocket library answers them automatically.
+                            Message::Ping(_) | Message::Pong(_) => continue,
+                            Message::Close(_) => {
+        // The next read sends the reply that completes the closing handshake.
+        let _ = timeout(PING_INTERVAL, socket.recv()).await;
+        return None; }
+                        };
+                        if input.write(bytes).await.is_err() {
+                            return Some(HOST_UNREACHABLE);
+                        }
+                    }
+                    _ = pings.tick() => {
+                        if unanswered == PINGS_UNANSWERED_MAX {
+                            return None;
+                        }
+                        unanswered += 1;
+                        send(socket, Message::Ping(Default::default())).await?;
+                    }
                 }
-            }
-            _ = pings.tick() => {
-                if unanswered == PINGS_UNANSWERED_MAX {
-                    return None;
-                }
-                unanswered += 1;
-                send(socket, Message::Ping(Default::default())).await?;
-            }
-        }
     }
 }
 
