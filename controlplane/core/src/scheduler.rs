@@ -360,7 +360,30 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
             false => HostEvaluation::Infeasible(reasons),
         }
     };
-    let mut hosts: Vec<_> = state.hosts().map(|host| (host.meta.id, evaluation(host))).collect();
+    ranked(state, vm, state.hosts().map(|host| (host.meta.id, evaluation(host))).collect())
+}
+
+/// Evaluates every other host as a migration destination for `vm`, as [`choose_move`] does.
+pub fn explain_move(state: &State, vm: &Vm) -> PlacementExplanation {
+    let siblings = state.siblings(vm);
+    let evaluation = |host: &Host| {
+        let reasons = reasons_against_move(state, vm, host);
+        if !reasons.is_empty() {
+            return HostEvaluation::Infeasible(reasons);
+        }
+        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
+        HostEvaluation::Feasible(score(vm, host, &host.status.allocated, siblings))
+    };
+    let others = state.hosts().filter(|host| vm.status.host != Some(host.meta.id));
+    ranked(state, vm, others.map(|host| (host.meta.id, evaluation(host))).collect())
+}
+
+/// Sorts the evaluated `hosts`, best first.
+fn ranked(
+    state: &State,
+    vm: &Vm,
+    mut hosts: Vec<(HostId, HostEvaluation)>,
+) -> PlacementExplanation {
     hosts.sort_by_key(|(id, evaluation)| {
         let keeps_pin = state.host(*id).is_some_and(|host| platform::keeps_pin(vm, host));
         let rank = match evaluation {

@@ -55,7 +55,13 @@ pub(super) fn group() -> RouteGroup {
         .with(consoles.map(Route::console))
         .with(routes![export::export].map(Route::console))
         .with(routes![guest::exec, guest::poll, guest::read, guest::write].map(Route::console))
-        .with(routes![explain, migration::show, snapshot::list, console::guest])
+        .with(routes![
+            explain,
+            migration::show,
+            migration::candidates,
+            snapshot::list,
+            console::guest
+        ])
 }
 
 impl ApiKind for VmSpec {

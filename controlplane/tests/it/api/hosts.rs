@@ -51,3 +51,15 @@ fn manifest_sets_the_cordon_and_keeps_the_agents_labels() {
     assert_eq!(put(json!({ "cordon": "" })).problem().errors[0].pointer, "/spec/cordon");
     assert_eq!(put(json!({})).expect(200).json["spec"]["cordon"], json!(null));
 }
+
+#[test]
+fn migration_candidates_omit_the_source_and_give_migration_reasons() {
+    let member = TestMember::start();
+    let (host, image) = (member.host("h1"), member.image("kernel"));
+    member.host("h2");
+    member.run_vm(member.create_vm("web", image), host, VmState::Running);
+    let found = member.get("/vms/web/migration/candidates").expect(200).json;
+    assert_eq!(found["summary"], "0 of 1 other hosts can take the VM");
+    assert_eq!(found["hosts"][0]["host"]["name"], "h2");
+    assert_eq!(found["hosts"][0]["filter_reasons"], json!(["other hosts cannot reach its agent"]));
+}

@@ -18,7 +18,30 @@ pub(crate) fn explain(
     limit: usize,
     sees_hosts: bool,
 ) -> PlacementExplanation {
-    let explained = scheduler::explain(state, vm);
+    describe(state, &scheduler::explain(state, vm), limit, sees_hosts)
+}
+
+/// Like [`explain`], but evaluates the other hosts as migration destinations.
+pub(crate) fn explain_move(
+    state: &State,
+    vm: &Vm,
+    limit: usize,
+    sees_hosts: bool,
+) -> PlacementExplanation {
+    let described = describe(state, &scheduler::explain_move(state, vm), limit, sees_hosts);
+    let summary = match described.feasible + described.infeasible {
+        0 => "there is no other host".to_owned(),
+        all => format!("{} of {all} other hosts can take the VM", described.feasible),
+    };
+    PlacementExplanation { summary, ..described }
+}
+
+fn describe(
+    state: &State,
+    explained: &scheduler::PlacementExplanation,
+    limit: usize,
+    sees_hosts: bool,
+) -> PlacementExplanation {
     let is_feasible = |(_, evaluation): &&(HostId, scheduler::HostEvaluation)| {
         matches!(evaluation, scheduler::HostEvaluation::Feasible(_))
     };

@@ -8,7 +8,7 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
-use novacron_protocol::api::vm::VmAccepted;
+use novacron_protocol::api::vm::{PlacementExplanation, VmAccepted};
 use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
@@ -21,6 +21,7 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 use crate::api::v1::vm::action::accepted;
+use crate::api::v1::vm::explain::explain_move;
 
 /// Migration progress is omitted if the source host does not respond within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,6 +90,21 @@ async fn plan(ctx: &RequestContext, state: &State, vm: &Vm) -> Result<MigrationP
         forecast: progress.forecast(),
         non_convergent: diverges(progress.dirty_rate, progress.bandwidth),
     })
+}
+
+/// List the hosts that a VM could migrate to, best first, and why the others cannot take it.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/migration/candidates",
+    operation_id = "migration_candidates",
+    params(("limit" = Option<u32>, Query,
+        description = "Maximum number of hosts to list, 1 to 1000")),
+    responses((status = 200, description = "The scheduler's evaluation of each other host",
+        body = PlacementExplanation)))]
+pub(crate) async fn candidates(mut ctx: RequestContext) -> ApiResult {
+    let limit = ctx.params.limit()?;
+    let read = ctx.read().await?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    let explained = explain_move(&read.state, vm, limit, ctx.sees_hosts(&read.state));
+    Ok(ApiResponse::ok(&explained).read_from(&read))
 }
 
 /// Show the progress of a VM's migration.
