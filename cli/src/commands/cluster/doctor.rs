@@ -10,6 +10,7 @@ use std::time::Duration;
 use novacron_protocol::Timestamp;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::ClusterView;
+use novacron_protocol::api::cluster::doctor::{self, Finding};
 use novacron_protocol::api::ha::HaView;
 use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::image::ImageView;
@@ -22,7 +23,7 @@ use crate::clock;
 use crate::context::{Context, Endpoint};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use checks::{DoctorReport, Finding};
+use checks::DoctorReport;
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
  the\nleader, members, hosts, VMs and images. Exits with status 1 if a check fails.";
@@ -63,26 +64,26 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
         return;
     }
     let seen: Vec<&ClusterView> = seen.iter().collect();
-    report.push(checks::leader(&seen));
+    report.push(doctor::leader(&seen));
     let members = list_stale::<MemberView>(&client, "members", report);
     if let Some(members) = &members {
-        report.extend(checks::members(members));
+        report.extend(doctor::members(members));
         report.push(checks::coverage(members, &context.endpoints));
     }
     let hosts = list_stale::<HostView>(&client, "hosts", report);
     if let Some(hosts) = &hosts {
-        report.extend(checks::hosts(hosts));
+        report.extend(doctor::hosts(hosts));
     }
     if let Some(vms) = list_stale::<VmView>(&client, "vms", report) {
-        report.push(checks::vms(&vms));
+        report.push(doctor::vms(&vms));
     }
     if let Ok(ha) = client.get::<HaView>("/ha?consistency=stale") {
-        report.push(checks::ha(&ha.view));
+        report.push(doctor::ha(&ha.view));
     }
     if let Some(images) = list_stale::<ImageView>(&client, "images", report) {
-        report.push(checks::images(&images));
+        report.push(doctor::images(&images));
     }
-    report.push(checks::releases(&seen, hosts.as_deref().unwrap_or_default()));
+    report.push(doctor::releases("this CLI", &seen, hosts.as_deref().unwrap_or_default()));
 }
 
 /// Lists all resources in `collection` from one member's possibly stale state, which works without
@@ -108,7 +109,7 @@ fn list_stale<T: serde::de::DeserializeOwned>(
 fn examine_context(invocation: &Invocation, report: &mut DoctorReport) -> Option<Context> {
     let loaded = invocation.context_path().and_then(|path| Ok((path, invocation.context()?)));
     let (path, context) =
-        loaded.map_err(|error| report.push(Finding::failure("context", error))).ok()?;
+        loaded.map_err(|error| report.push(checks::failure("context", error))).ok()?;
     let shown = path.display();
     report.push(match path.metadata().map(|metadata| metadata.mode() & 0o777) {
         Ok(mode) if mode & 0o077 == 0 => {
@@ -161,7 +162,7 @@ fn examine_endpoint(
             ProbeResult::Unreachable
         }
         Err(error) => {
-            report.push(Finding::failure("endpoint", error.into()));
+            report.push(checks::failure("endpoint", error.into()));
             ProbeResult::Rejected
         }
     }
@@ -183,7 +184,7 @@ fn examine_token(client: &Client, report: &mut DoctorReport) -> bool {
             true
         }
         Err(error) => {
-            report.push(Finding::failure("token", error.into()));
+            report.push(checks::failure("token", error.into()));
             false
         }
     }

@@ -5,21 +5,27 @@ mod dwcp;
 pub(super) mod ha;
 mod prometheus;
 
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::image::ImageSpec;
+use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::cluster::doctor::{self, DoctorView};
 use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::version::SUPPORTED;
 
 use super::view;
+use crate::api::crud::ApiKind as _;
 use crate::api::find;
 use crate::api::http::{ApiError, ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 use crate::cluster::counts::counts;
+use crate::threads::run_blocking;
 
 pub(super) fn group() -> RouteGroup {
     RouteGroup::new("cluster", AccessKind::Cluster)
-        .with(routes![show, dwcp::status])
+        .with(routes![show, diagnose, dwcp::status])
         .with(routes![prometheus::scrape].map(|it| it.needs(Verb::Read, AccessKind::Metrics)))
         // A backup contains the CA key.
         .with(routes![backup::backup].map(|it| it.needs(Verb::Reveal, AccessKind::Keys)))
@@ -30,7 +36,53 @@ pub(super) fn group() -> RouteGroup {
     responses((status = 200, description = "The cluster", body = ClusterView)))]
 async fn show(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let (state, status) = (&read.state, ctx.api.cluster.status());
+    Ok(ApiResponse::ok(&cluster_view(&ctx, &read.state)?).read_from(&read))
+}
+
+/// Check the cluster's health.
+///
+/// Omits the checks of resources that the caller may not read cluster-wide. With
+/// `consistency=stale`, it also works without a leader.
+#[utoipa::path(get, path = "/api/v1/cluster/doctor",
+    responses((status = 200, description = "The results of the checks", body = DoctorView)))]
+async fn diagnose(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    // The checks visit every VM, which takes too long for an async worker.
+    run_blocking(move || -> ApiResult {
+        Ok(ApiResponse::ok(&doctor_view(&ctx, &read.state)?).read_from(&read))
+    })
+    .await
+}
+
+fn doctor_view(ctx: &RequestContext, state: &State) -> Result<DoctorView, ApiError> {
+    let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
+    let cluster = cluster_view(ctx, state)?;
+    let mut findings = vec![doctor::leader(&[&cluster])];
+    if may_read(AccessKind::Members) {
+        let members = state.members().map(|it| MemberSpec::view(&ctx.api, state, it));
+        findings.extend(doctor::members(&members.collect::<Vec<_>>()));
+    }
+    if may_read(AccessKind::Hosts) {
+        let hosts: Vec<_> = state.hosts().map(view::host).collect();
+        findings.extend(doctor::hosts(&hosts));
+        findings.push(doctor::releases("this member", &[&cluster], &hosts));
+    }
+    if may_read(AccessKind::Vms) {
+        let vms: Vec<_> = state.vms().map(|vm| view::vm(state, vm)).collect();
+        findings.push(doctor::vms(&vms));
+    }
+    if may_read(AccessKind::Ha) {
+        findings.push(doctor::ha(&view::ha(state)));
+    }
+    if may_read(AccessKind::Images) {
+        let images = state.images().map(|it| ImageSpec::view(&ctx.api, state, it));
+        findings.push(doctor::images(&images.collect::<Vec<_>>()));
+    }
+    Ok(DoctorView { findings })
+}
+
+fn cluster_view(ctx: &RequestContext, state: &State) -> Result<ClusterView, ApiError> {
+    let status = ctx.api.cluster.status();
     let cluster = state
         .cluster()
         .ok_or_else(|| ApiError::new(ProblemCode::NotReady, "the cluster is not initialised"))?;
@@ -48,5 +100,5 @@ async fn show(mut ctx: RequestContext) -> ApiResult {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
     };
-    Ok(ApiResponse::ok(&view).read_from(&read))
+    Ok(view)
 }

@@ -63,3 +63,16 @@ fn migration_candidates_omit_the_source_and_give_migration_reasons() {
     assert_eq!(found["hosts"][0]["host"]["name"], "h2");
     assert_eq!(found["hosts"][0]["filter_reasons"], json!(["other hosts cannot reach its agent"]));
 }
+
+#[test]
+fn doctor_warns_until_a_host_has_joined() {
+    let member = TestMember::start();
+    let grade = || {
+        let report = member.get("/cluster/doctor").expect(200).json;
+        let findings = report["findings"].as_array().unwrap();
+        findings.iter().find(|it| it["check"] == "hosts").unwrap()["grade"].clone()
+    };
+    assert_eq!(grade(), "warn");
+    member.host("h1");
+    assert_eq!(grade(), "ok");
+}

@@ -1,14 +1,8 @@
-//! The health checks of `novacron doctor`. They evaluate API responses and perform no I/O.
-
-use std::collections::BTreeSet;
+//! The report of `novacron doctor`, and its checks of this machine's clock and context file.
 
 use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::ha::HaView;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::{MemberRole, MemberView};
-use novacron_protocol::api::vm::{VmStatus, VmView};
-use novacron_protocol::host::Connectivity;
+use novacron_protocol::api::cluster::doctor::{CheckGrade, Finding};
+use novacron_protocol::api::member::MemberView;
 use serde_json::{Value, json};
 
 use crate::commands::cluster;
@@ -16,23 +10,6 @@ use crate::context::Endpoint;
 use crate::error::CliError;
 use crate::output::table::{Colour, Tone};
 use crate::sanitize::one_line;
-
-/// Result of one health check.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(super) struct Finding {
-    check: &'static str,
-    grade: Severity,
-    text: String,
-    hint: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Severity {
-    Ok,
-    Warn,
-    Fail,
-}
 
 /// The results of all `novacron doctor` checks, in the order in which they ran.
 #[derive(Debug, Default)]
@@ -42,38 +19,22 @@ pub(super) struct DoctorReport {
 
 /// Clock skew above which `doctor` warns.
 const CLOCK_SKEW_MAX_MS: u64 = 5_000;
-/// Maximum number of resource names listed in one line of `novacron doctor` output.
-const NAMES_MAX: usize = 5;
 
-impl Finding {
-    pub(super) fn ok(check: &'static str, text: impl Into<String>) -> Self {
-        Self { check, grade: Severity::Ok, text: text.into(), hint: None }
-    }
+/// Reports an error as a failed check.
+pub(super) fn failure(check: &'static str, error: CliError) -> Finding {
+    Finding::fail(check, error.to_string(), error.hint_text())
+}
 
-    pub(super) fn warn(check: &'static str, text: String, hint: impl Into<String>) -> Self {
-        Self { check, grade: Severity::Warn, text, hint: Some(hint.into()) }
-    }
-
-    pub(super) fn fail(check: &'static str, text: String, hint: Option<&str>) -> Self {
-        Self { check, grade: Severity::Fail, text, hint: hint.map(str::to_owned) }
-    }
-
-    pub(super) fn failure(check: &'static str, failure: CliError) -> Self {
-        let hint = failure.hint_text().map(str::to_owned);
-        Self { check, grade: Severity::Fail, text: failure.to_string(), hint }
-    }
-
-    fn render(&self, colour: Colour) -> String {
-        let grade = match self.grade {
-            Severity::Ok => Tone::Good.paint("ok  ", colour),
-            Severity::Warn => Tone::Warn.paint("warn", colour),
-            Severity::Fail => Tone::Bad.paint("fail", colour),
-        };
-        let line = format!("{grade}  {:<9} {}\n", self.check, one_line(&self.text));
-        match &self.hint {
-            Some(hint) => format!("{line}      {:<9} hint: {}\n", "", one_line(hint)),
-            None => line,
-        }
+fn render_finding(finding: &Finding, colour: Colour) -> String {
+    let grade = match finding.grade {
+        CheckGrade::Ok => Tone::Good.paint("ok  ", colour),
+        CheckGrade::Warn => Tone::Warn.paint("warn", colour),
+        CheckGrade::Fail => Tone::Bad.paint("fail", colour),
+    };
+    let line = format!("{grade}  {:<9} {}\n", finding.check, one_line(&finding.text));
+    match &finding.hint {
+        Some(hint) => format!("{line}      {:<9} hint: {}\n", "", one_line(hint)),
+        None => line,
     }
 }
 
@@ -87,7 +48,7 @@ impl DoctorReport {
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.findings.iter().any(|finding| finding.grade == Severity::Fail)
+        self.findings.iter().any(|finding| finding.grade == CheckGrade::Fail)
     }
 
     pub(super) fn to_value(&self) -> Value {
@@ -95,24 +56,15 @@ impl DoctorReport {
     }
 
     pub(super) fn render(&self, colour: Colour) -> String {
-        let lines: String = self.findings.iter().map(|finding| finding.render(colour)).collect();
+        let lines: String =
+            self.findings.iter().map(|finding| render_finding(finding, colour)).collect();
         let count = |grade| self.findings.iter().filter(|finding| finding.grade == grade).count();
-        let summary = match (count(Severity::Fail), count(Severity::Warn)) {
+        let summary = match (count(CheckGrade::Fail), count(CheckGrade::Warn)) {
             (0, 0) => "all checks passed".to_owned(),
             (0, warnings) => format!("no failures, {warnings} warning(s)"),
             (failures, warnings) => format!("{failures} failure(s), {warnings} warning(s)"),
         };
         format!("{lines}\n{summary}\n")
-    }
-}
-
-/// Joins names, truncating long lists: `a, b, c and 4 more`.
-fn names(names: impl IntoIterator<Item = String>) -> String {
-    let names: Vec<String> = names.into_iter().collect();
-    let shown = names.iter().take(NAMES_MAX).cloned().collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(NAMES_MAX) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
     }
 }
 
@@ -133,67 +85,6 @@ pub(super) fn endpoint(endpoint: &Endpoint, cluster: &ClusterView, ahead_ms: i64
     Finding::ok("endpoint", text)
 }
 
-/// Checks that all reachable members agree on the leader.
-pub(super) fn leader(clusters: &[&ClusterView]) -> Finding {
-    let ids: BTreeSet<_> = clusters.iter().map(|cluster| cluster.id).collect();
-    if ids.len() > 1 {
-        return Finding::fail(
-            "leader",
-            "the endpoints belong to different clusters".to_owned(),
-            Some("use a separate context file for each cluster"),
-        );
-    }
-    let known: Vec<_> = clusters.iter().filter_map(|cluster| cluster.leader.as_ref()).collect();
-    let Some(first) = known.first() else {
-        return Finding::fail(
-            "leader",
-            "no reachable member knows a leader; the cluster is read-only".to_owned(),
-            Some("a quorum of members must be running and able to reach each other over UDP"),
-        );
-    };
-    let agree = known.len() == clusters.len() && known.iter().all(|leader| leader.id == first.id);
-    match agree {
-        true => {
-            Finding::ok("leader", format!("leader is {}; all reachable members agree", first.name))
-        }
-        false => Finding::warn(
-            "leader",
-            format!("leader is {}, but some reachable members disagree", first.name),
-            "an election may be in progress; retry in a few seconds",
-        ),
-    }
-}
-
-pub(super) fn members(members: &[MemberView]) -> Vec<Finding> {
-    let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
-    let others = members.iter().filter(|member| member.role != MemberRole::Voter);
-    let others: Vec<String> =
-        others.map(|member| format!("{} is {}", member.meta.name, member.role)).collect();
-    let mut findings = Vec::new();
-    if others.is_empty() {
-        findings.push(Finding::ok("members", format!("all {voters} members vote")));
-    } else {
-        let text = format!("{voters} of {} members vote; {}", members.len(), names(others));
-        let hint = "a learner is promoted once it has caught up; check that it is running";
-        findings.push(Finding::warn("members", text, hint));
-    }
-    if voters < 3 {
-        let text = format!("{voters} voter(s) cannot tolerate a member failure");
-        let hint = "add members with `novacron member add`";
-        findings.push(Finding::warn("members", text, hint));
-    }
-    let unreachable = members.iter().filter(|member| member.unreachable_since.is_some());
-    let unreachable: Vec<String> = unreachable.map(|member| member.meta.name.to_string()).collect();
-    if let Some(first) = unreachable.first().cloned() {
-        let text = format!("the leader cannot reach {}", names(unreachable));
-        let hint = format!(
-            "restart the member, or replace it with `novacron member add --replace {first}`"
-        );
-        findings.push(Finding::warn("members", text, hint));
-    }
-    findings
-}
-
 /// Checks that the context file lists every member, so that the CLI can fail over.
 pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Finding {
     let all = cluster::endpoints(members);
@@ -207,124 +98,11 @@ pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Findin
     )
 }
 
-pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
-    if hosts.is_empty() {
-        let hint = "`novacron token create --role host`, then `novacron-agent join` on the host";
-        return vec![Finding::warn("hosts", "no host has joined".to_owned(), hint)];
-    }
-    let in_state = |wanted: &[Connectivity], name: &dyn Fn(&HostView) -> String| -> Vec<String> {
-        hosts.iter().filter(|host| wanted.contains(&host.connectivity)).map(name).collect()
-    };
-    let mut findings = Vec::new();
-    let down = in_state(&[Connectivity::Down], &|host| host.meta.name.to_string());
-    let unreachable = in_state(&[Connectivity::Joining, Connectivity::Disconnected], &|host| {
-        format!("{} ({})", host.meta.name, host.connectivity)
-    });
-    if !down.is_empty() {
-        let text = format!("{} of {} hosts are down: {}", down.len(), hosts.len(), names(down));
-        findings.push(Finding::fail(
-            "hosts",
-            text,
-            Some("restart the hosts, or remove them with `novacron host remove NAME --lost`"),
-        ));
-    }
-    if !unreachable.is_empty() {
-        let text = format!(
-            "{} of {} hosts are unreachable: {}; their VMs may still be running",
-            unreachable.len(),
-            hosts.len(),
-            names(unreachable)
-        );
-        let hint = "check that novacron-agent is running and can reach the members over UDP; if a host \
-         is definitely powered off, run `novacron host confirm-down NAME`";
-        findings.push(Finding::warn("hosts", text, hint));
-    }
-    if findings.is_empty() {
-        findings.push(Finding::ok("hosts", format!("all {} hosts are connected", hosts.len())));
-    }
-    let cordoned = hosts.iter().filter(|host| host.spec.cordon.is_some());
-    let cordoned: Vec<String> = cordoned.map(|host| host.meta.name.to_string()).collect();
-    if cordoned.len() == hosts.len() {
-        let text = "every host is cordoned, so new VMs cannot be placed".to_owned();
-        findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
-    }
-    findings
-}
-
-/// Checks for VMs that have failed or have not been assigned a host.
-pub(super) fn vms(vms: &[VmView]) -> Finding {
-    let in_state = |state: VmStatus| -> Vec<String> {
-        vms.iter().filter(|vm| vm.state == state).map(|vm| vm.meta.name.to_string()).collect()
-    };
-    let (failed, pending) = (in_state(VmStatus::Failed), in_state(VmStatus::Pending));
-    if let Some(first) = failed.first().cloned() {
-        let text = format!("{} of {} VMs have failed: {}", failed.len(), vms.len(), names(failed));
-        return Finding::warn(
-            "vms",
-            text,
-            format!("run `novacron vm show {first}` for the reason"),
-        );
-    }
-    if let Some(first) = pending.first().cloned() {
-        let text =
-            format!("{} of {} VMs have no host: {}", pending.len(), vms.len(), names(pending));
-        return Finding::warn(
-            "vms",
-            text,
-            format!("run `novacron vm explain {first}` for the reason"),
-        );
-    }
-    Finding::ok("vms", format!("all {} VMs are placed", vms.len()))
-}
-
-pub(super) fn ha(ha: &HaView) -> Finding {
-    match &ha.reason {
-        None => Finding::ok("ha", "automatic failover is armed"),
-        Some(reason) => {
-            let text = format!("automatic failover is disarmed: {reason}");
-            Finding::warn("ha", text, "run `novacron ha arm` after the maintenance")
-        }
-    }
-}
-
-pub(super) fn images(images: &[ImageView]) -> Finding {
-    let under_replicated = images.iter().filter(|image| !image.safe);
-    let under_replicated: Vec<String> =
-        under_replicated.map(|image| image.meta.name.to_string()).collect();
-    match (images.len(), under_replicated.len()) {
-        (0, _) => Finding::ok("images", "no images"),
-        (all, 0) => {
-            Finding::ok("images", format!("all {all} images are stored on a quorum of members"))
-        }
-        (all, count) => Finding::warn(
-            "images",
-            format!(
-                "{count} of {all} images are not stored on a quorum of members: {}",
-                names(under_replicated)
-            ),
-            "replication may be in progress; if this persists, check the members' disk space",
-        ),
-    }
-}
-
-/// Checks that members, agents and the CLI run the same release.
-pub(super) fn releases(clusters: &[&ClusterView], hosts: &[HostView]) -> Finding {
-    let own = env!("CARGO_PKG_VERSION");
-    let members = clusters.iter().map(|cluster| cluster.version.clone());
-    let agents = hosts.iter().filter_map(|host| host.agent_version.clone());
-    let others: BTreeSet<String> = members.chain(agents).filter(|version| version != own).collect();
-    match others.is_empty() {
-        true => Finding::ok("releases", format!("all components run release {own}")),
-        false => Finding::warn(
-            "releases",
-            format!("this CLI is release {own}, but other components run {}", names(others)),
-            "an upgrade may be in progress; adjacent releases are compatible",
-        ),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use novacron_protocol::api::cluster::doctor::{hosts, leader, members, releases};
+    use novacron_protocol::api::host::HostView;
+
     use super::*;
     use crate::testing::with_meta;
 
@@ -375,8 +153,8 @@ mod tests {
         let three = [member(1, "voter"), member(2, "voter"), member(3, "voter")];
         let mut findings = vec![endpoint(&url, &own, -900), leader(&[&own, &own])];
         findings.extend(members(&three));
-        findings.push(releases(&[&own], &[]));
-        assert!(findings.iter().all(|finding| finding.grade == Severity::Ok), "{findings:?}");
+        findings.push(releases("this CLI", &[&own], &[]));
+        assert!(findings.iter().all(|finding| finding.grade == CheckGrade::Ok), "{findings:?}");
         assert!(render(findings).ends_with("\nall checks passed\n"));
     }
 
@@ -392,7 +170,7 @@ mod tests {
             leader(&[&own, &lost]),
             leader(&[&lost]),
             coverage(&two, std::slice::from_ref(&url)),
-            releases(&[&own], &[host(1, "connected", None)]),
+            releases("this CLI", &[&own], &[host(1, "connected", None)]),
         ];
         findings.extend(members(&two));
         findings.extend(hosts(&[]));
@@ -441,11 +219,5 @@ mod tests {
         report.push(Finding::fail("x", String::new(), None));
         assert!(report.has_failed());
         assert_eq!(report.to_value()[1]["grade"], "fail");
-    }
-
-    #[test]
-    fn long_lists_of_names_are_cut() {
-        let many = (1..=7).map(|id| format!("h{id}"));
-        assert_eq!(names(many), "h1, h2, h3, h4, h5 and 2 more");
     }
 }

@@ -1,5 +1,7 @@
 //! Cluster status as seen by one member.
 
+pub mod doctor;
+
 use serde::{Deserialize, Serialize};
 
 use crate::api::common::time::UtcTime;

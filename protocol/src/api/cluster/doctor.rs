@@ -1,0 +1,270 @@
+//! The health checks behind `GET /cluster/doctor` and `novacron doctor`. They perform no I/O.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::ClusterView;
+use crate::api::ha::HaView;
+use crate::api::host::HostView;
+use crate::api::image::ImageView;
+use crate::api::member::{MemberRole, MemberView};
+use crate::api::vm::{VmStatus, VmView};
+use crate::host::Connectivity;
+
+/// Maximum number of resource names in one finding.
+const NAMES_MAX: usize = 5;
+
+/// Response to `GET /cluster/doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DoctorView {
+    pub findings: Vec<Finding>,
+}
+
+/// Result of one health check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Finding {
+    /// What was checked, such as `hosts`. A check can have several findings.
+    pub check: String,
+    pub grade: CheckGrade,
+    pub text: String,
+    /// How to fix the problem.
+    pub hint: Option<String>,
+}
+
+/// Whether a health check passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum CheckGrade {
+    Ok,
+    Warn,
+    Fail,
+}
+
+impl Finding {
+    /// Reports a passed check.
+    pub fn ok(check: &str, text: impl Into<String>) -> Self {
+        Self { check: check.to_owned(), grade: CheckGrade::Ok, text: text.into(), hint: None }
+    }
+
+    /// Reports a problem that does not fail the check.
+    pub fn warn(check: &str, text: String, hint: impl Into<String>) -> Self {
+        Self { check: check.to_owned(), grade: CheckGrade::Warn, text, hint: Some(hint.into()) }
+    }
+
+    /// Reports a failed check.
+    pub fn fail(check: &str, text: String, hint: Option<&str>) -> Self {
+        Self {
+            check: check.to_owned(),
+            grade: CheckGrade::Fail,
+            text,
+            hint: hint.map(str::to_owned),
+        }
+    }
+}
+
+/// Joins names, truncating long lists: `a, b, c and 4 more`.
+fn names(names: impl IntoIterator<Item = String>) -> String {
+    let names: Vec<String> = names.into_iter().collect();
+    let shown = names.iter().take(NAMES_MAX).cloned().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Checks that all reachable members agree on the leader.
+pub fn leader(clusters: &[&ClusterView]) -> Finding {
+    let ids: BTreeSet<_> = clusters.iter().map(|cluster| cluster.id).collect();
+    if ids.len() > 1 {
+        return Finding::fail(
+            "leader",
+            "the endpoints belong to different clusters".to_owned(),
+            Some("use a separate context file for each cluster"),
+        );
+    }
+    let known: Vec<_> = clusters.iter().filter_map(|cluster| cluster.leader.as_ref()).collect();
+    let Some(first) = known.first() else {
+        return Finding::fail(
+            "leader",
+            "no reachable member knows a leader; the cluster is read-only".to_owned(),
+            Some("a quorum of members must be running and able to reach each other over UDP"),
+        );
+    };
+    let agree = known.len() == clusters.len() && known.iter().all(|leader| leader.id == first.id);
+    match agree {
+        true if clusters.len() == 1 => Finding::ok("leader", format!("leader is {}", first.name)),
+        true => {
+            Finding::ok("leader", format!("leader is {}; all reachable members agree", first.name))
+        }
+        false => Finding::warn(
+            "leader",
+            format!("leader is {}, but some reachable members disagree", first.name),
+            "an election may be in progress; retry in a few seconds",
+        ),
+    }
+}
+
+/// Checks that enough members vote and that the leader reaches them.
+pub fn members(members: &[MemberView]) -> Vec<Finding> {
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
+    let others = members.iter().filter(|member| member.role != MemberRole::Voter);
+    let others: Vec<String> =
+        others.map(|member| format!("{} is {}", member.meta.name, member.role)).collect();
+    let mut findings = Vec::new();
+    if others.is_empty() {
+        findings.push(Finding::ok("members", format!("all {voters} members vote")));
+    } else {
+        let text = format!("{voters} of {} members vote; {}", members.len(), names(others));
+        let hint = "a learner is promoted once it has caught up; check that it is running";
+        findings.push(Finding::warn("members", text, hint));
+    }
+    if voters < 3 {
+        let text = format!("{voters} voter(s) cannot tolerate a member failure");
+        let hint = "add members with `novacron member add`";
+        findings.push(Finding::warn("members", text, hint));
+    }
+    let unreachable = members.iter().filter(|member| member.unreachable_since.is_some());
+    let unreachable: Vec<String> = unreachable.map(|member| member.meta.name.to_string()).collect();
+    if let Some(first) = unreachable.first().cloned() {
+        let text = format!("the leader cannot reach {}", names(unreachable));
+        let hint = format!(
+            "restart the member, or replace it with `novacron member add --replace {first}`"
+        );
+        findings.push(Finding::warn("members", text, hint));
+    }
+    findings
+}
+
+/// Checks that hosts are connected and that one accepts new VMs.
+pub fn hosts(hosts: &[HostView]) -> Vec<Finding> {
+    if hosts.is_empty() {
+        let hint = "`novacron token create --role host`, then `novacron-agent join` on the host";
+        return vec![Finding::warn("hosts", "no host has joined".to_owned(), hint)];
+    }
+    let in_state = |wanted: &[Connectivity], name: &dyn Fn(&HostView) -> String| -> Vec<String> {
+        hosts.iter().filter(|host| wanted.contains(&host.connectivity)).map(name).collect()
+    };
+    let mut findings = Vec::new();
+    let down = in_state(&[Connectivity::Down], &|host| host.meta.name.to_string());
+    let unreachable = in_state(&[Connectivity::Joining, Connectivity::Disconnected], &|host| {
+        format!("{} ({})", host.meta.name, host.connectivity)
+    });
+    if !down.is_empty() {
+        let text = format!("{} of {} hosts are down: {}", down.len(), hosts.len(), names(down));
+        findings.push(Finding::fail(
+            "hosts",
+            text,
+            Some("restart the hosts, or remove them with `novacron host remove NAME --lost`"),
+        ));
+    }
+    if !unreachable.is_empty() {
+        let text = format!(
+            "{} of {} hosts are unreachable: {}; their VMs may still be running",
+            unreachable.len(),
+            hosts.len(),
+            names(unreachable)
+        );
+        let hint = "check that novacron-agent is running and can reach the members over UDP; if a host \
+         is definitely powered off, run `novacron host confirm-down NAME`";
+        findings.push(Finding::warn("hosts", text, hint));
+    }
+    if findings.is_empty() {
+        findings.push(Finding::ok("hosts", format!("all {} hosts are connected", hosts.len())));
+    }
+    let cordoned = hosts.iter().filter(|host| host.spec.cordon.is_some());
+    let cordoned: Vec<String> = cordoned.map(|host| host.meta.name.to_string()).collect();
+    if cordoned.len() == hosts.len() {
+        let text = "every host is cordoned, so new VMs cannot be placed".to_owned();
+        findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
+    }
+    findings
+}
+
+/// Checks for VMs that have failed or have not been assigned a host.
+pub fn vms(vms: &[VmView]) -> Finding {
+    let in_state = |state: VmStatus| -> Vec<String> {
+        vms.iter().filter(|vm| vm.state == state).map(|vm| vm.meta.name.to_string()).collect()
+    };
+    let (failed, pending) = (in_state(VmStatus::Failed), in_state(VmStatus::Pending));
+    if let Some(first) = failed.first().cloned() {
+        let text = format!("{} of {} VMs have failed: {}", failed.len(), vms.len(), names(failed));
+        return Finding::warn(
+            "vms",
+            text,
+            format!("run `novacron vm show {first}` for the reason"),
+        );
+    }
+    if let Some(first) = pending.first().cloned() {
+        let text =
+            format!("{} of {} VMs have no host: {}", pending.len(), vms.len(), names(pending));
+        return Finding::warn(
+            "vms",
+            text,
+            format!("run `novacron vm explain {first}` for the reason"),
+        );
+    }
+    Finding::ok("vms", format!("all {} VMs are placed", vms.len()))
+}
+
+/// Checks that automatic failover is armed.
+pub fn ha(ha: &HaView) -> Finding {
+    match &ha.reason {
+        None => Finding::ok("ha", "automatic failover is armed"),
+        Some(reason) => {
+            let text = format!("automatic failover is disarmed: {reason}");
+            Finding::warn("ha", text, "run `novacron ha arm` after the maintenance")
+        }
+    }
+}
+
+/// Checks that a quorum of members stores each image.
+pub fn images(images: &[ImageView]) -> Finding {
+    let under_replicated = images.iter().filter(|image| !image.safe);
+    let under_replicated: Vec<String> =
+        under_replicated.map(|image| image.meta.name.to_string()).collect();
+    match (images.len(), under_replicated.len()) {
+        (0, _) => Finding::ok("images", "no images"),
+        (all, 0) => {
+            Finding::ok("images", format!("all {all} images are stored on a quorum of members"))
+        }
+        (all, count) => Finding::warn(
+            "images",
+            format!(
+                "{count} of {all} images are not stored on a quorum of members: {}",
+                names(under_replicated)
+            ),
+            "replication may be in progress; if this persists, check the members' disk space",
+        ),
+    }
+}
+
+/// Checks that members and agents run the release of the calling `program`, such as "this CLI".
+pub fn releases(program: &str, clusters: &[&ClusterView], hosts: &[HostView]) -> Finding {
+    let own = env!("CARGO_PKG_VERSION");
+    let members = clusters.iter().map(|cluster| cluster.version.clone());
+    let agents = hosts.iter().filter_map(|host| host.agent_version.clone());
+    let others: BTreeSet<String> = members.chain(agents).filter(|version| version != own).collect();
+    match others.is_empty() {
+        true => Finding::ok("releases", format!("all components run release {own}")),
+        false => Finding::warn(
+            "releases",
+            format!("{program} is release {own}, but other components run {}", names(others)),
+            "an upgrade may be in progress; adjacent releases are compatible",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_of_names_are_cut() {
+        let many = (1..=7).map(|id| format!("h{id}"));
+        assert_eq!(names(many), "h1, h2, h3, h4, h5 and 2 more");
+    }
+}
