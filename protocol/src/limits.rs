@@ -205,6 +205,8 @@ pub const EXPORTS_PER_HOST_MAX: usize = 2;
 pub const SITE_PEERS_MAX: usize = 16;
 /// Maximum number of concurrent serial and VNC sessions that one control-plane member proxies.
 pub const CONSOLES_PER_MEMBER_MAX: usize = 256;
+/// Maximum number of whole disk files that one member receives or downloads at once.
+pub const IMPORTS_PER_MEMBER_MAX: usize = 16;
 /// Maximum size of a screenshot, raw or as PNG. Fits 3840 x 2160 pixels of 3 bytes.
 pub const SCREENSHOT_BYTES_MAX: usize = 32 << 20;
 /// Maximum length of the hostname and the OS name that a guest reports. Longer names are truncated.

@@ -8,17 +8,6 @@ use ring::digest::{self, Algorithm};
 use crate::error::{ImportResult, invalid, reading};
 use crate::workspace::{Workspace, open};
 
-/// Returns the digest of a file in lower-case hexadecimal.
-fn hex_digest(algorithm: &'static Algorithm, path: &Path) -> ImportResult<String> {
-    let (mut file, _) = open(path)?;
-    let mut context = digest::Context::new(algorithm);
-    let mut buffer = vec![0; 1 << 20];
-    while let len @ 1.. = file.read(&mut buffer).map_err(reading(path))? {
-        context.update(&buffer[..len]);
-    }
-    Ok(context.finish().as_ref().iter().map(|b| format!("{b:02x}")).collect())
-}
-
 /// The expected digest of a file.
 pub(crate) struct Checksum {
     algorithm: &'static Algorithm,
@@ -53,7 +42,22 @@ impl Checksum {
 
     pub(crate) fn verify(&self, workspace: &Workspace<'_>, path: &Path) -> ImportResult {
         workspace.report("verifying", path, "");
-        let actual = hex_digest(self.algorithm, path)?;
+        let (mut file, _) = open(path)?;
+        let mut hasher = self.hasher();
+        let mut buffer = vec![0; 1 << 20];
+        while let len @ 1.. = file.read(&mut buffer).map_err(reading(path))? {
+            hasher.update(&buffer[..len]);
+        }
+        self.compare(hasher, path)
+    }
+
+    pub(crate) fn hasher(&self) -> digest::Context {
+        digest::Context::new(self.algorithm)
+    }
+
+    /// Checks the digest of what `hasher` received. `path` names the file in the error.
+    pub(crate) fn compare(&self, hasher: digest::Context, path: &Path) -> ImportResult {
+        let actual: String = hasher.finish().as_ref().iter().map(|b| format!("{b:02x}")).collect();
         if actual != self.hex {
             return Err(invalid(path, format!("has checksum {actual}, expected {}", self.hex)));
         }

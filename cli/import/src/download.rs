@@ -43,7 +43,34 @@ pub fn fetch(
     Ok(path)
 }
 
-fn is_url(text: &str) -> bool {
+/// Downloads `url` without a temporary file, and passes each piece to `consume`, which returns
+/// whether to continue. `checksum` is as for [`fetch`].
+///
+/// # Errors
+/// If the download fails or is cancelled, or the checksum differs. Discard the pieces then.
+pub fn stream(
+    url: &str,
+    checksum: Option<&str>,
+    mut consume: impl FnMut(&[u8]) -> bool,
+) -> ImportResult {
+    let checksum = checksum.map(|text| expected_checksum(url, text)).transpose()?;
+    let mut check = checksum.map(|checksum| (checksum.hasher(), checksum));
+    let response = agent(url).get(url).call().map_err(|error| failed(url, error))?;
+    let mut body = response.into_body().into_reader();
+    let mut buffer = vec![0; 1 << 20];
+    while let len @ 1.. = body.read(&mut buffer).map_err(|error| failed(url, error))? {
+        if let Some((hasher, _)) = &mut check {
+            hasher.update(&buffer[..len]);
+        }
+        if !consume(&buffer[..len]) {
+            return Err(failed(url, "the download was cancelled"));
+        }
+    }
+    check.map_or(Ok(()), |(hasher, checksum)| checksum.compare(hasher, &name_of(url)))
+}
+
+/// Whether `text` starts like an HTTP or HTTPS URL.
+pub fn is_url(text: &str) -> bool {
     text.starts_with("http://") || text.starts_with("https://")
 }
 

@@ -56,6 +56,28 @@ const RAW_CONTENT: [(usize, &[u8]); 8] = [
     (0, &[0; 4096]), // Blank disks and Btrfs
 ];
 
+/// A disk that VMs can use without unpacking or conversion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NativeDisk {
+    Qcow2,
+    /// A raw disk or an ISO image, which is truncated if it has fewer than `bytes_min` bytes.
+    Raw {
+        bytes_min: u64,
+    },
+}
+
+impl NativeDisk {
+    /// Detects the format from at least the first 64 KiB of a file. `None` for any other format.
+    pub fn detect(head: &[u8]) -> Option<Self> {
+        let probe = FileProbe { head: head.to_vec(), tail: Vec::new(), len: head.len() as u64 };
+        match probe.format() {
+            FileFormat::Qcow2 => Some(Self::Qcow2),
+            FileFormat::Raw => Some(Self::Raw { bytes_min: probe.declared_raw_len().unwrap_or(0) }),
+            _ => None,
+        }
+    }
+}
+
 /// The first 64 KiB and the last sector of a file.
 pub(crate) struct FileProbe {
     head: Vec<u8>,

@@ -18,7 +18,8 @@ mod qemu_img;
 pub mod vmdk;
 mod workspace;
 
-pub use download::fetch;
+pub use download::{fetch, is_url, stream};
 pub use error::{ImportError, ImportResult};
+pub use format::NativeDisk;
 pub use growing::GrowingFile;
 pub use workspace::Workspace;

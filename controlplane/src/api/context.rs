@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use novacron_protocol::api::resource::KindInfo;
-use novacron_protocol::limits::CONSOLES_PER_MEMBER_MAX;
+use novacron_protocol::limits::{CONSOLES_PER_MEMBER_MAX, IMPORTS_PER_MEMBER_MAX};
 use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;
@@ -72,6 +72,8 @@ pub(crate) struct Api {
     pub(crate) logins: LoginCounts,
     /// Limits the number of open consoles on this member.
     pub(crate) consoles: Arc<Semaphore>,
+    /// Limits the number of image uploads and downloads on this member.
+    pub(crate) imports: Arc<Semaphore>,
 }
 
 /// The axum state of every handler.
@@ -104,6 +106,7 @@ impl Api {
             openapi: LazyLock::new(openapi),
             requests,
             logins: LoginCounts::default(),
+            imports: Arc::new(Semaphore::new(IMPORTS_PER_MEMBER_MAX)),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             authority: authority.clone(),
             backups: BackupSource {

@@ -46,6 +46,7 @@ pub(super) fn routes() -> RouteTable {
         identity::key::group(),
         identity::secret::group(),
         image::group(),
+        image::import::group(),
         volume::group(),
         vm::group(),
         operation::group(),

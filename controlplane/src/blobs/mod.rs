@@ -4,6 +4,7 @@
 //! verified, fsynced and then atomically renamed, so a stored blob is always complete. Partial
 //! uploads stay in `blobs/tmp` and are removed at startup. File I/O runs on blocking threads.
 
+mod disk;
 mod gc;
 mod project;
 mod replicate;
@@ -23,6 +24,7 @@ use novacron_protocol::storage::image::ImageManifest;
 use novacron_protocol::{ByteCount, Digest, ImageId};
 use tokio::sync::Semaphore;
 
+pub(crate) use disk::DiskWriter;
 pub use replicate::replicate;
 pub use upload::BlobUpload;
 

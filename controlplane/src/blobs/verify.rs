@@ -77,7 +77,7 @@ fn check_disk(inner: &BlobDir, whole: &ManifestFile) -> Result<(), BlobError> {
 }
 
 /// Validates a qcow2 disk and returns its virtual size in bytes.
-fn qcow2_virtual_size(inner: &BlobDir, file: &ManifestFile) -> Result<u64, BlobError> {
+pub(super) fn qcow2_virtual_size(inner: &BlobDir, file: &ManifestFile) -> Result<u64, BlobError> {
     // The disk image is stored in chunks. Cache the last chunk read, with its chunk number.
     let (mut content, mut number) = (Vec::new(), None);
     let inspected = qcow2::inspect(file.file.size.0, |mut at, mut buffer| {

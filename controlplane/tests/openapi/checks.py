@@ -31,6 +31,7 @@ RULES = {
         r"must be (1 to|at most) \d+ bytes",
     ],
     "parses a URL or a mail address": [
+        r"/source: (must be a catalogue name|cannot download)",
         r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
     ],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::operation::OperationView;
 use crate::api::resource::{ResourceManifest, ResourceMeta};
 use crate::storage::image::ImageFile;
-use crate::{ByteCount, Digest, ImageId, MemberId};
+use crate::{ByteCount, Digest, ImageId, MemberId, Name};
 
 /// Request body of `POST /images`.
 pub type CreateImage = ResourceManifest<ImageSpec>;
@@ -48,4 +48,32 @@ pub struct ImageAccepted {
     pub operation: OperationView,
     /// The imported image; `null` if it has already been deleted.
     pub image: Option<ImageView>,
+}
+
+/// Request body of `POST /image-imports/pull`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PullImage {
+    /// Name of the new image.
+    pub name: Name,
+    /// A name from the catalogue, or the HTTP(S) URL of a qcow2, raw or ISO file.
+    pub source: String,
+    /// `sha256:HEX`, `sha512:HEX` or the URL of a checksum list. Catalogue images have a default.
+    pub checksum: Option<String>,
+}
+
+/// Response to `GET /image-imports/catalogue`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImageCatalogue {
+    pub items: Vec<CatalogueImage>,
+}
+
+/// A cloud image that can be pulled by name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CatalogueImage {
+    pub name: String,
+    pub url: String,
 }

@@ -43,7 +43,7 @@ pub(super) fn add(group: &RouteGroup, route: &Route, responses: &mut Value) {
         (route.operation.get("requestBody").is_some(), &[415]),
         (route.handler.rule.conditional, &[412]),
         (group.tag == "events", &[410]),
-        (route.handler.rule.streams_body, &[507]),
+        (route.handler.rule.streams_body || group.tag == "image-imports", &[507]),
     ];
     for status in rules.iter().filter(|rule| rule.0).flat_map(|rule| rule.1) {
         responses[status.to_string()] =

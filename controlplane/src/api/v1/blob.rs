@@ -30,7 +30,7 @@ pub(super) fn group() -> RouteGroup {
 }
 
 /// An upload is aborted when no data arrives for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Check which of the given image blobs are missing on this control-plane member.
 #[utoipa::path(post, path = "/api/v1/blobs/missing",

@@ -1,6 +1,8 @@
 //! Tests of blob uploads and image creation.
 
 use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::time::SystemTime;
 
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
@@ -135,4 +137,61 @@ fn gc_runs_while_an_image_cannot_be_replicated() {
     member.start_blob_replication();
     eventually(|| (!member.blob_path(old).exists()).then_some(()));
     assert!(member.blob_path(needed).exists());
+}
+
+#[test]
+fn uploaded_file_becomes_a_valid_image() {
+    let member = TestMember::start();
+    let upload = |query: &str, content: &[u8]| {
+        member
+            .request("POST", &format!("/image-imports/upload?{query}"))
+            .send_bytes(content.to_vec())
+    };
+    let disk = [vec![0; 2 << 20], b"end".to_vec()].concat();
+    let created = upload("name=disk", &disk).expect(202).json;
+    assert_eq!(created["image"]["files"][0]["digest"], json!(Digest::of(&disk)));
+    // This route verifies every blob against the manifest.
+    member.post("/images", json!({ "name": "disk", "spec": created["image"]["spec"] })).expect(202);
+    assert_eq!(upload("name=disk", b"x").problem().code.as_str(), "name-taken");
+
+    let mut partitioned = [0_u8; 512];
+    (partitioned[450], partitioned[458]) = (0x83, 8);
+    partitioned[510..].copy_from_slice(b"\x55\xaa");
+    for (content, cause) in [
+        (&b""[..], "is empty"),
+        (&b"KDMV"[..], "novacron image import"),
+        (&b"QFI\xfb"[..], "the disk "),
+        (&partitioned[..], "is truncated"),
+    ] {
+        let detail = upload("name=other", content).expect(422).problem().detail;
+        assert!(detail.contains(cause), "{detail}");
+    }
+    upload("name=other&raw=true", b"KDMV").expect(202);
+}
+
+#[test]
+fn pull_from_a_url_needs_an_administrator_and_a_matching_checksum() {
+    let (member, disk) = (TestMember::start(), [0_u8; 4096]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/disk.img", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().take(2).map(Result::unwrap) {
+            let _ = BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4096\r\n\r\n").unwrap();
+            stream.write_all(&disk).unwrap();
+        }
+    });
+    let pull = |token: &str, source: &str, checksum: &str| {
+        let body = json!({ "name": "pulled", "source": source, "checksum": checksum });
+        member.request("POST", "/image-imports/pull").bearer(token).send(Some(body))
+    };
+    let sha256 = "ad7facb2586fc6e966c004d7d1d16b024f5805ff7cb47c7a85dabd8b48892ca7";
+    let operator = member.user("operator", "operator");
+    pull(&operator, &url, sha256).expect(403);
+    pull(&operator, "debian-12", &url).expect(403);
+    assert_eq!(pull(&operator, "/etc/passwd", sha256).problem().errors[0].pointer, "/source");
+    assert_eq!(pull(&member.admin, &url, &"0".repeat(64)).problem().errors[0].pointer, "/checksum");
+    member.get("/images/pulled").expect(404);
+    let created = pull(&member.admin, &url, sha256).expect(202).json;
+    assert_eq!(created["image"]["files"][0]["digest"], json!(Digest::of(&disk)));
 }

@@ -79,6 +79,7 @@ fn path(route: &str, operation: &Value, targets: &Targets<'_>) -> String {
     let required = parameters.filter(|it| it["in"] == "query" && it["required"] == true);
     let query = required.map(|it| match it["name"].as_str().unwrap() {
         "metric" => "&metric=novacron_vm_cpus",
+        "name" => "&name=uploaded",
         "pid" => "&pid=1",
         "path" => "&path=/etc/hostname",
         "verb" => "&verb=read",
@@ -100,6 +101,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/vms/{vm}/exec" => json!({ "program": "true" }),
         "/vms/{vm}/file" => json!({ "path": "/tmp/sample", "data": "" }),
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
+        "/image-imports/pull" => json!({ "name": "pulled", "source": "sample" }),
         "/blobs/missing" => json!({ "digests": [targets.image] }),
         "/volumes" | "/volumes/{volume}" => {
             manifest(json!({ "size": 1 << 30, "host": (targets.object)("host") }))

@@ -1,10 +1,11 @@
 //! Handlers for `/images`.
 
+pub(super) mod import;
+
 use axum::http::StatusCode;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
 use novacron_controlplane_core::resources::image::{Image, ImageSpec};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::ImageId;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::image::{
     CreateImage, ImageAccepted, ImageSpec as ImageInput, ImageView,
@@ -13,6 +14,7 @@ use novacron_protocol::api::resource::ResourceManifest;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::image::{ImageBoot, ImageManifest};
+use novacron_protocol::{ImageId, Labels, Name};
 
 use super::{blob, view};
 use crate::api::context::Api;
@@ -24,7 +26,6 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{RouteGroup, routes};
 use crate::blobs::BlobError;
-use crate::threads::run_blocking;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<ImageSpec>()
@@ -96,9 +97,20 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateImage>) -> Ap
     }
     let manifest = ctx.api.blobs.verify(manifest).await?;
     let boot = assign_to_project(&ctx, image, manifest).await?;
+    register(&ctx, request.name, request.labels, boot, dry_run).await
+}
+
+/// Adds an image, whose blobs this member has verified, to the cluster state.
+async fn register(
+    ctx: &RequestContext,
+    name: Name,
+    labels: Labels,
+    boot: ImageBoot,
+    dry_run: bool,
+) -> ApiResult {
     let new = NewImage {
-        name: request.name,
-        labels: request.labels,
+        name,
+        labels,
         size: boot.size(),
         boot,
         holder: ctx.api.cluster.status().member,
@@ -128,12 +140,15 @@ async fn assign_to_project(
     if manifest.project == project {
         return Ok(manifest.boot(id));
     }
-    let manifest = ImageManifest { project, ..manifest };
+    store_manifest(ctx, ImageManifest { project, ..manifest }).await
+}
+
+async fn store_manifest(
+    ctx: &RequestContext,
+    manifest: ImageManifest,
+) -> Result<ImageBoot, ApiError> {
     let (id, content) = manifest.to_blob().map_err(ApiError::internal)?;
-    let frames = run_blocking(move || zstd::bulk::compress(&content, 1)).await;
-    let mut upload = ctx.api.blobs.upload(id.0).await?;
-    upload.write(frames.map_err(ApiError::internal)?.into()).await?;
-    upload.finish().await?;
+    ctx.api.blobs.put_content(content.into()).await?;
     Ok(manifest.boot(id))
 }
 
