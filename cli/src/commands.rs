@@ -74,6 +74,10 @@ enum Command {
     Login(identity::login::LoginArgs),
     /// End the context's login
     Logout,
+    /// Print a one-time URL that logs a browser in to the web dashboard
+    ///
+    /// The browser gets the permissions of the context's login or API token, for at most 12 hours.
+    Dashboard(identity::dashboard::DashboardArgs),
     /// Manage named contexts, to switch between clusters, users and projects
     #[command(subcommand)]
     Context(identity::context::ContextCommand),
@@ -183,6 +187,7 @@ impl Command {
             Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
             Self::Token(command) => token::run(invocation, command),
             Self::Login(args) => identity::login::login(invocation, args),
+            Self::Dashboard(args) => identity::dashboard::run(invocation, args),
             Self::Logout => identity::login::logout(invocation),
             Self::Context(command) => identity::context::run(invocation, command),
             Self::Auth(command) => identity::auth::run(invocation, command),

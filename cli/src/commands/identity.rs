@@ -5,6 +5,7 @@ pub(crate) mod api_token;
 pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod context;
+pub(crate) mod dashboard;
 pub(crate) mod key;
 pub(crate) mod login;
 pub(crate) mod project;

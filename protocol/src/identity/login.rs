@@ -56,6 +56,23 @@ pub struct TokenPair {
     pub device: Option<String>,
 }
 
+/// Response to `POST /auth/codes`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LoginCode {
+    /// The secret that logs one browser in, at the dashboard's path `/login#code=CODE`.
+    pub code: String,
+    pub expires_at: UtcTime,
+}
+
+/// Request body of `POST /auth/codes/redeem`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RedeemCode {
+    pub code: String,
+}
+
 /// An active login, as listed by `GET /logins`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -121,4 +138,5 @@ pub struct ConfirmTotp {
     pub code: String,
 }
 
+redacted_debug!(LoginCode, RedeemCode);
 redacted_debug!(PasswordLogin, RefreshRequest, TokenPair, SetPassword, TotpEnrolment, ConfirmTotp);

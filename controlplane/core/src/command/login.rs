@@ -7,6 +7,7 @@ use novacron_protocol::version::Version;
 use novacron_protocol::{Digest, Name, ObjectId, UserId};
 use serde::{Deserialize, Serialize};
 
+use crate::resources::identity::access::Credential;
 use crate::resources::identity::login::{AccessTokenKey, RefreshDigests};
 use crate::resources::user::UserSpec;
 use crate::store::Manifest;
@@ -63,6 +64,19 @@ pub enum LoginCommand {
         key: AccessTokenKey,
         immediate: bool,
     },
+    /// Stores a one-time code that starts a login with the permissions of `parent`.
+    CreateCode {
+        login: ObjectId,
+        parent: Credential,
+        code: RefreshDigests,
+    },
+    /// Uses up a login code, and gives its login a first refresh token.
+    RedeemCode {
+        login: ObjectId,
+        code: RefreshDigests,
+        refresh: RefreshDigests,
+        address: Option<IpAddr>,
+    },
 }
 
 impl LoginCommand {
@@ -77,6 +91,8 @@ impl LoginCommand {
             | Self::Start(_)
             | Self::Refresh { .. }
             | Self::CreateKey(_)
+            | Self::CreateCode { .. }
+            | Self::RedeemCode { .. }
             | Self::RotateKey { .. } => Version::FIRST,
         }
     }

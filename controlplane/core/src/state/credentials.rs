@@ -36,6 +36,15 @@ impl State {
         let (user, mut groups, scope, expires_at) = match credential {
             Credential::Login(id) => {
                 let login = &self.resources.logins.get(id).ok_or(CredentialError::Unknown)?.spec;
+                if let Some(parent) = login.parent {
+                    if login.expires_at <= now {
+                        return Err(CredentialError::Expired);
+                    }
+                    // A parent has no parent, so this recursion is one level deep.
+                    let parent = self.principal(parent, now)?;
+                    let expires_at = parent.expires_at.into_iter().chain([login.expires_at]).min();
+                    return Ok(Principal { credential, expires_at, ..parent });
+                }
                 (login.user, login.groups.clone(), TokenScope::default(), Some(login.expires_at))
             }
             Credential::ApiToken(id) => {
@@ -58,6 +67,7 @@ impl State {
             scope,
             credential,
             expires_at,
+            token_expires_at: expires_at.filter(|_| matches!(credential, Credential::ApiToken(_))),
         })
     }
 

@@ -13,11 +13,12 @@ pub(crate) enum LoginMethod {
     Password,
     Oidc,
     Refresh,
+    Code,
 }
 
 /// Counts of login attempts, indexed by [`LoginMethod`].
 #[derive(Debug, Default)]
-pub(crate) struct LoginCounts([ResultCounts; 3]);
+pub(crate) struct LoginCounts([ResultCounts; 4]);
 
 #[derive(Debug, Default)]
 struct ResultCounts {
@@ -40,6 +41,7 @@ impl LoginCounts {
             Some((_, "login")) if !failure.problem.is(ProblemCode::TotpRequired) => {
                 LoginMethod::Password
             }
+            Some((_, "codes/redeem")) => LoginMethod::Code,
             Some((_, "refresh")) => LoginMethod::Refresh,
             Some((_, path)) if path.starts_with("oidc/") => LoginMethod::Oidc,
             _ => return,
@@ -56,10 +58,17 @@ impl LoginCounts {
 
     /// Yields each method and result with its count.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-        ["password", "oidc", "refresh"].into_iter().zip(&self.0).flat_map(|(method, counts)| {
-            let ResultCounts { success, refused, throttled, error } = counts;
-            [("success", success), ("refused", refused), ("throttled", throttled), ("error", error)]
+        ["password", "oidc", "refresh", "code"].into_iter().zip(&self.0).flat_map(
+            |(method, counts)| {
+                let ResultCounts { success, refused, throttled, error } = counts;
+                [
+                    ("success", success),
+                    ("refused", refused),
+                    ("throttled", throttled),
+                    ("error", error),
+                ]
                 .map(|(result, count)| (method, result, count.load(Ordering::Relaxed)))
-        })
+            },
+        )
     }
 }

@@ -1,5 +1,7 @@
 //! Rules for starting, refreshing and ending logins, and for their signing keys.
 
+use std::net::IpAddr;
+
 use novacron_protocol::limits::LOGINS_PER_USER_MAX;
 use novacron_protocol::{Digest, Name, ObjectId, UserId};
 
@@ -8,9 +10,10 @@ use crate::apply::transaction::Transaction;
 use crate::command::{LoginCommand, LoginProof, NewLogin};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
+use crate::resources::identity::access::Credential;
 use crate::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, Login, LoginSpec, LoginStatus, OIDC_LOGIN_TTL,
-    PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
+    ACCESS_TOKEN_TTL, AccessTokenKey, CODE_LOGIN_TTL, LOGIN_CODE_TTL, Login, LoginSpec,
+    LoginStatus, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
 };
 use crate::resources::user::{User, UserKind, UserSpec};
 use crate::resources::{ResourceId, ResourceKind};
@@ -18,6 +21,8 @@ use crate::store::Manifest;
 
 /// Maximum number of replaced signing keys that still verify access tokens.
 const RETIRED_KEYS_MAX: usize = 8;
+/// Maximum number of login codes, used or not, that one credential has at a time.
+const CODES_PER_PARENT_MAX: usize = 16;
 
 impl Lifecycle for LoginSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
@@ -54,6 +59,10 @@ impl Transaction<'_> {
             C::Refresh { login, presented, next, attempt } => {
                 self.refresh_login(*login, presented, *next, *attempt)
             }
+            C::CreateCode { login, parent, code } => self.create_code(*login, *parent, *code),
+            C::RedeemCode { login, code, refresh, address } => {
+                self.redeem_code(*login, code, *refresh, *address)
+            }
             C::CreateKey(key) => {
                 self.access_token_keys.current.get_or_insert_with(|| key.clone());
                 Ok(Outcome::Done)
@@ -84,8 +93,76 @@ impl Transaction<'_> {
         };
         self.prune_logins(user);
         let message = format!("{} logged in", self.resources.users.require(user)?);
-        let spec = LoginSpec { user, groups, address, expires_at: self.clock + ttl, refresh };
+        let spec = LoginSpec {
+            user,
+            groups,
+            address,
+            expires_at: self.clock + ttl,
+            refresh,
+            parent: None,
+            is_unused_code: false,
+        };
         self.create(&Manifest::unnamed(id, spec), message)
+    }
+
+    fn create_code(
+        &mut self,
+        id: ObjectId,
+        parent: Credential,
+        code: RefreshDigests,
+    ) -> ApplyResult {
+        let now = self.clock;
+        let creator = self.principal(parent, now).map_err(|error| conflict!("{error}"))?;
+        if let Credential::Login(login) = parent
+            && self.resources.logins.require(login)?.spec.parent.is_some()
+        {
+            return Err(conflict!("a login that began with a code cannot create another code"));
+        }
+        let (user, name) = (creator.user, creator.name);
+        let (active, mut removed): (Vec<&Login>, Vec<&Login>) = self
+            .logins_of(user)
+            .partition(|login| self.principal(Credential::Login(login.meta.id), now).is_ok());
+        // A restricted token must not be able to end the user's other logins.
+        let own = active.iter().copied().filter(|login| login.spec.parent == Some(parent));
+        if own.clone().count() >= CODES_PER_PARENT_MAX || active.len() >= LOGINS_PER_USER_MAX {
+            let oldest = own.min_by_key(|login| login.meta.generation);
+            removed.push(oldest.ok_or_else(|| conflict!("user {name} has too many logins"))?);
+        }
+        let removed: Vec<ObjectId> = removed.iter().map(|login| login.meta.id).collect();
+        self.remove_logins(user, |login| removed.contains(&login.meta.id));
+        let spec = LoginSpec {
+            user,
+            groups: Vec::new(),
+            address: None,
+            expires_at: now + LOGIN_CODE_TTL,
+            refresh: code,
+            parent: Some(parent),
+            is_unused_code: true,
+        };
+        self.create(&Manifest::unnamed(id, spec), format!("user {name} created a login code"))
+    }
+
+    fn redeem_code(
+        &mut self,
+        id: ObjectId,
+        code: &RefreshDigests,
+        refresh: RefreshDigests,
+        address: Option<IpAddr>,
+    ) -> ApplyResult {
+        let (login, now) = (&self.resources.logins.require(id)?.spec, self.clock);
+        if !login.is_unused_code
+            || !login.refresh.single_use.matches(&code.single_use)
+            || self.principal(Credential::Login(id), now).is_err()
+        {
+            return Err(conflict!("the login code is invalid, used or expired"));
+        }
+        self.modify::<LoginSpec, _>(id, |spec, _| {
+            spec.is_unused_code = false;
+            spec.refresh = refresh;
+            spec.address = address;
+            spec.expires_at = now + CODE_LOGIN_TTL;
+        });
+        Ok(Outcome::Stored(ResourceId::Login(id)))
     }
 
     /// Checks that verified credentials are still current, and consumes the TOTP code.
@@ -139,7 +216,10 @@ impl Transaction<'_> {
         attempt: Option<Digest>,
     ) -> ApplyResult {
         let (login, now) = (self.resources.logins.require(id)?, self.clock);
-        if !login.spec.refresh.family.matches(&presented.family) || login.spec.expires_at <= now {
+        if !login.spec.refresh.family.matches(&presented.family)
+            || login.spec.is_unused_code
+            || login.spec.expires_at <= now
+        {
             return Err(Rejection::not_found(login));
         }
         let is_retry = attempt.is_some() && attempt == login.status.attempt;

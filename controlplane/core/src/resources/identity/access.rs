@@ -90,7 +90,7 @@ impl Binding {
 }
 
 /// The login or API token that authenticated a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
     Login(ObjectId),
     ApiToken(ObjectId),
@@ -106,4 +106,6 @@ pub struct Principal {
     pub credential: Credential,
     /// When the presented token expires.
     pub expires_at: Option<Timestamp>,
+    /// When the API token expires that is the credential, or that created its login code.
+    pub token_expires_at: Option<Timestamp>,
 }

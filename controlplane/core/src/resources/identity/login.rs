@@ -8,6 +8,7 @@ use novacron_protocol::version::Version;
 use novacron_protocol::{Digest, Millis, ObjectId, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
+use super::access::Credential;
 use crate::store::{Object, Spec};
 
 /// Lifetime of an access token.
@@ -16,6 +17,10 @@ pub const ACCESS_TOKEN_TTL: Millis = Millis(10 * 60 * 1000);
 pub const PASSWORD_LOGIN_TTL: Millis = Millis(30 * 24 * 3600 * 1000);
 /// Lifetime of an OIDC login, and thus the longest delay before a change at the provider applies.
 pub const OIDC_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
+/// Time in which a login code must be used.
+pub const LOGIN_CODE_TTL: Millis = Millis(10 * 60 * 1000);
+/// Longest lifetime of a login that began with a code.
+pub const CODE_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
 
 /// A stored login. Deleting it revokes its access and refresh tokens.
 pub type Login = Object<LoginSpec>;
@@ -30,6 +35,10 @@ pub struct LoginSpec {
     pub expires_at: Timestamp,
     /// Hashes of the only refresh token that is valid now.
     pub refresh: RefreshDigests,
+    /// The credential that created this login's code. The login has its permissions and ends with it.
+    pub parent: Option<Credential>,
+    /// Whether `refresh` holds the hashes of a login code that has not been used yet.
+    pub is_unused_code: bool,
 }
 
 /// BLAKE3 hashes of the two secrets in a refresh token.

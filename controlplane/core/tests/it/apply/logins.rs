@@ -5,7 +5,8 @@ use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
 use novacron_controlplane_core::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests,
+    ACCESS_TOKEN_TTL, AccessTokenKey, LOGIN_CODE_TTL, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL,
+    RefreshDigests,
 };
 use novacron_controlplane_core::state::credentials::CredentialError;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
@@ -143,4 +144,26 @@ fn recovery_replaces_all_credentials_of_the_admin() {
     assert_eq!(lab.state.logins_of(admin()).count() + lab.state.api_tokens_of(admin()).count(), 0);
     let principal = lab.state.principal(Credential::ApiToken(object(70)), lab.clock()).unwrap();
     assert_eq!(principal.name, name("admin"));
+}
+
+#[test]
+fn login_codes_expire_work_once_and_displace_only_each_other() {
+    let mut lab = Fixture::new();
+    start(&mut lab, 1, admin(), PASSWORD).unwrap();
+    let parent = Credential::Login(object(1));
+    for n in 100..150 {
+        lab.apply(LoginCommand::CreateCode { login: object(n), parent, code: FIRST }).unwrap();
+    }
+    assert!(is_active(&lab, 1) && !is_active(&lab, 100) && is_active(&lab, 148));
+    let redeem = |n| LoginCommand::RedeemCode {
+        login: object(n),
+        code: FIRST,
+        refresh: FIRST,
+        address: None,
+    };
+    lab.apply(redeem(149)).unwrap();
+    assert!(lab.apply(redeem(149)).is_err());
+    let late = lab.clock() + LOGIN_CODE_TTL;
+    assert!(lab.apply_envelope(Envelope::system(late, redeem(148).into())).is_err());
+    assert!(lab.state.principal(Credential::Login(object(149)), late).is_ok());
 }

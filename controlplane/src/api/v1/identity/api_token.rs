@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 use axum::http::StatusCode;
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::resources::ResourceId;
-use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::api_token::{ApiToken, ApiTokenSpec};
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::api::{Page, ProblemCode};
@@ -84,7 +83,7 @@ async fn create(ctx: RequestContext, Json(body): Json<CreateApiToken>) -> ApiRes
         return Err(find::missing("project", project));
     }
     let expires_at = ttl_ms.map(|ttl| ctx.api.clock.timestamp() + ttl);
-    if let (Credential::ApiToken(_), Some(limit)) = (principal.credential, principal.expires_at)
+    if let Some(limit) = principal.token_expires_at
         && user == principal.user
         && expires_at.is_none_or(|at| at > limit)
     {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::extract::State as Shared;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -19,7 +19,7 @@ use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::identity::login::{
-    LoginView, PasswordLogin, RefreshRequest, TokenPair, WhoAmI,
+    LoginCode, LoginView, PasswordLogin, RedeemCode, RefreshRequest, TokenPair, WhoAmI,
 };
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::{Digest, Name, ObjectId, UserId};
@@ -46,8 +46,8 @@ use crate::secrets::SealPurpose;
 
 pub(crate) fn auth_group() -> RouteGroup {
     RouteGroup::authenticated("auth")
-        .with(routes![log_in, refresh].map(Route::public))
-        .with(routes![log_out, whoami])
+        .with(routes![log_in, refresh, redeem_code].map(Route::public))
+        .with(routes![log_out, whoami, create_code])
         .with(routes![rotate_key].map(|route| route.needs(Verb::Write, AccessKind::Keys)))
 }
 
@@ -275,6 +275,57 @@ async fn refresh(
     Ok(respond(tokens, from_cookie))
 }
 
+/// Create a one-time code that logs a browser in.
+///
+/// The code is valid for ten minutes. Its login has the permissions of the caller's credential, and
+/// ends with that credential or after twelve hours.
+#[utoipa::path(post, path = "/api/v1/auth/codes",
+    responses((status = 201, description = "The new code", body = LoginCode)))]
+async fn create_code(ctx: RequestContext) -> ApiResult {
+    let code = RefreshToken::generate(ObjectId::from_uuid(ctx.new_id()));
+    let (login, parent) = (code.login, ctx.caller.principal.credential);
+    let command = LoginCommand::CreateCode { login, parent, code: code.digests() };
+    // A retry returns a new code, so it must store that code too.
+    let change = ctx.change_with_key(command.into(), None).await?;
+    let expires_at = change.state.store::<LoginSpec>().require(login)?.spec.expires_at.into();
+    let body = LoginCode { code: code.to_string(), expires_at };
+    Ok(ApiResponse::json(StatusCode::CREATED, &body).after(&change.state))
+}
+
+/// Log a browser in with a one-time code.
+///
+/// Needs an `Origin` header that names this server. The tokens are set as cookies.
+#[utoipa::path(post, path = "/api/v1/auth/codes/redeem",
+    request_body(content = RedeemCode, example = json!({ "code": "example" })),
+    responses((status = 200, description = "The browser is logged in", body = TokenPair)))]
+async fn redeem_code(
+    Shared(api): Shared<SharedApi>,
+    Extension(origin): Extension<RequestOrigin>,
+    Json(body): Json<RedeemCode>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    check_query(&parts)?;
+    check_origin(&parts)?;
+    let code = RefreshToken::parse(&body.code);
+    let code = code.ok_or_else(|| invalid_token("the login code is malformed"))?;
+    let principal = api.authenticator.authenticate_refresh(&parts, &code).await?;
+    let _permit = api.limits.admit(principal.user)?;
+    // The token shares no secret with the code, so a used code cannot end the login either.
+    let token = RefreshToken::generate(code.login);
+    let signer = load_signer(&api).await?;
+    let tokens = token_pair(&api, &signer, principal.user, &token)?;
+    let command = LoginCommand::RedeemCode {
+        login: code.login,
+        code: code.digests(),
+        refresh: token.digests(),
+        address: origin.address,
+    };
+    commit(&api, Actor::User { id: principal.user, name: principal.name }, &origin, command)
+        .await?;
+    api.logins.count_success(LoginMethod::Code);
+    Ok(respond(tokens, true))
+}
+
 /// End the login that makes this request.
 #[utoipa::path(post, path = "/api/v1/auth/logout", operation_id = "logout",
     responses((status = 204, description = "The login has ended")))]
@@ -341,7 +392,9 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let (owner, now) = (query.resolve(&ctx, &read.state)?, ctx.api.clock.timestamp());
     let logins = read.state.store::<LoginSpec>().after(page.after).filter(|login| {
-        now < login.spec.expires_at && owner.is_none_or(|user| user == login.spec.user)
+        now < login.spec.expires_at
+            && login.spec.parent.is_none_or(|it| read.state.principal(it, now).is_ok())
+            && owner.is_none_or(|user| user == login.spec.user)
     });
     let page = page.collect(logins, |login| login.meta.id, |login| view(&ctx, &read.state, login));
     Ok(ApiResponse::ok(&page).read_from(&read))

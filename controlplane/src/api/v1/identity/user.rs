@@ -182,8 +182,7 @@ fn find_managed<'a>(ctx: &mut RequestContext, state: &'a State) -> Result<&'a Us
 fn find_password_owner<'a>(ctx: &RequestContext, state: &'a State) -> Result<&'a User, ApiError> {
     let user = find_owner(ctx, state, Some(&ctx.target), Verb::Write)?;
     let principal = &ctx.caller.principal;
-    let is_token = matches!(principal.credential, Credential::ApiToken(_));
-    if user.meta.id == principal.user && is_token && principal.expires_at.is_some() {
+    if user.meta.id == principal.user && principal.token_expires_at.is_some() {
         let detail = "an API token that expires cannot change its user's password or TOTP";
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }
