@@ -1,6 +1,7 @@
 //! HTTP building blocks: the server, extractors, responses and errors.
 
 pub(crate) mod body;
+pub(crate) mod cache;
 pub(crate) mod concurrency;
 pub mod cork;
 pub(crate) mod extract;

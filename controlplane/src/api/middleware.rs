@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use futures_util::future::BoxFuture;
 use novacron_controlplane_core::store::default_project;
 use novacron_daemon::trace;
@@ -29,6 +29,7 @@ use super::auth::caller::Caller;
 use super::auth::limits::RequestPermit;
 use super::context::{Api, SharedApi};
 use super::http::body;
+use super::http::cache::{CachePolicy, ClientCache};
 use super::http::extract::{BufferedBody, QueryParams, bad_header};
 use super::http::problem::ApiError;
 use super::http::server::ClientConnection;
@@ -50,6 +51,8 @@ pub(crate) struct AccessRule {
     pub(crate) streams_body: bool,
     /// Whether the handler honours `If-Match`.
     pub(crate) conditional: bool,
+    /// Whether an error redirects a browser to the dashboard's login page.
+    pub(crate) browser_login: bool,
 }
 
 /// A request handler and the access checks that run before it. The checks are not a tower layer,
@@ -70,6 +73,7 @@ impl GuardedHandler {
                 spans_projects: false,
                 streams_body: false,
                 conditional: false,
+                browser_login: false,
             },
             route: Arc::default(),
             handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
@@ -112,6 +116,9 @@ async fn handle_request(
         parts.method.as_str(),
         parts.uri.path(),
     );
+    let cache = (method == Method::GET && !rule.access.is_confidential())
+        .then(|| ClientCache::of(&parts.headers));
+    let redirects_errors = rule.browser_login && accepts_html(&parts);
     let (body, rest) = body::reclaimable(body);
     let (mut caller, mut span) = (None, Span::none());
     let response = match admit(&api, rule, &origin, &mut caller, &mut parts, body).await {
@@ -122,7 +129,11 @@ async fn handle_request(
                 trace::set(&span, "novacron.request.id", id);
             }
             let request = Request::from_parts(parts, body);
-            handler(request, Arc::clone(&api)).instrument(span.clone()).await
+            let response = handler(request, Arc::clone(&api)).instrument(span.clone()).await;
+            match cache {
+                Some(cache) => cache.apply_to_json(response).await,
+                None => response,
+            }
         }
         Err(failure) => {
             // Free the memory of the request headers now. The next step reads and discards the rest
@@ -147,10 +158,16 @@ async fn handle_request(
             // The detail is not logged, because it may quote a secret from the request body.
             let (code, action) = (&failure.problem.code, &origin.action);
             span.in_scope(|| tracing::debug!(%id, %action, %code, "request rejected"));
-            render(failure, id, response)
+            if redirects_errors {
+                Redirect::to(&format!("/login?error={code}")).into_response()
+            } else {
+                render(failure, id, response)
+            }
         }
         None => response,
     };
+    // A response may contain secrets, unless it has declared otherwise.
+    let caching = response.extensions().get::<CachePolicy>().map_or("no-store", |it| it.0);
     let headers = response.headers_mut();
     if let Ok(mut id) =
         HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
@@ -160,8 +177,7 @@ async fn handle_request(
         id.set_sensitive(true);
         headers.insert(const { HeaderName::from_static(REQUEST_ID_HEADER) }, id);
     }
-    // Responses may contain secrets, so forbid caching and content sniffing.
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
@@ -240,10 +256,9 @@ async fn check_access(api: &Api, caller: &Caller, access: RouteAccess) -> Result
     Ok(())
 }
 
-/// Fallback handler for unknown paths.
-pub(crate) async fn no_such_route() -> ApiError {
-    ApiError::new(ProblemCode::NoSuchRoute, "the API has no such path")
-        .hint("GET /api/v1/openapi.json lists all paths")
+fn accepts_html(request: &Parts) -> bool {
+    let accept = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    accept.is_some_and(|accept| accept.contains("text/html"))
 }
 
 /// Fallback handler for unsupported methods.

@@ -10,6 +10,7 @@
 pub mod auth;
 mod context;
 mod crud;
+mod dashboard;
 mod diff;
 mod find;
 pub mod http;

@@ -16,7 +16,8 @@ use utoipa::openapi::{OpenApi, RefOr, Schema};
 
 use super::auth::authorize::RouteAccess;
 use super::context::SharedApi;
-use super::middleware::{GuardedHandler, method_not_allowed, no_such_route};
+use super::dashboard;
+use super::middleware::{GuardedHandler, method_not_allowed};
 
 /// Builds an array of [`Route`]s from handlers that have a `#[utoipa::path]` attribute.
 macro_rules! routes {
@@ -78,6 +79,12 @@ impl Route {
     /// Declares that the handler streams the request body, so the middleware must not buffer it.
     pub(crate) fn streamed(mut self) -> Self {
         self.handler.rule.streams_body = true;
+        self
+    }
+
+    /// Declares that browsers navigate to the route, and must see its errors on the login page.
+    pub(crate) fn browser_login(mut self) -> Self {
+        self.handler.rule.browser_login = true;
         self
     }
 
@@ -192,7 +199,7 @@ impl RouteTable {
     }
 
     pub(crate) fn into_router(self) -> Router<SharedApi> {
-        let mut router = Router::new().fallback(GuardedHandler::fallback(no_such_route));
+        let mut router = Router::new().fallback(GuardedHandler::fallback(dashboard::serve));
         for route in self.0.into_iter().flat_map(|group| group.routes) {
             let method = route.method.try_into().expect("routes use standard methods");
             router = router.route(&route.path, on(method, route.handler.at(&route.path)));

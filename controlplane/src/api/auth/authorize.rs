@@ -19,6 +19,19 @@ pub(crate) enum RouteAccess {
 }
 
 impl RouteAccess {
+    /// Whether the response to a GET may hold a secret or a guest's data. Such a response is not
+    /// cached, and not compressed, because its length could then reveal the secret (BREACH).
+    pub(crate) const fn is_confidential(self) -> bool {
+        use AccessKind::{JoinTokens, Keys, Receivers, Secrets};
+        match self {
+            Self::Needs(Verb::Read, kind) => {
+                matches!(kind, JoinTokens | Keys | Receivers | Secrets)
+            }
+            Self::Needs(..) => true,
+            Self::Public | Self::Authenticated => false,
+        }
+    }
+
     /// Whether the route acts in the project that the request names.
     pub(crate) const fn in_project(self) -> bool {
         matches!(self, Self::Needs(_, kind) if kind.in_project())

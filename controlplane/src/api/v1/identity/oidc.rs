@@ -30,7 +30,7 @@ use crate::api::auth::oidc::{
 use crate::api::context::{Api, SharedApi};
 use crate::api::http::extract::{bad_param, truncate};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, QueryParams};
-use crate::api::routes::{RouteGroup, routes};
+use crate::api::routes::{Route, RouteGroup, routes};
 use crate::secrets::{KeyringError, SealPurpose};
 
 /// Cookie with a browser's ticket. The prefix prevents other hosts of the domain from setting it.
@@ -41,13 +41,9 @@ const TICKET_TTL: Duration = Duration::from_secs(15 * 60);
 const RETURN_TO_LEN_MAX: usize = 1024;
 
 pub(crate) fn group() -> RouteGroup {
-    RouteGroup::public("auth").with(routes![
-        login_methods,
-        start_oidc,
-        finish_oidc,
-        start_device,
-        poll_device
-    ])
+    RouteGroup::public("auth")
+        .with(routes![login_methods, start_device, poll_device])
+        .with(routes![start_oidc, finish_oidc].map(Route::browser_login))
 }
 
 #[derive(Serialize, Deserialize)]
