@@ -1,5 +1,6 @@
 //! The per-request context through which handlers read and change the state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,7 +15,7 @@ use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::AuditResult;
-use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::identity::project::{ProjectSpec, unless_default};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -95,6 +96,15 @@ impl RequestContext {
             self.caller.require(state, self.verb, kind, None)?;
         }
         Ok(object)
+    }
+
+    /// Returns the projects whose VMs the caller may read: among all, or only the request's.
+    pub(crate) fn vm_projects<'a>(&self, state: &'a State, all: bool) -> BTreeSet<&'a Name> {
+        let names = state.store::<ProjectSpec>().iter().map(|project| &project.meta.name);
+        names
+            .filter(|name| all || *name == self.project())
+            .filter(|name| self.caller.may(state, Verb::Read, AccessKind::Vms, Some(*name)))
+            .collect()
     }
 
     /// Whether the caller may see the capacity and load of hosts.

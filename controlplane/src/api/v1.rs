@@ -28,6 +28,7 @@ pub(super) fn routes() -> RouteTable {
         identity::oidc::group(),
         cluster::group(),
         cluster::ha::group(),
+        cluster::overview::group(),
         identity::pki::group(),
         event::group(),
         identity::audit::group(),

@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod conformance;
+mod dashboard;
 pub(crate) mod fixture;
 mod guests;
 mod hosts;

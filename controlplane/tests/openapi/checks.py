@@ -34,6 +34,7 @@ RULES = {
         r"/source: (must be a catalogue name|cannot download)",
         r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
     ],
+    "parses a nested query string": [r"^\?query: "],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
 # Problem codes for values that must come from an earlier request, or match the content.

@@ -3,4 +3,5 @@
 pub mod page;
 pub mod page_token;
 pub mod problem;
+pub mod search;
 pub mod time;

@@ -32,7 +32,6 @@ const PARAMS_MAX: usize = 64;
 
 impl QueryParams {
     /// Parses a query string without the leading `?`.
-    #[cfg(test)]
     pub(crate) fn parse(query: &str) -> Result<Self, ApiError> {
         let uri = Uri::builder().path_and_query(format!("/?{query}")).build();
         uri.map_or_else(|error| Err(bad_query(error)), |uri| Self::of(&uri))

@@ -4,6 +4,7 @@
 //! tables use the same constants as the validation code.
 
 use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
+use novacron_protocol::api::common::search::VmSort;
 use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use novacron_protocol::api::metrics::alert::ALERT_TEXT_LEN_MAX;
 use novacron_protocol::api::metrics::query::{self, QUERY_LABELS_MAX, QUERY_TEXT_LEN_MAX};
@@ -57,6 +58,8 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "function" => json!({ "enum": query::WindowFunction::VARIANTS }),
         "aggregate" => json!({ "enum": query::Aggregation::VARIANTS }),
         "percentile" => range(0, 100),
+        "query" => json!({ "maxItems": query::BATCH_QUERIES_MAX }),
+        "sort" => json!({ "enum": VmSort::VARIANTS }),
         "top" => range(1, query::QUERY_TOP_MAX),
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
         "project" | "snapshot" => pattern(NAME),

@@ -3,6 +3,7 @@
 mod backup;
 mod dwcp;
 pub(super) mod ha;
+pub(super) mod overview;
 mod prometheus;
 
 use novacron_controlplane_core::State;

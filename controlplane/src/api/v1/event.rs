@@ -12,8 +12,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::event::{Event, EventScope, EventsEvicted};
 use novacron_controlplane_core::resources::identity::access::Principal;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::event::EventPage;
+use novacron_protocol::api::{INDEX_HEADER, ProblemCode};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::{LogIndex, Name};
 use tokio::sync::watch;
@@ -43,6 +43,9 @@ const BATCH: usize = 256;
 /// index; resume with `Last-Event-ID` or `after`. Otherwise the response is a page that starts
 /// after `after`, or holds the newest events. Requesting expired events returns 410. Audit events
 /// are retained separately, so a busy cluster does not evict them.
+///
+/// A stream's `X-Novacron-Index` header is the position to resume from until the first event
+/// arrives. Positions are valid on every member.
 #[utoipa::path(get, path = "/api/v1/events",
     params(
         ("after" = Option<u64>, Query, description = "Events of log entries after this index"),
@@ -90,7 +93,8 @@ async fn read(
         };
         let alive = KeepAlive::new().interval(KEEP_ALIVE);
         let events = follower.into_stream().take_until(revoked);
-        return Ok(Sse::new(events).keep_alive(alive).into_response());
+        let start = [(INDEX_HEADER, after.to_string())];
+        return Ok((start, Sse::new(events).keep_alive(alive)).into_response());
     }
     let page = page(&read.state, scope, after, limit, |it| filter.accepts(&read.state, it))?;
     Ok(ApiResponse::ok(&page).read_from(&read).into_response())

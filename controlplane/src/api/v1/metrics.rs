@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use novacron_controlplane_core::State;
 use novacron_protocol::api::metrics::query::{
-    Aggregation, LabelMatcher, MetricNames, QUERY_DURATION_MS_MAX, QUERY_WINDOW_MS_DEFAULT,
-    QueryRange, QueryResult, SeriesQuery, WindowFunction,
+    Aggregation, BATCH_QUERIES_MAX, LabelMatcher, MetricNames, QUERY_DURATION_MS_MAX,
+    QUERY_WINDOW_MS_DEFAULT, QueryBatch, QueryRange, QueryResult, SeriesQuery, WindowFunction,
 };
 use novacron_protocol::api::{ProblemCode, UtcTime};
 use novacron_protocol::identity::access::{AccessKind, Verb};
@@ -26,9 +26,12 @@ use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::telemetry::query::{QueryOrigin, QueryScope};
 
+/// Maximum number of points in all results of a batch.
+const BATCH_POINTS_MAX: usize = 1_000_000;
+
 pub(super) fn group() -> RouteGroup {
     RouteGroup::new("metrics", AccessKind::Metrics)
-        .with(routes![query, names].map(Route::any_user))
+        .with(routes![query, batch, names].map(Route::any_user))
         .with(routes![scrape::targets, scrape::scrape_host])
         .with(routes![compact].map(|route| route.needs(Verb::Write, AccessKind::Members)))
 }
@@ -73,6 +76,49 @@ async fn query(mut ctx: RequestContext) -> ApiResult {
     let origin = origin_of(&ctx, &read.state);
     let result = ctx.api.queries.run_from(origin, &query, &range, &scope).await.map_err(problem)?;
     Ok(ApiResponse::ok(&result).read_from(&read))
+}
+
+/// Run several metric queries in one request.
+///
+/// Each query needs the same permission as in `/metrics/query`. If one fails, the request fails.
+#[utoipa::path(get, path = "/api/v1/metrics/batch",
+    params(
+        ("query" = Option<Vec<String>>, Query,
+            description = "Query strings of `/metrics/query`, without the choice of project"),
+        ("project" = Option<String>, Query,
+            description = "The project whose VMs to include; `default` if omitted"),
+        ("all_projects" = Option<bool>, Query,
+            description = "Include the VMs of every project that the caller may read")),
+    responses((status = 200, description = "The result of each query", body = QueryBatch)))]
+async fn batch(mut ctx: RequestContext) -> ApiResult {
+    let (texts, now) = (ctx.params.all("query"), ctx.api.telemetry.now());
+    if texts.len() > BATCH_QUERIES_MAX {
+        return Err(bad_param("query", format!("given more than {BATCH_QUERIES_MAX} times")));
+    }
+    let queries: Result<Vec<_>, _> = texts.iter().map(|text| parse_query(text, now)).collect();
+    let queries = queries.map_err(|error| bad_param("query", &error.problem.detail))?;
+    let all_projects = ctx.params.flag("all_projects")?;
+    let read = ctx.read().await?;
+    let scope = scope_of(&ctx, &read.state, all_projects);
+    let (mut results, mut points) = (Vec::new(), 0);
+    for (query, range) in &queries {
+        admit(&ctx, &read.state, &query.metric, all_projects)?;
+        let origin = origin_of(&ctx, &read.state);
+        let result = ctx.api.queries.run_from(origin, query, range, &scope).await.map_err(problem)?;
+        points += result.times_ms.len() * result.series.len();
+        if points > BATCH_POINTS_MAX {
+            let detail = format!("the results have more than {BATCH_POINTS_MAX} points");
+            return Err(ApiError::new(ProblemCode::LimitReached, detail));
+        }
+        results.push(result);
+    }
+    Ok(ApiResponse::ok(&QueryBatch { results }).read_from(&read))
+}
+
+fn parse_query(text: &str, now: Timestamp) -> Result<(SeriesQuery, QueryRange), ApiError> {
+    let mut params = QueryParams::parse(text)?;
+    let parsed = (take_query(&mut params)?, take_range(&mut params, now)?);
+    params.finish().map(|()| parsed)
 }
 
 /// List the metrics that have stored samples.
@@ -149,7 +195,7 @@ fn admit(
 }
 
 /// The origin does not depend on the request, so a caller cannot choose a second one.
-fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
+pub(super) fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
     let may_read =
         |project: Option<&Name>| ctx.caller.may(state, Verb::Read, AccessKind::Vms, project);
     match state.store::<ProjectSpec>().iter().find(|it| may_read(Some(&it.meta.name))) {
@@ -158,7 +204,8 @@ fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
     }
 }
 
-fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
+/// Returns the series that the caller may read.
+pub(super) fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
     let may_read =
         |kind: AccessKind, project: Option<&Name>| ctx.caller.may(state, Verb::Read, kind, project);
     let (hosts, members) = (may_read(AccessKind::Hosts, None), may_read(AccessKind::Metrics, None));

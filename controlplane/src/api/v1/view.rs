@@ -145,11 +145,11 @@ fn pools(host: &Host) -> Vec<PoolView> {
     host.status.inventory.iter().flat_map(|it| it.pools.keys().cloned()).map(view).collect()
 }
 
-fn resources(capacity: HostCapacity) -> ResourceAmounts {
+pub(crate) fn resources(capacity: HostCapacity) -> ResourceAmounts {
     ResourceAmounts { cpus: capacity.cpus, memory: capacity.memory, disk: capacity.disk }
 }
 
-fn allocated(usage: &ResourceUsage) -> ResourceAmounts {
+pub(crate) fn allocated(usage: &ResourceUsage) -> ResourceAmounts {
     ResourceAmounts { cpus: usage.cpus, memory: usage.memory, disk: usage.disk }
 }
 

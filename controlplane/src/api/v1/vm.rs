@@ -8,6 +8,7 @@ mod export;
 mod guest;
 pub(super) mod migration;
 mod platform;
+mod search;
 mod side_effects;
 mod snapshot;
 mod user_data;
@@ -48,7 +49,7 @@ pub(super) fn group() -> RouteGroup {
     let conditional = changes.into_iter().chain(power).chain(pauses).chain(snapshots);
     let consoles = routes![console::tail, console::serial, console::vnc, console::screenshot];
     crud::group::<VmSpec>()
-        .with(routes![list, create])
+        .with(routes![list, create, search::search])
         .with([crud::get::<VmSpec>()])
         .with(conditional.map(Route::conditional))
         .with([user_data::route()])

@@ -217,6 +217,11 @@ impl TestMember {
         }
     }
 
+    /// Starts building a request without credentials, for a path that may be outside the API.
+    pub(crate) fn browse(&self, method: &str, path: &str) -> TestRequest<'_> {
+        TestRequest { path: path.to_owned(), headers: Vec::new(), ..self.request(method, "") }
+    }
+
     /// Creates a user and returns their token.
     pub(crate) fn user(&self, name: &str, role: &str) -> String {
         let reply = self.post("/users", json!({ "name": name, "spec": { "role": role } }));

@@ -1,6 +1,7 @@
 //! Cluster status as seen by one member.
 
 pub mod doctor;
+pub mod overview;
 
 use serde::{Deserialize, Serialize};
 

@@ -16,6 +16,8 @@ pub const QUERY_TEXT_LEN_MAX: usize = 128;
 pub const QUERY_LABELS_MAX: usize = 16;
 /// Maximum number of values in a matcher.
 pub const MATCHER_VALUES_MAX: usize = 256;
+/// Maximum number of queries in one request.
+pub const BATCH_QUERIES_MAX: usize = 32;
 /// Maximum of [`SeriesQuery::top`].
 pub const QUERY_TOP_MAX: u32 = 10_000;
 /// Maximum window and step: ten years.
@@ -301,6 +303,14 @@ pub struct QueryResult {
     pub approximate: bool,
     /// The reasons for a partial result.
     pub warnings: Vec<String>,
+}
+
+/// Response to `GET /metrics/batch`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct QueryBatch {
+    /// One result for each query, in the order of the request.
+    pub results: Vec<QueryResult>,
 }
 
 /// Response to `GET /metrics/names`.

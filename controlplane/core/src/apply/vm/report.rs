@@ -69,6 +69,11 @@ impl Transaction<'_> {
                 message = format!("{message}: {}", report.reason);
             }
             self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
+        } else if let Some(address) = report.addresses.first()
+            && vm.status.seen.as_ref().is_some_and(|seen| !seen.addresses.contains(address))
+        {
+            let message = format!("{vm} has the address {address}");
+            self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
         }
         let seen = VmReport::new(report, self.clock);
         self.update_vm(report.id, |status| {

@@ -105,6 +105,6 @@ pub(crate) fn loss_ppm(stats: &SessionStats) -> u64 {
     u64::try_from(ppm).unwrap_or(u64::MAX)
 }
 
-fn micros(span: Duration) -> u64 {
+pub(super) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }

@@ -100,3 +100,41 @@ fn bad_queries_name_the_parameter_or_limit() {
     let problem = member.get(&format!("{QUERY}&step_ms=1")).expect(409).problem();
     assert_eq!(problem.detail, "the query exceeds the limit of 11000 points per series");
 }
+
+#[test]
+fn batch_answers_in_order_and_checks_each_query() {
+    let (member, _) = member_with_history();
+    let token = member.project_user("tenant", "shop", "viewer");
+    let batch = |second: &str| {
+        let first = "metric%3Dnovacron_vm_cpus%26since_ms%3D3600000%26aggregate%3Dsum";
+        let path = format!("/metrics/batch?all_projects=true&query={first}&query={second}");
+        member.request("GET", &path).bearer(&token).send(None)
+    };
+    let found = batch("metric%3Dother").expect(200).json;
+    assert_eq!(found["results"][0]["series"][0]["values"], json!([10.0]));
+    assert_eq!(found["results"][1]["series"], json!([]));
+    batch("metric%3Dnovacron_host_cpus").expect(403);
+    batch("metric%3Dother%26project%3Ddefault").expect(400);
+}
+
+#[test]
+fn overview_ranks_and_sums_the_cpu_use_of_its_project() {
+    let member = TestMember::start();
+    let (host, image) = (Peer::Host(member.host("h1")), member.image("base"));
+    let (calm, busy) = (member.create_vm("calm", image), member.create_vm("busy", image));
+    let other = VmId::from_uuid(Uuid::new_v4());
+    let metric = Metric::new("novacron_vm_cpu_seconds_total", &[], MetricKind::Counter, 0).unwrap();
+    let now = member.clock.timestamp().0;
+    for (seconds, at) in [(1, now - 2000), (2, now - 1000)] {
+        let mut row = BatchBuilder::default();
+        for (vm, cores) in [(calm, 1), (busy, 2), (other, 8)] {
+            row.push(SeriesKey { metric: metric.clone(), vm: Some(vm) }, cores * seconds);
+        }
+        let span = TimeSpan { after: Timestamp(at - 1000), through: Timestamp(at) };
+        member.telemetry.store.append(host, Tier::Raw, &row.finish(span).unwrap()).unwrap();
+    }
+    let overview =
+        eventually(|| Some(member.get("/overview").json).filter(|it| it["warnings"] == json!([])));
+    assert_eq!(overview["busiest"][0]["vm"]["name"], "busy");
+    assert_eq!(overview["usage"]["cpu_cores"].as_array().unwrap().last(), Some(&json!(3.0)));
+}
