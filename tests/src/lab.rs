@@ -128,6 +128,18 @@ impl Lab {
         Ok(lab)
     }
 
+    /// Puts the first two hosts in the site `central` and the others in `edge`. Call it before the
+    /// agents start.
+    ///
+    /// # Errors
+    /// If a configuration file cannot be updated.
+    pub fn assign_sites(&self) -> Result<()> {
+        for host in &self.hosts {
+            host.set_site(if host.number <= 2 { "central" } else { "edge" })?;
+        }
+        Ok(())
+    }
+
     /// Starts libvirtd, the members and the agents, and waits until all members are voters and all
     /// hosts are connected.
     ///

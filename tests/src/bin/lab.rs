@@ -101,6 +101,11 @@ fn up(name: String, members: u8, hosts: u8, driver: Option<DriverName>) -> Resul
     };
     let wrapper = binaries::target_dir()?.join("lab").join(format!("novacron-{name}"));
     let mut lab = Lab::lay_out(Plan { name, members, hosts, driver })?;
+    lab.assign_sites()?;
+    for member in &lab.members {
+        // Slower Raft ticks avoid spurious elections while guests and a browser compete for CPUs.
+        member.append_config("[raft]\ntick_ms = 60\n")?;
+    }
     lab.start()?;
     lab.cli().write_wrapper(&wrapper)?;
     lab.leave_running();

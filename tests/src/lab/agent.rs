@@ -96,6 +96,16 @@ impl Host {
         Ok(())
     }
 
+    /// Sets the host's `site` label. Call it once, before the agent starts.
+    ///
+    /// # Errors
+    /// If the configuration file cannot be updated.
+    pub fn set_site(&self, site: &str) -> Result<()> {
+        let labels = format!("labels = {{ site = \"{site}\",");
+        let config = fs::read_to_string(&self.config)?.replace("labels = {", &labels);
+        Ok(fs::write(&self.config, config)?)
+    }
+
     /// Changes the agent's sampling interval and restarts the agent.
     ///
     /// # Errors

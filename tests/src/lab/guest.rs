@@ -76,6 +76,8 @@ impl Guest {
         fs::create_dir_all(&work)?;
         build(&work, &guest).context("build the tiny guest")?;
         fs::remove_dir_all(&work)?;
+        // The scripts in tests/scripts/lab read this file.
+        fs::write(cache.join("cmdline"), CMDLINE)?;
         fs::write(&stamp, recipe)?;
         Ok(guest)
     }
