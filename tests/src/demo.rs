@@ -13,6 +13,7 @@ use crate::lab::hypervisor::{self, Acceleration, Driver};
 use crate::lab::{Lab, Plan, binaries, privilege, teardown};
 use crate::wait;
 
+mod dashboard;
 pub mod narrator;
 
 use narrator::Narrator;
@@ -44,7 +45,7 @@ pub fn run(ending: Ending) -> Result<()> {
     kill_leader(&mut narrator, &mut lab, &fleet, driver)?;
     show_fleet(&mut narrator, &fleet)?;
     restart_leader(&mut narrator, &mut lab, &fleet)?;
-    end(&mut narrator, lab, ending, started.elapsed())
+    end(&mut narrator, lab, ending, started)
 }
 
 /// Tears down the demo fleet and removes its CLI wrapper.
@@ -97,6 +98,7 @@ fn build_lab(narrator: &mut Narrator, driver: Driver) -> Result<Lab> {
     narrator.step("machines", "creating namespaces and a bridge");
     let plan = Plan { name: NAME.to_owned(), members: 3, hosts: 3, driver };
     let mut lab = Lab::lay_out(plan)?;
+    lab.assign_sites()?;
     narrator.done("3 hosts, each in its own network and mount namespace");
 
     if driver == Driver::Qemu {
@@ -226,25 +228,34 @@ fn restart_leader(narrator: &mut Narrator, lab: &mut Lab, fleet: &Fleet) -> Resu
     Ok(())
 }
 
-fn end(narrator: &mut Narrator, lab: Lab, ending: Ending, took: Duration) -> Result<()> {
+fn end(narrator: &mut Narrator, lab: Lab, ending: Ending, started: Instant) -> Result<()> {
     if ending == Ending::TakeDown {
+        narrator.step("dashboard", "creating a login link");
+        dashboard::publish(&lab, "novacron")?;
+        narrator.done("port forwarded and login link created");
         narrator.step("end", "tearing down the fleet");
         lab.take_down()?;
         narrator.done("all processes, namespaces, mounts and files removed");
-        narrator.closing(&format!("The demo passed in {}.", seconds(took)));
+        narrator.closing(&format!("The demo passed in {}.", seconds(started.elapsed())));
         return Ok(());
     }
     let wrapper = wrapper()?;
     lab.cli().write_wrapper(&wrapper)?;
+    if lab.plan.driver == Driver::Qemu {
+        narrator.step("examples", "adding a project, busy guests, a snapshot and a migration");
+        dashboard::populate(&lab, &wrapper)?;
+        narrator.done("five more VMs; api-1 has a shell on its serial and VNC consoles");
+    }
     privilege::give_back(wrapper.parent().context("the wrapper has no parent directory")?);
     privilege::give_back(&binaries::target_dir()?.join("lab"));
     let inside = lab.network.net.entry().join(" ");
-    lab.leave_running();
     let shown = std::env::current_dir()
         .ok()
         .and_then(|here| Some(wrapper.strip_prefix(here).ok()?.to_owned()));
     let wrapper =
         shown.map_or(wrapper.display().to_string(), |path| format!("./{}", path.display()));
+    let login = dashboard::publish(&lab, &wrapper)?;
+    lab.leave_running();
     narrator.closing(&format!(
         "The fleet is running after {}. Try next:\n\n    \
          {wrapper} vm create mine --image tiny --memory 128MiB\n    \
@@ -252,8 +263,8 @@ fn end(narrator: &mut Narrator, lab: Lab, ending: Ending, took: Duration) -> Res
          {wrapper} event list --follow\n\n\
          To enter its network namespace, for example to use curl, run as root:\n\n    \
          {inside} bash\n\n\
-         Remove the fleet with `make demo-down`.",
-        seconds(took),
+         Remove the fleet with `make demo-down`.\n\n{login}",
+        seconds(started.elapsed()),
     ));
     Ok(())
 }
