@@ -1,0 +1,63 @@
+// Playwright fixtures. Specs import `test` and `expect` from here.
+
+import { type BrowserContext, test as base, expect, type Page } from "@playwright/test";
+import { BrowserErrors } from "./errors";
+import { Fleet } from "./fleet";
+
+export { expectAccessible } from "./accessibility";
+export { OUTAGE } from "./errors";
+export { expect };
+
+interface Fixtures {
+  fleet: Fleet;
+  /** Fails the test at its end if a page had an error that was not allowed. */
+  errors: BrowserErrors;
+  /** Opens a blank page with its own cookies, logged in at `member` (default: m1). */
+  logIn: (user: string, member?: string) => Promise<Page>;
+  /** A page of `administrator`, who may do everything. */
+  admin: Page;
+  /** A page of `viewer`, who may read everything except secrets. */
+  viewer: Page;
+  /** A page of `shop-operator`, whose only role is operator of the project `shop`. */
+  projectUser: Page;
+}
+
+/** Playwright's `test` with a real fleet. The built-in `page` is not logged in. */
+export const test = base.extend<Fixtures>({
+  // biome-ignore lint/correctness/noEmptyPattern: Playwright reads dependencies from the pattern.
+  fleet: async ({}, use) => {
+    const fleet = new Fleet();
+    await use(fleet);
+    await fleet.restartKilled();
+  },
+  // biome-ignore lint/correctness/noEmptyPattern: Playwright reads dependencies from the pattern.
+  errors: async ({}, use) => {
+    const errors = new BrowserErrors();
+    await use(errors);
+    expect(errors.unexpected(), "errors in the browser").toEqual([]);
+  },
+  baseURL: ({ fleet }, use) => use(fleet.url()),
+  context: async ({ context, errors }, use) => {
+    await errors.watch(context);
+    await use(context);
+  },
+  logIn: async ({ browser, fleet, errors }, use) => {
+    const contexts: BrowserContext[] = [];
+    await use(async (user, member) => {
+      const baseURL = fleet.url(member);
+      const context = await browser.newContext({ baseURL });
+      contexts.push(context);
+      await errors.watch(context);
+      await context.request.post("/api/v1/auth/login", {
+        data: { user, password: fleet.password, cookie: true },
+        headers: { origin: baseURL },
+        failOnStatusCode: true,
+      });
+      return context.newPage();
+    });
+    await Promise.all(contexts.map((context) => context.close()));
+  },
+  admin: async ({ logIn }, use) => use(await logIn("administrator")),
+  viewer: async ({ logIn }, use) => use(await logIn("viewer")),
+  projectUser: async ({ logIn }, use) => use(await logIn("shop-operator")),
+});
