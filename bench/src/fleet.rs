@@ -15,6 +15,7 @@ use crate::harness::{machine, parse_variable};
 
 pub(crate) mod cluster;
 mod creation;
+pub(crate) mod dashboard;
 pub(crate) mod failover;
 mod footprint;
 pub(crate) mod peer;

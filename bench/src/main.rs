@@ -36,6 +36,8 @@ enum Benchmark {
     /// Measure control-plane memory, request latency, listing time and restart time with thousands
     /// of hosts
     Scale(scale::ScaleArguments),
+    /// Measure the load time, size and idle traffic of the dashboard in Chromium
+    Dashboard,
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
     Dwcp(dwcp::DwcpArguments),
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
@@ -69,6 +71,7 @@ fn main() -> ExitCode {
         Benchmark::Fleet(arguments) => fleet::run(arguments),
         Benchmark::Consensus(arguments) => consensus::run(arguments),
         Benchmark::Scale(arguments) => scale::run(arguments),
+        Benchmark::Dashboard => fleet::dashboard::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Hde(arguments) => hde::run(arguments),
         Benchmark::Import(arguments) => import::run(arguments),
