@@ -33,7 +33,15 @@ TRACES ?=
 DATA ?=
 # `make bench-telemetry CASES=gauges,agent` runs only those cases.
 CASES ?=
+# Directory of prebuilt programs for test-dashboard, screenshots and bench-dashboard.
+NOVACRON_BIN_DIR ?=
 
+NPM := npm --prefix dashboard
+NODE_MODULES := dashboard/node_modules/.package-lock.json
+PLAYWRIGHT := dashboard/node_modules/.bin/playwright test --config dashboard/e2e
+# Directories are listed so that deleting a file causes a rebuild.
+DASHBOARD_SOURCES := $(shell find dashboard/* \( -name node_modules -o -name dist -o -name e2e \
+	-o -name schema.d.ts \) -prune -o -print)
 LAB := target/debug/novacron-lab
 # Selecting one small test makes Cargo resolve features as it does for tests, so `make test` reuses
 # every library from this build.
@@ -54,7 +62,22 @@ help: ## List the targets
 
 .PHONY: setup
 setup: ## Install the missing Debian packages for building and testing
-	@packaging/setup.sh build lab test
+	@packaging/setup.sh build lab test dashboard browser
+
+$(NODE_MODULES): dashboard/package.json dashboard/package-lock.json
+	@packaging/setup.sh dashboard
+	$(NPM) ci --include=dev
+
+dashboard/dist/index.html: $(NODE_MODULES) $(DASHBOARD_SOURCES) docs/openapi.json
+	@$(NPM) run --silent generate
+	$(NPM) run --silent build
+
+.PHONY: dashboard
+dashboard: dashboard/dist/index.html ## Build the web dashboard, which members embed
+
+# Targets that compile a member. A missing dashboard would not fail their build.
+build demo test test-long test-integrations check chaos: dashboard
+bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start: dashboard
 
 .PHONY: build
 build: ## Build the programs and the lab
@@ -76,9 +99,20 @@ lab-down: ## Stop all test labs on this machine and clean up after killed runs
 	@[ ! -x $(LAB) ] || $(LAB) down --all
 
 .PHONY: test
-test: ## Run the unit, integration and end-to-end tests; FILTER=name selects some
+test: ## Run the unit, integration, end-to-end and browser tests; FILTER=name selects some
 	@packaging/setup.sh build lab test
 	tests/scripts/test.sh $(FILTER)
+
+.PHONY: test-dashboard
+test-dashboard: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,build) ## Run the dashboard's unit and browser tests; FILTER=name
+	@packaging/setup.sh lab browser
+	$(if $(FILTER),,$(NPM) test)
+	$(PLAYWRIGHT) --forbid-only $(if $(FILTER),--grep "$(FILTER)")
+
+.PHONY: screenshots
+screenshots: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,build) ## Take the dashboard screenshots in docs/images
+	@packaging/setup.sh lab browser
+	SCREENSHOTS=1 $(PLAYWRIGHT)
 
 .PHONY: test-long
 test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects some
@@ -96,8 +130,9 @@ test-integrations: ## Test against Prometheus, Vault, an OIDC provider and other
 		$(or $(FILTER),integrations::)
 
 .PHONY: check
-check: ## Check formatting, lints, licences, source rules and systemd units
+check: ## Check formatting, types, lints, licences, source rules and systemd units
 	@packaging/setup.sh build check
+	$(NPM) run --silent check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked --quiet -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
@@ -111,9 +146,10 @@ advisories: ## Check dependencies against the RustSec database (needs network ac
 	$(CARGO) deny check advisories
 
 .PHONY: fix
-fix: ## Format the code and apply clippy's suggestions
+fix: $(NODE_MODULES) ## Format the code and apply the linters' suggestions
 	@$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(NPM) run --silent fix
 
 .PHONY: sim
 sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one
@@ -144,7 +180,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
+bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -164,6 +200,13 @@ bench-scale: ## Measure members with 5,000 hosts and 50,000 VMs
 	@packaging/setup.sh build
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale
+
+.PHONY: bench-dashboard
+bench-dashboard: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,dashboard) ## Measure the dashboard with 10 and 10,000 VMs
+	@packaging/setup.sh build browser
+	$(if $(NOVACRON_BIN_DIR),,$(BUILD_RELEASE))
+	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
+	"$$NOVACRON_BIN_DIR/novacron-bench" dashboard
 
 .PHONY: bench-dwcp
 bench-dwcp: ## Compare the transport with TCP, gRPC, quinn and s2n-quic (root); QUICK=1, TRACES=DIR

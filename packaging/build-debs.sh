@@ -18,6 +18,8 @@ if [ "$(uname -m)" = aarch64 ]; then
     export JEMALLOC_SYS_WITH_LG_PAGE=16
 fi
 
+# The control plane embeds the dashboard.
+make --no-print-directory dashboard
 cargo build --locked --profile "$PROFILE" --features novacron-controlplane/jemalloc \
     --package novacron-cli --package novacron-agent --package novacron-controlplane
 

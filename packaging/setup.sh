@@ -4,6 +4,8 @@
 #   packaging/setup.sh build      compiler, pkg-config, libvirt's headers
 #   packaging/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
 #   packaging/setup.sh test       test-only tools: Open vSwitch, fincore
+#   packaging/setup.sh dashboard  Node.js and npm
+#   packaging/setup.sh browser    Chromium, fonts, and tools that build the boot disk of the browser tests
 #   packaging/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
 #   packaging/setup.sh package    cargo-deb
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
@@ -18,6 +20,7 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
 TEST="bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
 INTEGRATIONS="curl pebble python3-venv rsyslog"
+BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"
@@ -133,6 +136,11 @@ require_rust() {
     have cargo || die "no Rust toolchain: install one from https://rustup.rs, then try again"
 }
 
+require_node() {
+    have npm && node -e 'process.exit(parseInt(process.versions.node) >= 18 ? 0 : 1)' ||
+        die "the dashboard needs npm and Node.js 18 or later"
+}
+
 MODES="${*:-build lab}"
 packages=
 for mode in $MODES; do
@@ -140,6 +148,11 @@ for mode in $MODES; do
     build) packages="$packages $BUILD" ;;
     lab) packages="$packages $LAB" ;;
     test) packages="$packages $TEST" ;;
+    dashboard) have npm || packages="$packages nodejs npm" ;;
+    browser)
+        packages="$packages $BROWSER_TESTS"
+        have "${CHROMIUM:-/usr/bin/chromium}" || packages="$packages chromium"
+        ;;
     check) packages="$packages $CHECK" ;;
     package) packages="$packages $PACKAGE" ;;
     fuzz) packages="$packages $FUZZ" ;;
@@ -150,7 +163,7 @@ for mode in $MODES; do
         have npm || packages="$packages nodejs npm"
         ;;
     tools) ;;
-    *) die "unknown mode '$mode': build, lab, test, check, package, fuzz, debian, integrations" ;;
+    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, integrations" ;;
     esac
 done
 
@@ -159,6 +172,7 @@ install_packages $packages
 for mode in $MODES; do
     case "$mode" in
     build) require_rust ;;
+    dashboard) require_node ;;
     check | tools)
         require_rust
         install_rust_components

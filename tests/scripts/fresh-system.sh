@@ -44,13 +44,14 @@ git -C "$root/novacron" checkout --quiet --detach "$REVISION"
 mkdir -p "$root/opt/rust" "$root/root/.cargo"
 cargo_config=${CARGO_HOME:-$HOME/.cargo}/config.toml
 [ ! -e "$cargo_config" ] || cp "$cargo_config" "$root/root/.cargo/"
+! command -v npm >/dev/null || echo "registry=$(npm config get registry)" >"$root/root/.npmrc"
 cp -r /usr/local/share/ca-certificates/. "$root/usr/local/share/ca-certificates/" 2>/dev/null || true
 
 cat >"$root/steps.sh" <<'STEPS'
 set -euo pipefail
 update-ca-certificates >/dev/null 2>&1
 cd /novacron
-export CARGO_INCREMENTAL=0
+export CARGO_INCREMENTAL=0 NODE_EXTRA_CA_CERTS=/etc/ssl/certs/ca-certificates.crt
 echo "step: make demo ONCE=1"
 make demo ONCE=1
 echo "step: make test"

@@ -114,7 +114,7 @@ fn check(files: &[(String, String)], rule: impl Fn(&str, &str) -> Vec<Violation>
 /// Returns the relative path and content of every text file under `root` whose path passes the
 /// filter `wanted`.
 fn files(root: &Path, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
-    const NOT_OURS: [&str; 5] = [".git", "target", "node_modules", "corpus", "artifacts"];
+    const NOT_OURS: [&str; 6] = [".git", "target", "dist", "node_modules", "corpus", "artifacts"];
     let (mut found, mut dirs) = (Vec::new(), vec![root.to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir).expect("the tree can be listed") {
