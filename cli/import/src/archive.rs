@@ -147,6 +147,9 @@ impl Extraction<'_> {
             if next.read_to_end(&mut block).map_err(damaged(self.source))? == 0 {
                 break;
             }
+            if self.workspace.space_bytes().is_some_and(|space| space < block.len() as u64) {
+                return Err(writing(&path)(io::ErrorKind::StorageFull.into()));
+            }
             if !ZERO_BLOCK.starts_with(&block) {
                 file.write_all_at(&block, len).map_err(writing(&path))?;
             }

@@ -131,7 +131,7 @@ fn convert(
         require_len(path, probe.len, ends.max().unwrap_or(0))?;
     }
     let converted = workspace.new_dir()?.join(file_name(path)).with_extension("qcow2");
-    disk.convert(&converted, follow)?;
+    disk.convert(&converted, workspace.space_bytes(), follow)?;
     workspace.discard(path);
     Ok(converted)
 }

@@ -39,19 +39,25 @@ pub(crate) struct ConfinedDisk<'a> {
 impl ConfinedDisk<'_> {
     /// Runs a read-only subcommand and parses its JSON output.
     pub(crate) fn inspect<T: DeserializeOwned>(&self, subcommand: &str) -> ImportResult<T> {
-        serde_json::from_slice(&self.run(&[subcommand, "--output=json"], None)?)
+        serde_json::from_slice(&self.run(&[subcommand, "--output=json"], None, None)?)
             .map_err(|error| invalid(self.path, format!("cannot be inspected: {error}")))
     }
 
     /// Writes the disk's content to the new qcow2 file `target`, and meanwhile runs `follow`.
-    pub(crate) fn convert(&self, target: &Path, follow: impl FnOnce(&GrowingFile)) -> ImportResult {
+    /// Fails if `target` would grow beyond `bytes_max`.
+    pub(crate) fn convert(
+        &self,
+        target: &Path,
+        bytes_max: Option<u64>,
+        follow: impl FnOnce(&GrowingFile),
+    ) -> ImportResult {
         // Landlock grants access to existing files only.
         let file = File::create_new(target).map_err(writing(target))?;
         let absolute = target.canonicalize().map_err(writing(target))?;
         let growing = GrowingFile { file, succeeded: OnceLock::new() };
         thread::scope(|scope| {
             let conversion = scope.spawn(|| {
-                let result = self.run(&["convert", "-O", "qcow2"], Some(&absolute));
+                let result = self.run(&["convert", "-O", "qcow2"], Some(&absolute), bytes_max);
                 let _ = growing.succeeded.set(result.is_ok());
                 result.map(drop)
             });
@@ -65,10 +71,15 @@ impl ConfinedDisk<'_> {
         File::create_new(target).map_err(writing(target))?;
         let absolute = target.canonicalize().map_err(writing(target))?;
         let options = "subformat=streamOptimized,adapter_type=lsilogic";
-        self.run(&["convert", "-O", "vmdk", "-o", options], Some(&absolute)).map(drop)
+        self.run(&["convert", "-O", "vmdk", "-o", options], Some(&absolute), None).map(drop)
     }
 
-    fn run(&self, arguments: &[&str], target: Option<&Path>) -> ImportResult<Vec<u8>> {
+    fn run(
+        &self,
+        arguments: &[&str],
+        target: Option<&Path>,
+        bytes_max: Option<u64>,
+    ) -> ImportResult<Vec<u8>> {
         // Without a leading directory, QEMU takes a colon in the name for a protocol prefix.
         let path = Path::new(".").join(self.path);
         let file = json!({ "driver": "file", "filename": path.to_string_lossy() });
@@ -81,6 +92,7 @@ impl ConfinedDisk<'_> {
         let mut command = Command::new("prlimit");
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.args([format!("--data={MEMORY_BYTES_MAX}"), format!("--cpu={cpu_s}")]);
+        command.args(bytes_max.map(|bytes| format!("--fsize={bytes}")));
         command.args(["--core=0", "qemu-img"]).args(arguments);
         command.arg(format!("json:{options}")).args(target);
         // Landlock permanently restricts the calling thread and its children, so use a new thread.
@@ -137,9 +149,10 @@ mod tests {
             Command::new("qemu-img").args(create).arg(&path).arg("1M").status().unwrap().success()
         );
         let mut disk = ConfinedDisk { path: &path, driver: "vmdk", extents: Vec::new() };
-        let error = disk.convert(&dir.path().join("denied"), |_| {}).unwrap_err().to_string();
+        let error = disk.convert(&dir.path().join("denied"), None, |_| {}).unwrap_err().to_string();
         assert!(error.contains("Permission denied"), "{error}");
         disk.extents.push(dir.path().join("a-flat.vmdk"));
-        disk.convert(&dir.path().join("allowed"), |_| {}).unwrap();
+        disk.convert(&dir.path().join("allowed"), None, |_| {}).unwrap();
+        disk.convert(&dir.path().join("too-large"), Some(4096), |_| {}).unwrap_err();
     }
 }

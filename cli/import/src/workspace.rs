@@ -27,6 +27,7 @@ pub struct Workspace<'a> {
     lock: OnceCell<File>,
     dirs: Cell<u32>,
     on_progress: &'a dyn Fn(String, String),
+    space: Option<&'a dyn Fn() -> u64>,
 }
 
 impl<'a> Workspace<'a> {
@@ -34,7 +35,26 @@ impl<'a> Workspace<'a> {
     /// `on_progress` receives the current step and a detail such as a byte count.
     pub fn new(cache: PathBuf, on_progress: &'a dyn Fn(String, String)) -> Self {
         let temp_dir = cache.join(format!("import-{}", Uuid::new_v4()));
-        Self { cache, temp_dir, lock: OnceCell::new(), dirs: Cell::new(0), on_progress }
+        Self {
+            cache,
+            temp_dir,
+            lock: OnceCell::new(),
+            dirs: Cell::new(0),
+            on_progress,
+            space: None,
+        }
+    }
+
+    /// Limits unpacking and conversion. `space` returns the bytes that they may still write.
+    #[must_use]
+    pub fn limit_space(mut self, space: &'a dyn Fn() -> u64) -> Self {
+        self.space = Some(space);
+        self
+    }
+
+    /// Returns the bytes that may still be written, if there is a limit.
+    pub(crate) fn space_bytes(&self) -> Option<u64> {
+        self.space.map(|space| space())
     }
 
     /// Returns the directory to delete if the process exits without running destructors.

@@ -95,7 +95,7 @@ impl DiskWriter {
         self.format = self.format.or_else(|| NativeDisk::detect(&content));
         if self.format.is_none() {
             let message = "the file is not a qcow2, raw or ISO image; to unpack or convert it, \
-                           run `novacron image import NAME --disk FILE_OR_URL`";
+                           turn on conversion or use `novacron image import`";
             return Err(BlobError::Invalid(message.to_owned()));
         }
         self.hasher.update(&content);

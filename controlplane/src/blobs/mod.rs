@@ -4,6 +4,7 @@
 //! verified, fsynced and then atomically renamed, so a stored blob is always complete. Partial
 //! uploads stay in `blobs/tmp` and are removed at startup. File I/O runs on blocking threads.
 
+mod convert;
 mod disk;
 mod gc;
 mod project;
@@ -24,7 +25,7 @@ use novacron_protocol::storage::image::ImageManifest;
 use novacron_protocol::{ByteCount, Digest, ImageId};
 use tokio::sync::Semaphore;
 
-pub(crate) use disk::DiskWriter;
+pub(crate) use convert::IncomingDisk;
 pub use replicate::replicate;
 pub use upload::BlobUpload;
 
@@ -40,6 +41,8 @@ struct BlobDir {
     /// Counter for unique temporary file names.
     uploads: AtomicU64,
     slots: Arc<Semaphore>,
+    /// Held while a disk is converted, so that only one converter uses memory and disk space.
+    conversion: Arc<tokio::sync::Mutex<()>>,
     recent: Mutex<project::RecentUploads>,
 }
 
@@ -108,6 +111,7 @@ impl BlobStore {
                 root,
                 uploads: AtomicU64::new(0),
                 slots,
+                conversion: Arc::default(),
                 recent: Mutex::default(),
             }),
         })

@@ -22,7 +22,7 @@ pub struct BlobUpload {
 /// Disk space in bytes that blob uploads must leave free for the Raft log. A member exits if it
 /// cannot write its log, so full disks could cost the cluster its quorum. Hosts could then no
 /// longer renew the leases that their HA VMs need.
-const RESERVED_BYTES: u64 = 1 << 30;
+pub(super) const RESERVED_BYTES: u64 = 1 << 30;
 /// Bytes written between checks of free disk space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Number of buffers queued for the disk writer thread before [`BlobUpload::write`] waits. Each

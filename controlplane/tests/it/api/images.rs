@@ -167,6 +167,12 @@ fn uploaded_file_becomes_a_valid_image() {
         assert!(detail.contains(cause), "{detail}");
     }
     upload("name=other&raw=true", b"KDMV").expect(202);
+
+    let packed = zstd::bulk::compress(&disk[1..], 3).unwrap();
+    upload("name=packed", &packed).expect(422);
+    upload("name=packed&convert=true", &packed[..packed.len() - 1]).expect(422);
+    let unpacked = upload("name=packed&convert=true", &packed).expect(202).json;
+    assert_eq!(unpacked["image"]["files"][0]["digest"], json!(Digest::of(&disk[1..])));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Handlers for `/image-imports`, which create an image from a whole file in one request.
 //!
-//! A member holds the cluster's keys and its Raft log, so it never unpacks or converts an untrusted
-//! file. The CLI does that on the user's machine.
+//! A member holds the cluster's keys and its Raft log, so it unpacks and converts files only for
+//! users who may manage members. Others do that with the CLI on their own machine.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::v1::blob::STALL_TIMEOUT;
-use crate::blobs::DiskWriter;
+use crate::blobs::IncomingDisk;
 
 pub(crate) fn group() -> RouteGroup {
     RouteGroup::new("image-imports", AccessKind::Images)
@@ -45,20 +45,25 @@ async fn list_catalogue(mut ctx: RequestContext) -> ApiResult {
     Ok(ApiResponse::ok(&ImageCatalogue { items }))
 }
 
-/// Create an image from an uploaded qcow2, raw or ISO file.
+/// Create an image from an uploaded file.
+///
+/// Without `convert`, it must be a qcow2, raw or ISO file.
 #[utoipa::path(post, path = "/api/v1/image-imports/upload",
     params(
         ("name" = Name, Query, description = "Name of the new image"),
         ("raw" = Option<bool>, Query, description = "Treat any content as a raw disk"),
+        ("convert" = Option<bool>, Query,
+            description = "Unpack archives and convert other disk formats; needs `write members`"),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream",
         description = "The file"),
     responses((status = 202, description = "The image is usable", body = ImageAccepted)))]
 async fn upload(mut ctx: RequestContext, request: Request) -> ApiResult {
     let name: Name = ctx.params.one("name")?.ok_or_else(|| bad_param("name", "is required"))?;
-    let mut disk = DiskWriter::new(ctx.api.blobs.clone(), ctx.params.flag("raw")?);
+    let (is_raw, convert) = (ctx.params.flag("raw")?, ctx.params.flag("convert")?);
     let mut body = request.into_body().into_data_stream();
     let _permit = admit(&ctx, &name).await?;
+    let mut disk = start(&ctx, is_raw, convert).await?;
     let stalled = |_| interrupted("the upload stalled");
     while let Some(piece) = timeout(STALL_TIMEOUT, body.next()).await.map_err(stalled)? {
         disk.write(&piece.map_err(interrupted)?).await?;
@@ -71,10 +76,15 @@ async fn upload(mut ctx: RequestContext, request: Request) -> ApiResult {
 /// Responds when the download is complete; disconnecting cancels it. A URL can reach the members'
 /// private network, so giving one also needs the permission `write members`.
 #[utoipa::path(post, path = "/api/v1/image-imports/pull",
+    params(
+        ("convert" = Option<bool>, Query,
+            description = "Unpack archives and convert other disk formats; needs `write members`"),
+    ),
     request_body = PullImage,
     responses((status = 202, description = "The image is usable", body = ImageAccepted)))]
-async fn pull(ctx: RequestContext, Json(request): Json<PullImage>) -> ApiResult {
+async fn pull(mut ctx: RequestContext, Json(request): Json<PullImage>) -> ApiResult {
     let PullImage { name, source, checksum } = request;
+    let convert = ctx.params.flag("convert")?;
     if is_url(&source) || checksum.as_deref().is_some_and(is_url) {
         let allowed =
             ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Members, None);
@@ -89,6 +99,7 @@ async fn pull(ctx: RequestContext, Json(request): Json<PullImage>) -> ApiResult 
         }
     };
     let permit = admit(&ctx, &name).await?;
+    let mut disk = start(&ctx, false, convert).await?;
     let (pieces_tx, mut pieces_rx) = mpsc::channel::<Vec<u8>>(4);
     let download = tokio::task::spawn_blocking(move || {
         let _permit = permit;
@@ -96,7 +107,6 @@ async fn pull(ctx: RequestContext, Json(request): Json<PullImage>) -> ApiResult 
             pieces_tx.blocking_send(piece.to_vec()).is_ok()
         })
     });
-    let mut disk = DiskWriter::new(ctx.api.blobs.clone(), false);
     while let Some(piece) = pieces_rx.recv().await {
         disk.write(&piece).await?;
     }
@@ -124,8 +134,24 @@ async fn admit(ctx: &RequestContext, name: &Name) -> Result<OwnedSemaphorePermit
     })
 }
 
-async fn finish(ctx: &RequestContext, name: Name, disk: DiskWriter) -> ApiResult {
-    let files = vec![disk.finish().await?];
+/// Prepares to receive the file. `is_raw` takes precedence over `convert`.
+async fn start(
+    ctx: &RequestContext,
+    is_raw: bool,
+    convert: bool,
+) -> Result<IncomingDisk, ApiError> {
+    let store = ctx.api.blobs.clone();
+    if is_raw || !convert {
+        return Ok(IncomingDisk::unchanged(store, is_raw));
+    }
+    ctx.caller
+        .require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Members, None)
+        .map_err(|error| error.hint("convert the file locally with `novacron image import`"))?;
+    Ok(IncomingDisk::converted(store).await?)
+}
+
+async fn finish(ctx: &RequestContext, name: Name, disk: IncomingDisk) -> ApiResult {
+    let files = vec![Box::pin(disk.finish()).await?];
     let manifest =
         ImageManifest { project: unless_default(ctx.project()), files, cmdline: String::new() };
     let boot = store_manifest(ctx, manifest).await?;
