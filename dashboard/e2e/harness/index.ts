@@ -53,6 +53,12 @@ export const test = base.extend<Fixtures>({
         headers: { origin: baseURL },
         failOnStatusCode: true,
       });
+      // The login page normally records this. An expiry of 0 makes the first page renew the tokens.
+      const localStorage = [{ name: "novacron.login-expiry", value: "0" }];
+      await context.setStorageState({
+        cookies: await context.cookies(),
+        origins: [{ origin: baseURL, localStorage }],
+      });
       return context.newPage();
     });
     await Promise.all(contexts.map((context) => context.close()));

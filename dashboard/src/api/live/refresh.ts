@@ -1,0 +1,33 @@
+// Reads out-of-date queries again, at a bounded rate.
+
+import type { Query } from "@tanstack/react-query";
+import { queryClient } from "../query-client";
+import { isAffected } from "./topics";
+
+/** How long to wait for the other events of the same change. */
+const GATHER_MS = 50;
+/** The shortest time between two rounds of reads. */
+const INTERVAL_MS = 1000;
+
+const outdated = new Set<Query>();
+let timer: ReturnType<typeof setTimeout> | undefined;
+
+function flush() {
+  timer = outdated.size > 0 ? setTimeout(flush, INTERVAL_MS) : undefined;
+  for (const query of outdated) {
+    // A read in flight may predate the change, so another must follow it. Cancelling it instead
+    // would let no read finish on a slow link to a busy cluster.
+    if (query.state.fetchStatus !== "idle") continue;
+    outdated.delete(query);
+    void queryClient.invalidateQueries({ predicate: (it) => it === query });
+  }
+}
+
+/** Schedules a new read of every query that `cause` affects; see `isAffected`. */
+export function refreshQueries(cause: string) {
+  for (const query of queryClient.getQueryCache().getAll()) {
+    if (isAffected(String(query.queryKey[0]), cause, query.meta?.live as string[] | undefined))
+      outdated.add(query);
+  }
+  if (timer === undefined) timer = setTimeout(flush, GATHER_MS);
+}

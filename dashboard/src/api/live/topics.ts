@@ -1,0 +1,36 @@
+// Which events make which responses out of date.
+
+const ACCESS = ["user", "role", "binding", "project"];
+
+/** Kinds of event objects by the first path segment. Any event refreshes a path not listed here. */
+const TOPICS: Record<string, string[]> = {
+  "api-tokens": ["api-token", "user"],
+  auth: ACCESS,
+  bindings: ACCESS,
+  hosts: ["host", "vm", "operation"],
+  images: ["image", "operation"],
+  logins: ["login", "user"],
+  members: ["member", "cluster"],
+  metrics: [],
+  "openapi.json": [],
+  roles: ACCESS,
+  secrets: ["secret"],
+  tokens: ["token", "host", "member"],
+  users: ACCESS,
+  "vm-search": ["vm", "host", "operation"],
+  vms: ["vm", "host", "operation"],
+  volumes: ["host", "vm", "operation"],
+};
+
+/**
+ * Whether `cause` can change the response of `path`.
+ *
+ * `cause` is the kind of an event's object, `write` for a change made in this tab, or `connect` for
+ * a new event stream. `live` replaces the path's usual kinds.
+ */
+export function isAffected(path: string, cause: string, live?: string[]): boolean {
+  const segment = /^\/api\/v1\/([^/]+)/.exec(path)?.[1];
+  const kinds = live ?? (segment ? TOPICS[segment] : []);
+  if (!kinds) return true;
+  return cause === "write" || cause === "connect" ? kinds.length > 0 : kinds.includes(cause);
+}

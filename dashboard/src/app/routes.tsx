@@ -1,0 +1,50 @@
+// The route table. Every page except the overview loads on demand.
+
+import { type ComponentType, lazy } from "react";
+import type { RouteObject } from "react-router";
+import OverviewPage from "~/pages/overview/OverviewPage";
+import { NotFoundPage } from "./errors";
+import { SessionGate } from "./SessionGate";
+import { Shell } from "./shell/Shell";
+
+function page(path: string, load: () => Promise<{ default: ComponentType }>): RouteObject {
+  return { path, Component: lazy(load), handle: { load } };
+}
+
+const shellPages: RouteObject[] = [
+  { index: true, Component: OverviewPage },
+  page("vms", () => import("~/pages/vms/VmListPage")),
+  page("vms/new", () => import("~/pages/vm-form/VmCreatePage")),
+  page("vms/:project/:vm/edit", () => import("~/pages/vm-form/VmEditPage")),
+  page("vms/:project/:vm/:tab?", () => import("~/pages/vm/VmPage")),
+  page("images", () => import("~/pages/images/ImagesPage")),
+  page("volumes", () => import("~/pages/volumes/VolumesPage")),
+  page("secrets", () => import("~/pages/secrets/SecretsPage")),
+  page("hosts", () => import("~/pages/hosts/HostListPage")),
+  page("hosts/:host/:tab?", () => import("~/pages/hosts/HostPage")),
+  page("cluster/:tab?", () => import("~/pages/cluster/ClusterPage")),
+  page("alerts/:tab?", () => import("~/pages/alerts/AlertsPage")),
+  page("operations", () => import("~/pages/operations/OperationsPage")),
+  page("events", () => import("~/pages/events/EventsPage")),
+  page("audit", () => import("~/pages/events/AuditPage")),
+  page("projects", () => import("~/pages/projects/ProjectListPage")),
+  page("projects/:project/:tab?", () => import("~/pages/projects/ProjectPage")),
+  page("users", () => import("~/pages/access/UsersPage")),
+  page("roles/:tab?", () => import("~/pages/access/RolesPage")),
+  page("tokens/:tab?", () => import("~/pages/access/TokensPage")),
+  page("account/:tab?", () => import("~/pages/account/AccountPage")),
+  page("reference", () => import("~/pages/reference/ApiReferencePage")),
+  { path: "*", Component: NotFoundPage },
+];
+
+/** All routes. `handle.load` fetches a page's code. */
+export const routes: RouteObject[] = [
+  page("login", () => import("~/pages/login/LoginPage")),
+  {
+    Component: SessionGate,
+    children: [
+      page("console/:project/:vm/:kind", () => import("~/pages/console/ConsoleWindow")),
+      { Component: Shell, children: shellPages },
+    ],
+  },
+];

@@ -1,0 +1,72 @@
+// The pages that the sidebar, the command palette and the keyboard shortcuts lead to.
+
+import {
+  Activity,
+  Bell,
+  Braces,
+  Disc3,
+  Folder,
+  HardDrive,
+  KeyRound,
+  LayoutDashboard,
+  ListChecks,
+  LockKeyhole,
+  type LucideIcon,
+  Monitor,
+  Network,
+  ScrollText,
+  Server,
+  ShieldCheck,
+  Users,
+} from "lucide-react";
+import { type Schema, usePermissions } from "~/api";
+import { paths } from "~/lib/paths";
+
+interface Destination {
+  label: string;
+  to: string;
+  icon: LucideIcon;
+  /** The kind that the user must be allowed to read. */
+  reads?: Schema<"AccessKind">;
+  /** The key that opens the page after `g`. */
+  key?: string;
+}
+
+const GROUPS: Record<string, Destination[]> = {
+  "": [{ label: "Overview", to: paths.overview(), icon: LayoutDashboard, key: "o" }],
+  Workloads: [
+    { label: "VMs", to: paths.vms(), icon: Monitor, reads: "vms", key: "v" },
+    { label: "Images", to: paths.images(), icon: Disc3, reads: "images", key: "i" },
+    { label: "Volumes", to: paths.volumes(), icon: HardDrive, reads: "volumes" },
+    { label: "Secrets", to: paths.secrets(), icon: LockKeyhole, reads: "secrets" },
+  ],
+  Infrastructure: [
+    { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", key: "h" },
+    { label: "Cluster", to: paths.cluster(), icon: Network, reads: "cluster", key: "c" },
+  ],
+  Monitoring: [
+    { label: "Alerts", to: paths.alerts(), icon: Bell, reads: "alerts", key: "a" },
+    { label: "Operations", to: paths.operations(), icon: ListChecks, reads: "operations" },
+    { label: "Events", to: paths.events(), icon: Activity, reads: "events", key: "e" },
+    { label: "Audit log", to: paths.audit(), icon: ScrollText, reads: "audit" },
+  ],
+  Access: [
+    { label: "Projects", to: paths.projects(), icon: Folder, key: "p" },
+    { label: "Users", to: paths.users(), icon: Users, reads: "users", key: "u" },
+    { label: "Roles", to: paths.roles(), icon: ShieldCheck, reads: "roles" },
+    { label: "Tokens", to: paths.tokens(), icon: KeyRound },
+    { label: "API reference", to: paths.apiReference(), icon: Braces },
+  ],
+};
+
+/** Returns the pages that the user may read, in groups and as one list. */
+export function useNavigation() {
+  const { can } = usePermissions();
+  const groups = Object.entries(GROUPS)
+    .map(([title, pages]) => ({
+      title,
+      pages: pages.filter((it) => !it.reads || can("read", it.reads)),
+    }))
+    .filter((group) => group.pages.length > 0);
+  return { groups, pages: groups.flatMap((group) => group.pages) };
+}

@@ -1,0 +1,40 @@
+// The URL of every page.
+
+type ProjectObject = { project: string; name: string };
+
+const join = (...parts: (string | undefined)[]) =>
+  parts.map((part) => (part ? `/${encodeURIComponent(part)}` : "")).join("");
+
+/** Builds links to pages. An object's id works in place of its name. */
+export const paths = {
+  overview: () => "/",
+  vms: () => "/vms",
+  vmCreate: () => "/vms/new",
+  vm: (vm: ProjectObject, tab?: string) => join("vms", vm.project, vm.name, tab),
+  vmEdit: (vm: ProjectObject) => join("vms", vm.project, vm.name, "edit"),
+  consoleWindow: (vm: ProjectObject, kind: "serial" | "vnc") =>
+    join("console", vm.project, vm.name, kind),
+  images: () => "/images",
+  volumes: () => "/volumes",
+  secrets: () => "/secrets",
+  hosts: () => "/hosts",
+  host: (name: string, tab?: string) => join("hosts", name, tab),
+  cluster: (tab?: string) => join("cluster", tab),
+  alerts: (tab?: string) => join("alerts", tab),
+  operations: () => "/operations",
+  events: () => "/events",
+  audit: () => "/audit",
+  projects: () => "/projects",
+  project: (name: string, tab?: string) => join("projects", name, tab),
+  users: () => "/users",
+  roles: (tab?: string) => join("roles", tab),
+  tokens: (tab?: string) => join("tokens", tab),
+  account: (tab?: string) => join("account", tab),
+  apiReference: () => "/reference",
+  login: (next = "/") => (next === "/" ? "/login" : `/login?${new URLSearchParams({ next })}`),
+};
+
+/** Returns `next` if it is a path on this server and otherwise `/`, to prevent open redirects. */
+export function returnPath(next: string | null): string {
+  return next && /^\/(?!\/)[^\\\s]*$/.test(next) ? next : "/";
+}

@@ -1,0 +1,34 @@
+// Bundler settings, and a development server that forwards API requests to a member.
+
+import { fileURLToPath } from "node:url";
+import react from "@vitejs/plugin-react";
+import { defineConfig } from "vite";
+
+const member = new URL(process.env.NOVACRON_MEMBER ?? "https://localhost:7411").origin;
+
+export default defineConfig({
+  plugins: [react()],
+  resolve: { alias: { "~": fileURLToPath(new URL("src", import.meta.url)) } },
+  // noVNC uses top-level await, which needs ES2022.
+  optimizeDeps: { esbuildOptions: { target: "es2022" } },
+  build: {
+    target: "es2022",
+    assetsInlineLimit: 0,
+    modulePreload: { polyfill: false },
+    rollupOptions: {
+      // Without this, importing `~/ui` would put every component into the entry bundle.
+      treeshake: { moduleSideEffects: (id) => !/\/src\/(ui|api)\/.*\.tsx?$/.test(id) },
+    },
+  },
+  server: {
+    proxy: {
+      "/api/": {
+        target: member,
+        secure: false,
+        ws: true,
+        changeOrigin: true,
+        headers: { origin: member },
+      },
+    },
+  },
+});
