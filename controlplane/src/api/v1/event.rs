@@ -53,6 +53,7 @@ const BATCH: usize = 256;
             description = "Page size, 1 to 1000; the events of one log entry are never split"),
         ("audit" = Option<bool>, Query, description = "Return only audit events (user actions)"),
         ("all_projects" = Option<bool>, Query, description = "Include all readable projects"),
+        ("object_id" = Option<String>, Query, description = "Only events of this object"),
         ("Last-Event-ID" = Option<u64>, Header, description = "As `after`, for streams"),
     ),
     responses((status = 200, description = "A page or a stream of events",
@@ -66,7 +67,8 @@ async fn read(
     let limit = ctx.params.limit()?;
     let scope = if ctx.params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
     let project = (!ctx.params.flag("all_projects")?).then(|| ctx.project().clone());
-    let filter = EventFilter { reader: Arc::clone(&ctx.caller.principal), project };
+    let object_id = ctx.params.text("object_id")?;
+    let filter = EventFilter { reader: Arc::clone(&ctx.caller.principal), project, object_id };
     let read = ctx.read().await?;
     if wants_stream(&headers) {
         let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
@@ -105,11 +107,14 @@ struct EventFilter {
     reader: Arc<Principal>,
     /// The only project whose events to include, besides those of the cluster.
     project: Option<Name>,
+    /// Id of the only object whose events to include.
+    object_id: Option<String>,
 }
 
 impl EventFilter {
     fn accepts(&self, state: &State, event: &Event) -> bool {
         (self.project.is_none() || event.project.is_none() || event.project == self.project)
+            && (self.object_id.is_none() || event.object.map(|id| id.to_string()) == self.object_id)
             && state.shows_event(&self.reader, event)
     }
 }
