@@ -1,0 +1,106 @@
+// A VM's virtual hardware, as its spec defines it.
+
+import { type Schema, useList, usePermissions } from "~/api";
+import { formatByteRate, formatBytes, MISSING } from "~/lib/format";
+import { Card, EmptyState, Properties, Section, Table } from "~/ui";
+import type { Vm } from "./vm";
+
+const DEFAULT = "default";
+
+const onOff = (value?: boolean | null) => (value == null ? DEFAULT : value ? "on" : "off");
+
+function formatLimits({ iops, bytes_per_second: rate }: Schema<"IoLimits"> = {}) {
+  return (
+    [iops && `${iops} IOPS`, rate && formatByteRate(rate)].filter(Boolean).join(", ") || MISSING
+  );
+}
+
+/** Lists a VM's disks, NICs, CD drives and platform settings. */
+export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
+  const enabled = usePermissions(project).can("read", "images");
+  const images = useList("/api/v1/images", { project }, { all: true, enabled });
+  const imageName = (id?: string | null) => images.items.find((it) => it.id === id)?.name ?? id;
+  const root =
+    spec.image || spec.disk ? [{ ...spec.root, name: "Root disk", size: spec.disk }] : [];
+  const nics = (spec.networks ?? []).map((nic, index) => ({
+    ...nic,
+    name: `NIC ${nic.slot ?? index}`,
+  }));
+  return (
+    <div className="split">
+      <div className="stack">
+        <Section title="Disks">
+          <Table
+            label="Disks"
+            rows={[...root, ...(spec.disks ?? [])]}
+            rowKey={(it) => it.name}
+            empty={<EmptyState title="No disks">Edit the VM to add one.</EmptyState>}
+            columns={[
+              { header: "Name", cell: (it) => it.name },
+              {
+                header: "Size",
+                align: "end",
+                cell: (it) => (it.size ? formatBytes(it.size) : "from image"),
+              },
+              { header: "Bus", width: 80, cell: (it) => it.bus ?? DEFAULT },
+              { header: "Pool", secondary: true, cell: (it) => it.pool ?? DEFAULT },
+              { header: "Cache", secondary: true, cell: (it) => it.cache ?? DEFAULT },
+              { header: "Limits", secondary: true, cell: (it) => formatLimits(it.limits) },
+            ]}
+          />
+        </Section>
+        <Section title="NICs">
+          <Table
+            label="NICs"
+            rows={nics}
+            rowKey={(it) => it.name}
+            empty={<EmptyState title="No NICs">Edit the VM to add one.</EmptyState>}
+            columns={[
+              { header: "Name", secondary: true, cell: (it) => it.name },
+              { header: "Network", cell: (it) => it.bridge ?? it.network ?? DEFAULT },
+              { header: "VLAN", width: 70, cell: (it) => it.vlan ?? MISSING },
+              {
+                header: "MAC address",
+                width: 160,
+                cell: (it) => <span className="mono">{it.mac ?? MISSING}</span>,
+              },
+              { header: "Model", secondary: true, cell: (it) => it.model ?? DEFAULT },
+            ]}
+          />
+        </Section>
+        {spec.cdroms?.[0] && (
+          <Card title="CD drives">
+            <Properties
+              items={spec.cdroms.map((it, index) => [
+                `Drive ${index + 1}`,
+                imageName(it.image) ?? "empty",
+              ])}
+            />
+          </Card>
+        )}
+      </div>
+      <Card title="Platform">
+        <Properties
+          items={[
+            ["Image", imageName(spec.image)],
+            ["vCPUs", `${spec.cpus} of at most ${spec.cpus_max ?? spec.cpus}`],
+            [
+              "Memory",
+              `${formatBytes(spec.memory)} of at most ${formatBytes(spec.memory_max ?? spec.memory)}`,
+            ],
+            ["CPU model", pin?.cpu_model ?? spec.cpu_model],
+            ["Machine type", pin?.machine ?? spec.machine],
+            ["Guest OS", spec.os ?? "linux"],
+            ["Firmware", spec.firmware ?? DEFAULT],
+            ["Secure Boot", onOff(spec.secure_boot)],
+            ["TPM", onOff(spec.tpm)],
+            ["Boot order", spec.boot_order?.join(", ") || "disk, cdrom"],
+            ["Display", spec.display ?? DEFAULT],
+            ["Video", spec.video ?? DEFAULT],
+            ["Sound", onOff(spec.sound ?? false)],
+          ]}
+        />
+      </Card>
+    </div>
+  );
+}
