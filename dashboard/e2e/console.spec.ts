@@ -46,5 +46,5 @@ test("consoles are shared, follow a migration and control the guest", async ({ a
 
   await popup.close();
   await admin.close();
-  await fleet.cli(`vm delete ${VM} --yes`);
+  await fleet.cli(`vm delete ${VM}`);
 });
