@@ -1,0 +1,66 @@
+// Runs axe-core on every page in both themes.
+
+import type { Page } from "@playwright/test";
+import { paths } from "../src/lib/paths";
+import { expect, expectAccessible, test } from "./harness";
+
+const vm = { project: "default", name: "accessible" };
+
+// The type makes a new page a compile error until it is listed here.
+const PAGES: Record<Exclude<keyof typeof paths, "login"> | "notFound", string> = {
+  overview: paths.overview(),
+  vms: paths.vms(),
+  vmCreate: paths.vmCreate(),
+  images: paths.images(),
+  volumes: paths.volumes(),
+  secrets: paths.secrets(),
+  hosts: paths.hosts(),
+  cluster: paths.cluster(),
+  alerts: paths.alerts(),
+  operations: paths.operations(),
+  events: paths.events(),
+  audit: paths.audit(),
+  projects: paths.projects(),
+  users: paths.users(),
+  roles: paths.roles(),
+  tokens: paths.tokens(),
+  account: paths.account(),
+  apiReference: paths.apiReference(),
+  vm: paths.vm(vm),
+  vmEdit: paths.vmEdit(vm),
+  consoleWindow: paths.consoleWindow(vm, "serial"),
+  host: paths.host("h1"),
+  project: paths.project("default"),
+  notFound: "/no-such-page",
+};
+
+async function checkWhenLoaded(page: Page) {
+  await expect(page.getByRole("main")).toContainText(/\w/);
+  await expect(page.locator(".spinner, [aria-busy=true]")).toHaveCount(0);
+  await expectAccessible(page);
+}
+
+test("the login page has no serious accessibility violation", async ({ page, fleet }) => {
+  await page.goto(fleet.url() + paths.login());
+  await checkWhenLoaded(page);
+});
+
+test("no page or tab has a serious accessibility violation", async ({ admin: page, fleet }) => {
+  test.slow();
+  await fleet.createVm(vm.name, "--stopped");
+  try {
+    for (const path of Object.values(PAGES)) {
+      await test.step(path, async () => {
+        await page.goto(fleet.url() + path);
+        await checkWhenLoaded(page);
+        for (const tab of (await page.locator("nav.tabs a").all()).slice(1)) {
+          await tab.click();
+          await expect(tab).toHaveAttribute("aria-current", "page");
+          await checkWhenLoaded(page);
+        }
+      });
+    }
+  } finally {
+    await fleet.cli(`vm delete ${vm.name}`);
+  }
+});

@@ -1,0 +1,74 @@
+// The overview, host and cluster pages.
+
+import { expect, expectAccessible, test } from "./harness";
+
+test("the map groups hosts by site and shows a cordon without a reload", async ({
+  admin: page,
+  fleet,
+}) => {
+  await page.goto(fleet.url());
+  const edge = page.getByRole("region", { name: "Site edge" });
+  await expect(page.getByRole("region", { name: "Site central" })).toContainText("2 hosts");
+  await expect(edge).toContainText("RTT");
+  try {
+    await fleet.cli("host cordon h3 --reason <b>fan</b>");
+    await edge.getByRole("link", { name: /h3.*cordoned/ }).click();
+    await expect(page.getByText("<b>fan</b>")).toBeVisible();
+    await page.getByRole("button", { name: "Uncordon" }).click();
+    await expect(page.getByRole("button", { name: "Cordon", exact: true })).toBeVisible();
+  } finally {
+    await fleet.cli("host uncordon h3");
+  }
+});
+
+test("a drain shows its plan before it changes the host", async ({ admin: page, fleet }) => {
+  await fleet.createVm("edge-only", "--stopped", "--host-label", "site=edge");
+  try {
+    await page.goto(`${fleet.url()}/hosts?site=edge`);
+    await page.getByRole("button", { name: "Actions for h3" }).click();
+    await expect(page.getByRole("link", { name: "h1", exact: true })).toBeHidden();
+    await page.getByRole("menuitem", { name: "Drain" }).click();
+    await expect(page.getByRole("row", { name: /edge-only/ })).toContainText("Cannot move");
+    await expectAccessible(page);
+    expect(await fleet.json("host show h3")).toMatchObject({ spec: { cordon: null } });
+  } finally {
+    await fleet.cli("vm delete edge-only");
+  }
+});
+
+test("an administrator gets a join command and a viewer does not", async ({
+  admin,
+  viewer,
+  fleet,
+}) => {
+  await admin.goto(`${fleet.url()}/hosts`);
+  await admin.getByRole("button", { name: "Add host" }).click();
+  await admin.getByRole("button", { name: "Create join command" }).click();
+  await expect(admin.getByRole("dialog")).toContainText(/novacron-agent join .*novacron1\./);
+  await viewer.goto(`${fleet.url()}/hosts`);
+  await expect(viewer.getByRole("button", { name: "Add host" })).toBeDisabled();
+});
+
+test("a project's user sees capacity without hosts", async ({ projectUser: page, fleet }) => {
+  await page.goto(fleet.url());
+  await expect(page.getByRole("heading", { name: "Capacity" })).toBeVisible();
+  await expect(page.getByText(/Sites and hosts|No hosts yet/)).toBeHidden();
+});
+
+test("the cluster page shows the leader, health checks and links", async ({
+  viewer: page,
+  fleet,
+}) => {
+  await page.goto(`${fleet.url()}/cluster`);
+  await expect(page.getByRole("row", { name: /leader/ })).toContainText(await fleet.leader());
+  await expect(page.getByText("Tolerates 1 failure")).toBeVisible();
+  await page.getByRole("link", { name: "Health checks" }).click();
+  await expect(page.getByRole("region", { name: "Passed" })).toContainText("hosts");
+  await page.getByRole("link", { name: "Links" }).click();
+  await page.getByRole("link", { name: "h3" }).click();
+  await expect(page.getByRole("table", { name: "Traffic classes" })).toContainText("bulk");
+  await expect(page.getByRole("figure", { name: "Predicted and actual" })).toContainText(
+    /predicted.*bit\/s/,
+  );
+  await expectAccessible(page);
+});

@@ -1,0 +1,38 @@
+// The page of the control plane.
+
+import { Navigate, useParams } from "react-router";
+import { paths } from "~/lib/paths";
+import { JoinButton } from "~/pages/hosts/JoinButton";
+import { Page, Tabs } from "~/ui";
+import { Doctor } from "./Doctor";
+import { Links } from "./Links";
+import { Members } from "./Members";
+import { Settings } from "./Settings";
+
+const TABS = [
+  { path: undefined, label: "Members", Content: Members },
+  { path: "doctor", label: "Health checks", Content: Doctor },
+  { path: "links", label: "Links", Content: Links },
+  { path: "settings", label: "Settings", Content: Settings },
+];
+
+/** Shows the selected tab. */
+export default function ClusterPage() {
+  const { tab } = useParams();
+  const Content = TABS.find((it) => it.path === tab)?.Content;
+  if (!Content) return <Navigate replace to={paths.cluster()} />;
+  return (
+    <Page
+      title="Cluster"
+      actions={<JoinButton kind="member" />}
+      tabs={
+        <Tabs
+          label="Cluster"
+          tabs={TABS.map(({ label, path }) => ({ label, to: paths.cluster(path) }))}
+        />
+      }
+    >
+      <Content />
+    </Page>
+  );
+}

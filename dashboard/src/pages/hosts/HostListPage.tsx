@@ -1,0 +1,129 @@
+// The list of hosts.
+
+import { Server } from "lucide-react";
+import { Link } from "react-router";
+import { type Schema, useList } from "~/api";
+import { plural } from "~/lib/format";
+import { paths } from "~/lib/paths";
+import { useUrlState } from "~/lib/url-state";
+import { type Column, EmptyState, Labels, Meter, Page, SearchInput, Select, Table } from "~/ui";
+import { HostState, hostStates } from "./HostState";
+import { JoinButton } from "./JoinButton";
+import { useHostActions } from "./useHostActions";
+
+type Host = Schema<"HostView">;
+
+function allocation(header: string, key: keyof Schema<"ResourceAmounts">): Column<Host> {
+  const share = (host: Host) =>
+    host.capacity?.[key] ? host.allocated[key] / host.capacity[key] : 0;
+  return {
+    header,
+    secondary: true,
+    sortBy: share,
+    cell: (host) => host.capacity && <Meter label={header} value={share(host)} />,
+  };
+}
+
+const COLUMNS: Column<Host>[] = [
+  {
+    header: "Name",
+    sortBy: (it) => it.name,
+    cell: (it) => <Link to={paths.host(it.name)}>{it.name}</Link>,
+  },
+  {
+    header: "State",
+    width: 220,
+    sortBy: (it) => hostStates(it).join(),
+    cell: (it) => <HostState host={it} />,
+  },
+  {
+    header: "VMs",
+    width: 70,
+    align: "end",
+    secondary: true,
+    sortBy: (it) => it.vms,
+    cell: (it) => it.vms,
+  },
+  allocation("vCPUs allocated", "cpus"),
+  allocation("Memory allocated", "memory"),
+  allocation("Storage allocated", "disk"),
+  { header: "Labels", secondary: true, cell: (it) => <Labels labels={it.labels} /> },
+];
+
+function matches(host: Host, search: string): boolean {
+  const text = [host.name, ...Object.entries(host.labels).map((it) => it.join("="))]
+    .join(" ")
+    .toLowerCase();
+  return search
+    .toLowerCase()
+    .split(/\s+/)
+    .every((word) => text.includes(word));
+}
+
+/** Lists hosts, with the filters in the URL. */
+export default function HostListPage() {
+  const list = useList("/api/v1/hosts", {}, { all: true });
+  const [search, setSearch] = useUrlState("q");
+  const [site, setSite] = useUrlState("site");
+  const [state, setState] = useUrlState("state");
+  const { items, dialog } = useHostActions();
+  const sites = [...new Set(list.items.flatMap((it) => it.labels.site || []))].sort();
+  const rows = list.items.filter(
+    (it) =>
+      matches(it, search) &&
+      (!site || it.labels.site === site) &&
+      (!state || hostStates(it).includes(state)),
+  );
+  const empty =
+    list.items.length > 0 ? (
+      <EmptyState title="No hosts match">Change the search or the filters.</EmptyState>
+    ) : (
+      <EmptyState icon={Server} title="No hosts yet">
+        Choose Add host to get the command that joins a machine.
+      </EmptyState>
+    );
+  return (
+    <Page title="Hosts" actions={<JoinButton kind="host" />}>
+      <div className="toolbar">
+        <SearchInput
+          label="Search hosts"
+          placeholder="Name or label"
+          value={search}
+          onChange={setSearch}
+        />
+        <Select
+          label="Site"
+          value={site}
+          onChange={setSite}
+          options={[{ value: "", label: "All sites" }, ...sites]}
+        />
+        <Select
+          label="State"
+          value={state}
+          onChange={setState}
+          options={[
+            { value: "", label: "All states" },
+            "connected",
+            "cordoned",
+            "draining",
+            "joining",
+            "disconnected",
+            "down",
+          ]}
+        />
+        {!list.isPending && <span className="muted">{plural(rows.length, "host")}</span>}
+      </div>
+      <Table
+        fill
+        label="Hosts"
+        list={list}
+        rows={rows}
+        rowKey={(it) => it.id}
+        columns={COLUMNS}
+        actions={items}
+        empty={empty}
+      />
+      {dialog}
+    </Page>
+  );
+}

@@ -1,0 +1,21 @@
+// The state of a host.
+
+import type { Schema } from "~/api";
+import { StateBadge } from "~/ui";
+
+/** Returns a host's connectivity and, if it accepts no new VMs, why. */
+export function hostStates({ connectivity, drain, spec }: Schema<"HostView">): string[] {
+  if (drain) return [connectivity, "draining"];
+  return spec.cordon == null ? [connectivity] : [connectivity, "cordoned"];
+}
+
+/** Shows a badge for each of a host's states. */
+export function HostState({ host }: { host: Schema<"HostView"> }) {
+  return (
+    <span className="row">
+      {hostStates(host).map((state) => (
+        <StateBadge key={state} state={state} />
+      ))}
+    </span>
+  );
+}

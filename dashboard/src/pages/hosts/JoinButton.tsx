@@ -1,0 +1,97 @@
+// Adds a host or a member through a command that contains a join token.
+
+import { Plus } from "lucide-react";
+import { useState } from "react";
+import { api, type Schema, unwrap } from "~/api";
+import { formatDateTime, shellQuote } from "~/lib/format";
+import { Button, Command, Dialog, FormDialog, Notice, NumberField } from "~/ui";
+
+type JoinRole = Schema<"JoinRole">;
+
+const COMMANDS = {
+  host: "sudo novacron-agent join --config /etc/novacron/agent.toml",
+  member: "sudo runuser -u novacron -- novacron-controlplane join",
+};
+const SERVICES = { host: "novacron-agent", member: "novacron-controlplane" };
+
+function JoinDialog({ role, onClose }: { role: JoinRole; onClose: () => void }) {
+  const [uses, setUses] = useState(1);
+  const [hours, setHours] = useState(1);
+  const [created, setCreated] = useState<Schema<"TokenCreated">>();
+  async function create() {
+    setCreated(
+      await unwrap(api.POST("/api/v1/tokens", { body: { role, uses, ttl_ms: hours * 3_600_000 } })),
+    );
+  }
+  if (!created) {
+    return (
+      <FormDialog
+        title={`Add ${role}`}
+        submitLabel="Create join command"
+        keepOpen
+        onSubmit={create}
+        onClose={onClose}
+      >
+        {role === "host" && (
+          <NumberField
+            label="Number of hosts"
+            name="/uses"
+            required
+            min={1}
+            max={10_000}
+            value={uses}
+            onChange={setUses}
+          />
+        )}
+        <NumberField
+          label="Valid for (hours)"
+          name="/ttl_ms"
+          required
+          min={1}
+          max={720}
+          value={hours}
+          onChange={setHours}
+        />
+      </FormDialog>
+    );
+  }
+  return (
+    <Dialog
+      title={`Add ${role}`}
+      wide
+      onClose={onClose}
+      footer={<Button onClick={onClose}>Done</Button>}
+    >
+      <div className="stack">
+        <p>
+          Install and configure {SERVICES[role]} on the new {role}, then run there:
+        </p>
+        <Command
+          text={`${COMMANDS[role]} ${shellQuote(created.text)} && sudo systemctl enable --now ${SERVICES[role]}`}
+        />
+        <Notice tone="warn" title="This command is shown only once">
+          Keep it secret: its token lets a machine join until{" "}
+          {formatDateTime(created.token.expires_at)}.
+        </Notice>
+      </div>
+    </Dialog>
+  );
+}
+
+/** A button that creates a join token and shows the command that uses it. */
+export function JoinButton({ kind }: { kind: JoinRole }) {
+  const [open, setOpen] = useState(false);
+  return (
+    <>
+      <Button
+        variant="primary"
+        icon={Plus}
+        needs={["write", "join-tokens"]}
+        onClick={() => setOpen(true)}
+      >
+        Add {kind}
+      </Button>
+      {open && <JoinDialog role={kind} onClose={() => setOpen(false)} />}
+    </>
+  );
+}

@@ -1,0 +1,222 @@
+// The tabs that show a host's CPU, memory, storage and network.
+
+import type { Schema } from "~/api";
+import {
+  formatBitrate,
+  formatByteRate,
+  formatBytes,
+  formatNumber,
+  formatPercent,
+  plural,
+} from "~/lib/format";
+import {
+  Card,
+  EmptyState,
+  Labels,
+  Meter,
+  MetricChart,
+  Properties,
+  Section,
+  Table,
+  Time,
+  TimeRangePicker,
+} from "~/ui";
+import { LinkCharts } from "./LinkCharts";
+import { hostSeries } from "./series";
+
+type Props = { host: Schema<"HostView"> };
+
+const RESOURCES = [
+  ["cpus", "vCPUs", formatNumber],
+  ["memory", "Memory", formatBytes],
+  ["disk", "Storage", formatBytes],
+] as const;
+
+/** Shows CPU and memory use, allocation and the platform. */
+export function HostSummary({ host }: Props) {
+  const { name, capacity, allocated, cpu, platform } = host;
+  return (
+    <div className="split">
+      <Section title="Use" actions={<TimeRangePicker />}>
+        <MetricChart
+          title="CPU"
+          format={formatPercent}
+          max={1}
+          series={[
+            hostSeries(name, "host_cpu_seconds_total", {
+              label: "Busy",
+              match: ["mode!=idle|iowait"],
+              scale: 1 / (cpu?.threads || 1),
+            }),
+          ]}
+        />
+        <MetricChart
+          title="Memory"
+          format={formatBytes}
+          series={[
+            hostSeries(name, "host_memory_used_bytes", { label: "Used" }),
+            hostSeries(name, "host_swap_used_bytes", { label: "Swap" }),
+            hostSeries(name, "host_memory_size_bytes", { label: "Total", dashed: true }),
+          ]}
+        />
+        <div className="grid-2">
+          <MetricChart
+            title="Time that tasks waited"
+            format={formatPercent}
+            series={[
+              hostSeries(name, "host_pressure_seconds_total", {
+                by: "resource",
+                match: ["kind=some"],
+              }),
+            ]}
+          />
+          <MetricChart
+            title="Temperature"
+            format={(value) => `${formatNumber(value)} °C`}
+            series={[hostSeries(name, "host_temperature_celsius", { by: "sensor" })]}
+          />
+        </div>
+      </Section>
+      <div className="stack">
+        {capacity && (
+          <Card title={`Allocated to ${plural(host.vms, "VM")}`}>
+            {RESOURCES.map(([key, label, format]) => (
+              <Meter
+                key={key}
+                label={label}
+                value={allocated[key]}
+                max={capacity[key]}
+                detail={`${format(allocated[key])} of ${format(capacity[key])}`}
+              />
+            ))}
+          </Card>
+        )}
+        <Card title="Details">
+          <Properties
+            items={[
+              ["CPU", cpu && `${plural(cpu.threads, "thread")}, ${cpu.architecture}`],
+              ["Hypervisor", host.hypervisor],
+              ["Acceleration", platform && (platform.kvm ? "KVM" : "None (emulation)")],
+              [
+                "Guest features",
+                [
+                  platform?.uefi && "UEFI",
+                  platform?.secure_boot && "Secure Boot",
+                  platform?.tpm && "TPM",
+                ]
+                  .filter(Boolean)
+                  .join(", "),
+              ],
+              ["Agent version", host.agent_version],
+              ["Joined", <Time key="joined" at={host.created_at} />],
+              ["Labels", <Labels key="labels" labels={host.labels} />],
+              ["ID", host.id],
+            ]}
+          />
+        </Card>
+      </div>
+    </div>
+  );
+}
+
+/** Shows storage pools and disk traffic. */
+export function HostStorage({ host: { name, pools = [] } }: Props) {
+  const by = "device";
+  return (
+    <>
+      <Section title="Storage pools">
+        <Table
+          label="Storage pools"
+          rows={pools}
+          rowKey={(it) => it.name}
+          empty={<EmptyState title="The host has reported no pools" />}
+          columns={[
+            { header: "Name", cell: (it) => it.name },
+            {
+              header: "Allocated",
+              cell: (it) => (
+                <Meter label={it.name} value={it.capacity - it.free} max={it.capacity} />
+              ),
+            },
+            { header: "Free", align: "end", cell: (it) => formatBytes(it.free) },
+            {
+              header: "Capacity",
+              align: "end",
+              secondary: true,
+              cell: (it) => formatBytes(it.capacity),
+            },
+          ]}
+        />
+      </Section>
+      <Section title="Disks" actions={<TimeRangePicker />}>
+        <div className="grid-2">
+          <MetricChart
+            title="Read"
+            format={formatByteRate}
+            series={[hostSeries(name, "host_disk_read_bytes_total", { by })]}
+          />
+          <MetricChart
+            title="Written"
+            format={formatByteRate}
+            series={[hostSeries(name, "host_disk_written_bytes_total", { by })]}
+          />
+          <MetricChart
+            title="Operations per second"
+            format={formatNumber}
+            series={[
+              hostSeries(name, "host_disk_reads_total", { label: "Reads" }),
+              hostSeries(name, "host_disk_writes_total", { label: "Writes" }),
+            ]}
+          />
+          <MetricChart
+            title="Free file system space"
+            format={formatBytes}
+            series={[hostSeries(name, "host_pool_avail_bytes", { by: "pool" })]}
+          />
+        </div>
+      </Section>
+    </>
+  );
+}
+
+/** Shows NICs, the networks for VMs, and the links to the members. */
+export function HostNetwork({ host: { name, networks } }: Props) {
+  const bits = { by: "device", scale: 8 };
+  return (
+    <>
+      <Section title="NICs" actions={<TimeRangePicker />}>
+        <div className="grid-2">
+          <MetricChart
+            title="Received"
+            format={formatBitrate}
+            series={[hostSeries(name, "host_network_receive_bytes_total", bits)]}
+          />
+          <MetricChart
+            title="Sent"
+            format={formatBitrate}
+            series={[hostSeries(name, "host_network_transmit_bytes_total", bits)]}
+          />
+          <MetricChart
+            title="Dropped packets per second"
+            format={formatNumber}
+            series={[
+              hostSeries(name, "host_network_receive_drops_total", { label: "Incoming" }),
+              hostSeries(name, "host_network_transmit_drops_total", { label: "Outgoing" }),
+            ]}
+          />
+          <Card title="Networks for VMs">
+            <Properties
+              items={[
+                ["Bridges", networks?.bridges.join(", ")],
+                ["libvirt networks", networks?.networks.join(", ")],
+              ]}
+            />
+          </Card>
+        </div>
+      </Section>
+      <Section title="Links to members">
+        <LinkCharts host={name} />
+      </Section>
+    </>
+  );
+}

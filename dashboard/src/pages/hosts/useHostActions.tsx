@@ -1,0 +1,58 @@
+// The actions on a host, shared by the list and the host's page.
+
+import { type ComponentType, type ReactNode, useState } from "react";
+import { api, type Schema, unwrap, useAction } from "~/api";
+import type { MenuItem } from "~/ui";
+import {
+  ConfirmDownDialog,
+  CordonDialog,
+  DrainDialog,
+  type HostDialogProps,
+  RemoveDialog,
+} from "./dialogs";
+
+/** Returns a host's actions, most common first, and the open dialog, which the page must render. */
+export function useHostActions() {
+  const [dialog, setDialog] = useState<ReactNode>();
+  const uncordon = useAction((host: string) =>
+    unwrap(api.POST("/api/v1/hosts/{host}/uncordon", { params: { path: { host } } })),
+  );
+  const cancel = useAction((operation: string) =>
+    unwrap(api.POST("/api/v1/operations/{operation}/cancel", { params: { path: { operation } } })),
+  );
+  function items(host: Schema<"HostView">): MenuItem[] {
+    const open = (Content: ComponentType<HostDialogProps>) => () =>
+      setDialog(<Content host={host} onClose={() => setDialog(null)} />);
+    const needs = ["write", "hosts"] as const;
+    const connected = host.connectivity === "connected";
+    const { drain } = host;
+    return [
+      host.spec.cordon == null
+        ? { label: "Cordon", needs, onSelect: open(CordonDialog) }
+        : {
+            label: "Uncordon",
+            needs,
+            onSelect: () => uncordon.mutate(host.id),
+            disabledReason: drain && "Cancel the drain first",
+          },
+      drain
+        ? { label: "Cancel drain", needs, onSelect: () => cancel.mutate(drain) }
+        : { label: "Drain", needs, onSelect: open(DrainDialog) },
+      {
+        label: "Confirm down",
+        needs,
+        danger: true,
+        onSelect: open(ConfirmDownDialog),
+        disabledReason: connected && "The host is connected",
+      },
+      {
+        label: "Remove",
+        needs: ["delete", "hosts"],
+        danger: true,
+        onSelect: open(RemoveDialog),
+        disabledReason: connected && host.vms > 0 && "Drain the host first",
+      },
+    ];
+  }
+  return { items, dialog };
+}
