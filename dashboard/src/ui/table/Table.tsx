@@ -42,6 +42,13 @@ interface TableProps<Row> {
   actions?: (row: Row) => MenuItems;
   selection?: RowSelection;
   groupBy?: (row: Row) => string;
+  /** For rows that the API has sorted and grouped. `sort` is a header, after a minus if descending. */
+  serverOrder?: {
+    sortable: string[];
+    sort: string;
+    onSort: (sort: string) => void;
+    groupSizes: Map<string, number>;
+  };
   empty?: ReactNode;
   /** Lets the table grow to the bottom of the window. */
   fill?: boolean;
@@ -103,15 +110,20 @@ export function Table<Row>(props: TableProps<Row>) {
   const phone = usePhoneLayout();
   const columns = props.columns.filter((it): it is Column<Row> => it && !(phone && it.secondary));
   const rowLabel = props.rowLabel ?? ((row: Row) => (row as { name?: string }).name ?? rowKey(row));
-  const [sort, setSort] = useUrlState(`sort-${label.toLowerCase().replaceAll(" ", "-")}`);
+  const { serverOrder } = props;
+  const urlSort = useUrlState(`sort-${label.toLowerCase().replaceAll(" ", "-")}`);
+  const [sort, setSort] = serverOrder ? [serverOrder.sort, serverOrder.onSort] : urlSort;
+  const sortGroups = !serverOrder;
+  const canSort = (column: Column<Row>) =>
+    serverOrder?.sortable.includes(column.header) ?? (column.sortBy && !list?.hasMore);
   const sortBy = list?.hasMore
     ? undefined
     : columns.find((it) => it.header === sort.replace(/^-/, ""))?.sortBy;
   const rows = props.rows ?? list?.items;
   const lines = useMemo(() => {
     const sorted = rows && sortBy ? sortRows(rows, sortBy, sort.startsWith("-")) : rows;
-    return toLines(sorted ?? [], rowKey, groupBy);
-  }, [rows, sortBy, sort, rowKey, groupBy]);
+    return toLines(sorted ?? [], rowKey, groupBy, sortGroups);
+  }, [rows, sortBy, sort, rowKey, groupBy, sortGroups]);
   const keys = useMemo(
     () => lines.filter((line) => "row" in line).map((line) => line.key),
     [lines],
@@ -211,7 +223,7 @@ export function Table<Row>(props: TableProps<Row>) {
                   key={column.header}
                   column={column}
                   sort={sort}
-                  onSort={column.sortBy && !list?.hasMore ? changeSort : undefined}
+                  onSort={canSort(column) ? changeSort : undefined}
                 />
               ))}
               {actions && (
@@ -234,8 +246,8 @@ export function Table<Row>(props: TableProps<Row>) {
                   <td className="table-group" colSpan={columns.length + controls}>
                     {line.group}{" "}
                     <span className="count">
-                      {line.size}
-                      {list?.hasMore && "+"}
+                      {serverOrder?.groupSizes.get(line.group) ??
+                        `${line.size}${list?.hasMore ? "+" : ""}`}
                     </span>
                   </td>
                 )}

@@ -25,6 +25,7 @@ export function toLines<Row>(
   rows: readonly Row[],
   rowKey: (row: Row) => string,
   groupBy?: (row: Row) => string,
+  sortGroups = true,
 ): TableLine<Row>[] {
   if (!groupBy) return rows.map((row) => ({ key: rowKey(row), row }));
   const groups = new Map<string, Row[]>();
@@ -33,7 +34,8 @@ export function toLines<Row>(
     members.push(row);
     groups.set(groupBy(row), members);
   }
-  return sortRows([...groups], ([group]) => group, false).flatMap(([group, members]) => [
+  const ordered = sortGroups ? sortRows([...groups], ([group]) => group, false) : [...groups];
+  return ordered.flatMap(([group, members]) => [
     { key: `group ${group}`, group, size: members.length },
     ...toLines(members, rowKey),
   ]);

@@ -1,0 +1,33 @@
+// Asks the API what a spec would do, while the user edits it.
+
+import { keepPreviousData, useQuery } from "@tanstack/react-query";
+import type { Schema } from "~/api";
+import { useDebounced } from "~/lib/hooks";
+
+type Spec = Schema<"VmSpec">;
+
+const TYPING_PAUSE_MS = 400;
+
+/** Calls `send` after a pause in typing. `context` is what else its result depends on. */
+export function useDryRun<Result>(
+  spec: Spec,
+  context: unknown,
+  enabled: boolean,
+  send: (signal: AbortSignal) => Promise<Result>,
+) {
+  const key = JSON.stringify([context, spec]);
+  const settled = useDebounced(key, TYPING_PAUSE_MS) === key;
+  const complete =
+    spec.cpus > 0 && spec.memory > 0 && (spec.disks ?? []).every((it) => it.name && it.size);
+  const active = enabled && complete;
+  const { data, error, isFetching } = useQuery({
+    queryKey: ["vm-dry-run", key],
+    queryFn: ({ signal }) => send(signal),
+    enabled: active && settled,
+    placeholderData: keepPreviousData,
+    refetchOnWindowFocus: false,
+    // The key contains the user data, which can be secret.
+    gcTime: 0,
+  });
+  return { data, error, active, checking: active && (!settled || isFetching) };
+}

@@ -1,0 +1,112 @@
+// The actions that apply to several VMs at once.
+
+import { api, type Permission, type Schema, unwrap } from "~/api";
+
+type Vm = Schema<"VmView">;
+
+/** What the user enters in the confirmation dialog. */
+export interface BulkOptions {
+  keepDisks: boolean;
+  setLabels: Record<string, string>;
+  /** Label keys, separated by commas or spaces. */
+  removeLabels: string;
+}
+
+/** An action that sends one request per VM. */
+export interface BulkAction {
+  label: "Start" | "Stop" | "Restart" | "Pause" | "Resume" | "Force off" | "Label" | "Delete";
+  verb: Permission[0];
+  description: string;
+  danger?: boolean;
+  /** Says why the action does not apply to a VM. */
+  skipReason?: (vm: Vm) => string | undefined;
+  send: (vm: Vm, options: BulkOptions) => Promise<unknown>;
+}
+
+const params = (vm: Vm) => ({ path: { vm: vm.id }, query: { project: vm.project } });
+const onlyIf =
+  (...states: Vm["state"][]) =>
+  (vm: Vm) =>
+    states.includes(vm.state) ? undefined : vm.state;
+const unlessStopped = (vm: Vm) =>
+  vm.state === "stopped" && vm.target === "stopped" ? vm.state : undefined;
+const post = (action: "start" | "pause" | "resume") => (vm: Vm) =>
+  unwrap(api.POST(`/api/v1/vms/{vm}/${action}`, { params: params(vm) }));
+const shutDown = (action: "stop" | "restart", mode: Schema<"StopChoice">) => (vm: Vm) =>
+  unwrap(api.POST(`/api/v1/vms/{vm}/${action}`, { params: params(vm), body: { mode } }));
+
+async function changeLabels(listed: Vm, { setLabels, removeLabels }: BulkOptions) {
+  const vm = await unwrap(api.GET("/api/v1/vms/{vm}", { params: params(listed) }));
+  const removed = removeLabels.split(/[\s,]+/);
+  const kept = Object.entries(vm.labels).filter(([key]) => !removed.includes(key));
+  const body = { ...vm.spec, labels: { ...Object.fromEntries(kept), ...setLabels } };
+  const headers = { "If-Match": `"${vm.etag}"` };
+  return unwrap(api.PUT("/api/v1/vms/{vm}/spec", { params: params(vm), headers, body }));
+}
+
+/** All bulk actions, the most common first. */
+export const BULK_ACTIONS: BulkAction[] = [
+  {
+    label: "Start",
+    verb: "write",
+    description: "Each VM boots on its host.",
+    skipReason: onlyIf("stopped", "failed"),
+    send: post("start"),
+  },
+  {
+    label: "Stop",
+    verb: "write",
+    description: "Each guest is asked to shut down, and is forced off after its stop timeout.",
+    skipReason: unlessStopped,
+    send: shutDown("stop", "graceful"),
+  },
+  {
+    label: "Restart",
+    verb: "write",
+    description: "All guests shut down at the same time and boot again.",
+    skipReason: onlyIf("running"),
+    send: shutDown("restart", "graceful"),
+  },
+  {
+    label: "Pause",
+    verb: "write",
+    description: "The guests stop running but keep their memory.",
+    skipReason: onlyIf("running"),
+    send: post("pause"),
+  },
+  {
+    label: "Resume",
+    verb: "write",
+    description: "The guests continue where they were paused.",
+    skipReason: onlyIf("paused"),
+    send: post("resume"),
+  },
+  {
+    label: "Label",
+    verb: "write",
+    description: "Labels that you do not name stay as they are.",
+    send: changeLabels,
+  },
+  {
+    label: "Force off",
+    verb: "write",
+    danger: true,
+    description: "The guests lose all data that they have not written to disk.",
+    skipReason: unlessStopped,
+    send: shutDown("stop", "force"),
+  },
+  {
+    label: "Delete",
+    verb: "delete",
+    danger: true,
+    description:
+      "The VMs are deleted with their snapshots and, unless you keep them, their disks. This cannot be undone.",
+    skipReason: (vm) => (vm.spec.delete_protection ? "protected from deletion" : undefined),
+    send: (vm, { keepDisks }) =>
+      unwrap(
+        api.DELETE("/api/v1/vms/{vm}", {
+          params: { path: { vm: vm.id }, query: { project: vm.project, keep_disks: keepDisks } },
+        }),
+      ),
+  },
+];
