@@ -20,6 +20,7 @@ const PAGES: Record<Exclude<keyof typeof paths, "login"> | "notFound", string> =
   operations: paths.operations(),
   events: paths.events(),
   audit: paths.audit(),
+  metrics: paths.metrics(),
   projects: paths.projects(),
   users: paths.users(),
   roles: paths.roles(),
