@@ -24,6 +24,7 @@ const shellPages: RouteObject[] = [
   page("hosts/:host/:tab?", () => import("~/pages/hosts/HostPage")),
   page("cluster/:tab?", () => import("~/pages/cluster/ClusterPage")),
   page("alerts/:tab?", () => import("~/pages/alerts/AlertsPage")),
+  page("explore", () => import("~/pages/metrics/ExplorerPage")),
   page("operations", () => import("~/pages/operations/OperationsPage")),
   page("events", () => import("~/pages/events/EventsPage")),
   page("audit", () => import("~/pages/events/AuditPage")),

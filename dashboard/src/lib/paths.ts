@@ -21,6 +21,7 @@ export const paths = {
   host: (name: string, tab?: string) => join("hosts", name, tab),
   cluster: (tab?: string) => join("cluster", tab),
   alerts: (tab?: string) => join("alerts", tab),
+  metrics: () => "/explore",
   operations: () => "/operations",
   events: () => "/events",
   audit: () => "/audit",

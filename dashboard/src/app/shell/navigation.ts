@@ -4,6 +4,7 @@ import {
   Activity,
   Bell,
   Braces,
+  ChartLine,
   Disc3,
   Folder,
   HardDrive,
@@ -45,7 +46,8 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Cluster", to: paths.cluster(), icon: Network, reads: "cluster", key: "c" },
   ],
   Monitoring: [
-    { label: "Alerts", to: paths.alerts(), icon: Bell, reads: "alerts", key: "a" },
+    { label: "Alerts", to: paths.alerts(), icon: Bell, key: "a" },
+    { label: "Metrics", to: paths.metrics(), icon: ChartLine },
     { label: "Operations", to: paths.operations(), icon: ListChecks, reads: "operations" },
     { label: "Events", to: paths.events(), icon: Activity, reads: "events", key: "e" },
     { label: "Audit log", to: paths.audit(), icon: ScrollText, reads: "audit" },

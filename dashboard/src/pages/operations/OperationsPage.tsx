@@ -1,0 +1,76 @@
+// The list of operations.
+
+import { ListChecks } from "lucide-react";
+import { useList, useProject } from "~/api";
+import { formatDuration, MISSING } from "~/lib/format";
+import { useUrlState } from "~/lib/url-state";
+import { EmptyState, Page, Segmented, Table, Time } from "~/ui";
+import { CancelButton, OperationBadge, OperationTitle } from "./parts";
+
+const STATUSES = ["running", "done", "failed", "cancelled"] as const;
+
+/** Lists operations, newest first. */
+export default function OperationsPage() {
+  const { scope } = useProject();
+  const [status, setStatus] = useUrlState("status", "all");
+  const list = useList("/api/v1/operations", {
+    ...scope,
+    status: STATUSES.find((it) => it === status),
+  });
+  return (
+    <Page title="Operations">
+      <div className="toolbar">
+        <Segmented
+          label="Status"
+          options={["all", ...STATUSES]}
+          value={status}
+          onChange={setStatus}
+        />
+      </div>
+      <Table
+        fill
+        label="Operations"
+        list={list}
+        rowKey={(it) => it.id}
+        columns={[
+          { header: "Operation", cell: (it) => <OperationTitle operation={it} /> },
+          { header: "Status", width: 110, cell: (it) => <OperationBadge operation={it} /> },
+          { header: "Started by", width: 160, secondary: true, cell: (it) => it.actor },
+          {
+            header: "Started",
+            width: 110,
+            secondary: true,
+            cell: (it) => <Time at={it.created_at} />,
+          },
+          {
+            header: "Duration",
+            width: 100,
+            align: "end",
+            secondary: true,
+            cell: (it) =>
+              it.finished_at
+                ? formatDuration(Date.parse(it.finished_at) - Date.parse(it.created_at))
+                : MISSING,
+          },
+          {
+            header: "Details",
+            cell: (it) => (
+              <>
+                <CancelButton operation={it} />{" "}
+                <span title={it.reason ?? undefined}>{it.reason}</span>
+              </>
+            ),
+          },
+        ]}
+        empty={
+          <EmptyState
+            icon={ListChecks}
+            title={status === "all" ? "No operations" : "No matching operations"}
+          >
+            Changes that take time, such as migrations, appear here.
+          </EmptyState>
+        }
+      />
+    </Page>
+  );
+}
