@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::api::request::RequestContext;
 use crate::api::v1::{metrics, view};
-use crate::telemetry::query::{QueryScope, QueryService};
+use crate::telemetry::query::{QueryOrigin, QueryScope, QueryService};
 
 /// Time for all queries together, so that slow metrics cannot hold back the list of problems.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,6 +33,7 @@ pub(super) async fn add(
 ) {
     let mut reader = UsageReader {
         queries: &ctx.api.queries,
+        origin: metrics::origin_of(ctx, state),
         scope: metrics::scope_of(ctx, state, all_projects),
         now: ctx.api.telemetry.now(),
         deadline: Instant::now() + TIMEOUT,
@@ -80,6 +81,7 @@ fn busy_vm(state: &State, series: &ResultSeries) -> Option<BusyVm> {
 /// Runs queries until a deadline. A failed query gives an empty result and a warning.
 struct UsageReader<'a> {
     queries: &'a QueryService,
+    origin: QueryOrigin,
     scope: QueryScope,
     now: Timestamp,
     deadline: Instant,
@@ -110,7 +112,7 @@ impl UsageReader<'_> {
         let query = SeriesQuery { window_ms: Some(WINDOW_MS), ..query };
         let start = UtcTime(Timestamp(self.now.0.saturating_sub(since_ms)));
         let range = QueryRange { start, end: UtcTime(self.now), step_ms };
-        let running = self.queries.run_for_user(&query, &range, &self.scope);
+        let running = self.queries.run_from(self.origin.clone(), &query, &range, &self.scope);
         let cause = match timeout_at(self.deadline, running).await {
             Ok(Ok(result)) => {
                 self.warnings.extend(result.warnings.iter().cloned());
