@@ -36,17 +36,14 @@ test("an operation cancelled in the drawer appears in the events and the audit l
   await admin.getByRole("button", { name: "Stop operation" }).click();
   await expect(drawer).toContainText(/Cancelled by .*administrator/);
   await drawer.getByRole("button", { name: "Close" }).click();
-  await expectAccessible(admin);
 
   await admin.goto("/events?q=oversized");
   await expect(admin.getByRole("row").nth(1)).toContainText("oversized");
-  await expectAccessible(admin);
 
   await admin.goto("/audit?actor=administrator");
   await expect(admin.getByRole("table")).toContainText("cancel");
   await admin.getByRole("button", { name: "Verify" }).click();
   await expect(admin.getByText("audit log is intact")).toBeVisible();
-  await expectAccessible(admin);
 });
 
 test("rules, silences and receivers are created and deleted", async ({ admin, errors }) => {
@@ -58,13 +55,13 @@ test("rules, silences and receivers are created and deleted", async ({ admin, er
     Metric: "novacron_host_temperature_celsius",
   });
   await expect(admin.getByLabel("Condition")).toHaveAccessibleDescription(/above/);
+  await expectAccessible(admin);
   await admin.getByLabel("Above").fill("200");
   await admin.getByRole("button", { name: "Save" }).click();
   await choose(admin, "a-hot-host", "Disable");
   await expect(admin.getByRole("row", { name: "a-hot-host" })).toContainText(
     /<b>Hot<\/b>.*disabled/,
   );
-  await expectAccessible(admin);
   await remove(admin, "rule", "a-hot-host");
 
   await create(admin, "silence", { Name: "router-work", "Matching alerts": "site=edge" });

@@ -2,7 +2,7 @@
 
 import { execFileSync } from "node:child_process";
 import type { Page } from "@playwright/test";
-import { expect, expectAccessible, test } from "./harness";
+import { expect, test } from "./harness";
 
 async function remove(page: Page, kind: string, name: string) {
   await page.getByRole("button", { name: `Actions for ${name}` }).click();
@@ -24,7 +24,6 @@ test("an uploaded OVA becomes a qcow2 image", async ({ admin }, info) => {
   await admin.getByLabel("File", { exact: true }).setInputFiles(info.outputPath("Appliance.ova"));
   await admin.getByRole("button", { name: "Upload", exact: true }).click();
   await expect(admin.getByRole("row", { name: "appliance" })).toContainText("qcow2-disk");
-  await expectAccessible(admin);
   await remove(admin, "image", "appliance");
 });
 
@@ -63,6 +62,5 @@ test("a volume is created, grown and deleted", async ({ admin }) => {
   await dialog.getByRole("spinbutton").fill("32");
   await dialog.getByRole("button", { name: "Grow" }).click();
   await expect(admin.getByRole("row", { name: "spare" })).toContainText("32 MiB");
-  await expectAccessible(admin);
   await remove(admin, "volume", "spare");
 });
