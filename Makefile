@@ -123,7 +123,7 @@ test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects 
 
 .PHONY: test-integrations
 test-integrations: ## Test against Prometheus, Vault, an OIDC provider and other third-party programs; FILTER=name
-	@packaging/setup.sh build lab test integrations
+	@packaging/setup.sh build lab test browser integrations
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	$(CARGO) build --locked --workspace --bins --tests
 	tests/scripts/integrations.sh $(CARGO) test --locked --workspace --tests --no-fail-fast -- \

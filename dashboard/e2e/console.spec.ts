@@ -44,6 +44,13 @@ test("consoles are shared, follow a migration and control the guest", async ({ a
   const { id } = await fleet.json<{ id: string }>("image show shell");
   expect(await fleet.json(`vm show ${VM}`)).toMatchObject({ spec: { cdroms: [{ image: id }] } });
 
+  // Markup from the guest stays text, on the console and in the guest agent's answers.
+  await paste(admin, `hostname "<b>guest$((6*7))</b>"; hostname`);
+  await expect(consoleOf(admin)).toContainText("<b>guest42</b>");
+  await admin.goto(`/vms/default/${VM}/guest`);
+  await button(admin, "Ask the guest").click();
+  await expect(admin.getByRole("main")).toContainText("<b>guest42</b>");
+
   await popup.close();
   await admin.close();
   await fleet.cli(`vm delete ${VM}`);

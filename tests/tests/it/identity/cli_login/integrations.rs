@@ -59,6 +59,18 @@ fn oidc_browser_login_grants_group_roles_and_cannot_be_replayed() -> Result<()> 
 }
 
 #[test]
+fn oidc_login_in_chromium_returns_to_the_requested_page() -> Result<()> {
+    with_lab(plan("oidcui", 3), CpuLoad::Low, |lab| {
+        configure(lab)?;
+        let mut provider = start_provider(lab, "RS256")?;
+        let script = workspace().join("dashboard/e2e/access/oidc.mjs");
+        let member = format!("https://{}:7411", member_address(2));
+        process::output(in_network(lab).arg("node").arg(script).arg(member).arg("ann"))?;
+        provider.kill()
+    })
+}
+
+#[test]
 fn oidc_device_login_needs_approval_and_works_once() -> Result<()> {
     with_lab(plan("oidccli", 3), CpuLoad::Low, |lab| {
         configure(lab)?;
