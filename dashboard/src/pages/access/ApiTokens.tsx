@@ -113,7 +113,7 @@ export function ApiTokens({ allUsers }: { allUsers: boolean }) {
             verb: "Revoke",
             kind: "API token",
             name,
-            needs: user === self.name ? undefined : ["write", "users"],
+            needs: user === self.name ? undefined : ["delete", "users"],
             consequence: `Clients that use this token of ${user} lose access at once.`,
             run: () =>
               unwrap(

@@ -22,7 +22,7 @@ export function Logins({ allUsers }: { allUsers: boolean }) {
             verb: "Revoke",
             kind: "login of",
             name: user,
-            needs: user === self.name ? undefined : ["write", "users"],
+            needs: user === self.name ? undefined : ["delete", "users"],
             consequence: current
               ? "This logs you out."
               : "The client is logged out, and its consoles close.",
