@@ -36,11 +36,14 @@ const browser = await chromium.launch({
 /** Loads a page. Returns the time until it was ready, and traffic counters that keep counting. */
 async function load(target, link) {
   const page = await browser.newPage({ baseURL, ignoreHTTPSErrors: true });
-  await page.request.post("/api/v1/auth/login", {
+  const response = await page.request.post("/api/v1/auth/login", {
     data: login,
     headers: { origin: baseURL },
     failOnStatusCode: true,
   });
+  // The login page normally records when the cookies expire.
+  const expiry = String(Date.now() + (await response.json()).expires_in_s * 1000);
+  await page.addInitScript((at) => localStorage.setItem("novacron.login-expiry", at), expiry);
   const traffic = { requests: 0, bytes: 0 };
   const devtools = await page.context().newCDPSession(page);
   devtools.on("Network.requestWillBeSent", ({ request }) => {
