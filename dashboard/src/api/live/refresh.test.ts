@@ -2,6 +2,7 @@
 
 import { QueryObserver } from "@tanstack/react-query";
 import { afterEach, expect, test, vi } from "vitest";
+import { ApiError } from "../error";
 import { queryClient } from "../query-client";
 import { refreshQueries } from "./refresh";
 
@@ -37,4 +38,16 @@ test("a burst of events causes one read, and only of affected queries", async ()
   for (let event = 0; event < 100; event++) refreshQueries("vm");
   await vi.runAllTimersAsync();
   expect([vms.mock.calls.length, users.mock.calls.length]).toEqual([2, 1]);
+});
+
+test.each([
+  ["cluster", 1],
+  ["binding", 2],
+])("after a %s event, a forbidden query has had %i reads", async (cause, reads) => {
+  const read = vi.fn(() => Promise.reject(new ApiError(403)));
+  observe("/api/v1/audit", read);
+  await vi.runAllTimersAsync();
+  refreshQueries(cause);
+  await vi.runAllTimersAsync();
+  expect(read).toHaveBeenCalledTimes(reads);
 });

@@ -1,8 +1,9 @@
 // Reads out-of-date queries again, at a bounded rate.
 
 import type { Query } from "@tanstack/react-query";
+import { ApiError } from "../error";
 import { queryClient } from "../query-client";
-import { isAffected } from "./topics";
+import { ACCESS, isAffected } from "./topics";
 
 /** How long to wait for the other events of the same change. */
 const GATHER_MS = 50;
@@ -26,8 +27,11 @@ function flush() {
 /** Schedules a new read of every query that `cause` affects; see `isAffected`. */
 export function refreshQueries(cause: string) {
   for (const query of queryClient.getQueryCache().getAll()) {
-    if (isAffected(String(query.queryKey[0]), cause, query.meta?.live as string[] | undefined))
-      outdated.add(query);
+    // A forbidden read causes an event itself, so repeating it for every event would never end.
+    const { error } = query.state;
+    const forbidden = error instanceof ApiError && error.status === 403;
+    const live = forbidden ? ACCESS : (query.meta?.live as string[] | undefined);
+    if (isAffected(String(query.queryKey[0]), cause, live)) outdated.add(query);
   }
   if (timer === undefined) timer = setTimeout(flush, GATHER_MS);
 }

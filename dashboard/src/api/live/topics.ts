@@ -1,6 +1,7 @@
 // Which events make which responses out of date.
 
-const ACCESS = ["user", "role", "binding", "project"];
+/** Kinds of objects that decide what a user may do. */
+export const ACCESS = ["user", "role", "binding", "project"];
 
 /** Kinds of event objects by the first path segment. Any event refreshes a path not listed here. */
 const TOPICS: Record<string, string[]> = {
