@@ -16,6 +16,7 @@ export function createStore<T>(initial: T) {
     value = next;
     for (const listener of listeners) listener();
   };
+  // biome-ignore lint/correctness/noComponentHookFactories: stores are created once, by their module
   const useValue = () => useSyncExternalStore(subscribe, get);
   return { get, set, subscribe, useValue };
 }

@@ -202,7 +202,11 @@ export function Table<Row>(props: TableProps<Row>) {
     </>
   );
   return (
-    <div className="table-frame" data-fill={fill || undefined}>
+    <div
+      className="table-frame"
+      data-fill={fill || undefined}
+      style={{ "--lines": lines.length + 1 } as object}
+    >
       {/* biome-ignore lint/a11y/noNoninteractiveTabindex: keyboard users must be able to scroll */}
       <div ref={ref} className="table-scroll" tabIndex={0}>
         <table
