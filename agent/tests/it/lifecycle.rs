@@ -135,7 +135,10 @@ async fn vm_follows_desired_state_on_libvirt() {
     let mut vm = desired_vm(1);
     agent.desire(1, &[vm.clone()]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
-    let batch = agent.batch(|batch| batch.layout().iter().any(|key| key.vm == Some(vm.id))).await;
+    // libvirt's test driver reports no usage of domains, and missing values must not become zeros.
+    agent.batch(|_| true).await;
+    let batch = agent.batch(|_| true).await;
+    assert!(batch.layout().iter().all(|key| key.vm.is_none()));
     assert!(batch.layout().iter().any(|key| key.metric.name == "novacron_agent_spool_bytes"));
 
     for (generation, target, state) in [
@@ -220,7 +223,7 @@ async fn agent_restart_touches_no_vm() {
     let agent = site.member.accept(1).await;
     let report = agent.report(2, |_| true).await;
     assert_eq!((report.vms[0].state, report.vms[0].restarts), (VmState::Running, 1));
-    agent.batch(|_| true).await;
+    agent.batch(|batch| batch.layout().iter().any(|key| key.vm == Some(desired_vm(1).id))).await;
     assert_eq!(std::fs::metadata(&domains).unwrap().modified().unwrap(), untouched);
     running.stop();
 }
