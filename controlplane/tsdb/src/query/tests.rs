@@ -318,7 +318,7 @@ fn a_damaged_block_makes_the_result_partial_and_spares_other_sources() {
     history.append(0, [(1, vec![10])]);
     history.append(1, [(1, vec![MISSING, 20])]);
     history.store.compact().unwrap();
-    for file in std::fs::read_dir(history.dir.path().join("member-1")).unwrap() {
+    for file in std::fs::read_dir(history.dir.path().join("v1/member-1")).unwrap() {
         std::fs::write(file.unwrap().path(), "damaged").unwrap();
     }
     let result = history.apply(WindowFunction::Last, range(0, 1, None));
