@@ -118,7 +118,7 @@ groups:
         annotations: { summary: "The API is using up its error budget" }
       - alert: NovaCronTelemetryErrors
         expr: |
-          rate(novacron_telemetry_errors_total[15m]) > 0
+          rate(novacron_telemetry_errors_total{reason!="evicted-blocks"}[15m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "The member is discarding samples" }

@@ -101,6 +101,7 @@ impl Command {
             Self::Delete { id, .. } => id.version(),
             Self::Alert(
                 AlertCommand::Transition { .. }
+                | AlertCommand::Overflow { .. }
                 | AlertCommand::Delivered { .. }
                 | AlertCommand::Failed { .. },
             ) => Version::FIRST,

@@ -15,7 +15,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::alert::{
     AlertRuleSpec, FiringAlert, NotificationId, OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX, ReceiverSpec,
-    SilenceSpec,
+    SilenceSpec, overflow_labels,
 };
 use crate::resources::event::EventKind;
 use crate::store::{DEFAULT_PROJECT, Manifest, Object};
@@ -56,6 +56,7 @@ impl Transaction<'_> {
             AlertCommand::Failed { receiver, id, error, retry } => {
                 self.fail_delivery(*receiver, *id, error, *retry);
             }
+            AlertCommand::Overflow { rule, receivers } => self.queue_overflow(rule, receivers),
         }
         Outcome::Done
     }
@@ -106,6 +107,18 @@ impl Transaction<'_> {
         let index = self.applied;
         for ((receiver, firing), alerts) in notifications {
             self.queue_notification(receiver, NotificationId { index, firing }, alerts);
+        }
+    }
+
+    fn queue_overflow(&mut self, rule: &Name, receivers: &[ObjectId]) {
+        let id = NotificationId { index: self.applied, firing: true };
+        for &receiver in receivers {
+            let alerts = self.alerts.firing.get_mut(rule);
+            let Some(firing) = alerts.and_then(|it| it.get_mut(&overflow_labels())) else { return };
+            if firing.notified.insert(receiver) {
+                let alert = firing.alert.clone();
+                self.queue_notification(receiver, id, vec![alert]);
+            }
         }
     }
 

@@ -17,4 +17,6 @@ pub enum AlertCommand {
     Delivered { receiver: ObjectId, id: NotificationId },
     /// Records a failed delivery, and removes the notification unless `retry` is set.
     Failed { receiver: ObjectId, id: NotificationId, error: String, retry: bool },
+    /// Queues the overflow alert of `rule` for `receivers`, which match alerts that it stands for.
+    Overflow { rule: Name, receivers: Vec<ObjectId> },
 }

@@ -6,7 +6,7 @@
 
 mod condition;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::api::UtcTime;
@@ -17,7 +17,9 @@ use novacron_protocol::{LogIndex, Millis, Name, Timestamp};
 
 use self::condition::Findings;
 use crate::command::{AlertCommand, Command};
-use crate::resources::alert::{AlertRule, RULE_ALERTS_MAX, SilenceSpec};
+use crate::resources::alert::{
+    AlertRule, FiringAlert, RULE_ALERTS_MAX, SilenceSpec, overflow_labels,
+};
 use crate::resources::host::Host;
 use crate::state::State;
 
@@ -125,7 +127,7 @@ impl AlertEvaluator {
             progress.met_since.retain(|labels, _| !findings.contains_key(labels));
         }
 
-        let overflow = SeriesLabels::from([("alert_overflow".to_owned(), "true".to_owned())]);
+        let overflow = overflow_labels();
         let (mut fired, mut resolved, mut room) = (Vec::new(), Vec::new(), RULE_ALERTS_MAX - 1);
         for (labels, known) in firing.iter().filter(|(labels, _)| **labels != overflow) {
             let continues = match findings.get(labels) {
@@ -146,7 +148,7 @@ impl AlertEvaluator {
             }
         }
 
-        let (mut omitted, mut any_pending) = (0_usize, false);
+        let (mut omitted, mut any_pending) = (Vec::new(), false);
         for (labels, detail) in findings {
             let Some(detail) = detail else { continue };
             let since = before.met_since.get(&labels).copied().unwrap_or(now);
@@ -167,19 +169,25 @@ impl AlertEvaluator {
                 room -= 1;
                 fired.push(alert);
             } else if !is_silenced {
-                omitted += 1;
+                omitted.push(alert);
             }
         }
-        match (firing.contains_key(&overflow), omitted) {
-            (false, 1..) => {
-                fired.push(new_alert(rule, overflow, &format!("{omitted} more alerts"), at));
+        match (firing.contains_key(&overflow), omitted.len()) {
+            (false, count @ 1..) => {
+                fired.push(new_alert(rule, overflow, &format!("{count} more alerts"), at));
             }
             // After a leader change, the omitted alerts are pending again.
             (true, 0) if !any_pending && !is_partial => resolved.push(overflow),
             _ => {}
         }
         let (rule, changed) = (rule.meta.name.clone(), !fired.is_empty() || !resolved.is_empty());
-        changed.then_some(Command::Alert(AlertCommand::Transition { rule, fired, resolved }))
+        // This postpones the transition to the next evaluation, at most once per receiver.
+        let routing = route_overflow(state, rule.clone(), omitted, at);
+        routing.or(changed.then_some(Command::Alert(AlertCommand::Transition {
+            rule,
+            fired,
+            resolved,
+        })))
     }
 
     /// Reports all failing rules as one finding, because they usually have a common cause.
@@ -215,6 +223,25 @@ pub fn maintain(state: &State, at: Timestamp) -> Vec<Command> {
         }
     }
     commands
+}
+
+/// Returns the command that sends a rule's overflow alert to the receivers of the `omitted` alerts.
+/// It has no project, site or host, so their matchers may not select it.
+fn route_overflow(
+    state: &State,
+    rule: Name,
+    omitted: Vec<Alert>,
+    at: Timestamp,
+) -> Option<Command> {
+    let overflow = state.alerts.firing.get(&rule)?.get(&overflow_labels())?;
+    let mut receivers = BTreeSet::new();
+    for alert in omitted {
+        let firing = FiringAlert { alert, notified: overflow.notified.clone() };
+        receivers.extend(state.receivers_to_notify(&firing, at));
+    }
+    let is_due = !receivers.is_empty() && !state.is_silenced(&overflow.alert, at);
+    let receivers = receivers.into_iter().collect();
+    is_due.then_some(Command::Alert(AlertCommand::Overflow { rule, receivers }))
 }
 
 fn new_alert(rule: &AlertRule, labels: SeriesLabels, detail: &str, at: Timestamp) -> Alert {

@@ -20,6 +20,11 @@ pub const RULE_ALERTS_MAX: usize = 100;
 /// Maximum number of alerts in the queued notifications of one receiver.
 pub const OUTBOX_ALERTS_MAX: usize = 1_000;
 
+/// Returns the labels of the alert that stands for those beyond [`RULE_ALERTS_MAX`].
+pub(crate) fn overflow_labels() -> SeriesLabels {
+    SeriesLabels::from([("alert_overflow".to_owned(), "true".to_owned())])
+}
+
 /// A built-in or stored alert rule.
 pub type AlertRule = Object<AlertRuleSpec>;
 

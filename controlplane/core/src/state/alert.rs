@@ -91,7 +91,7 @@ impl State {
 
     /// Returns the labels that silences and receivers match: the alert's own, and the current
     /// host, site and user labels of its subject.
-    fn routing_labels(&self, alert: &Alert) -> SeriesLabels {
+    pub(crate) fn routing_labels(&self, alert: &Alert) -> SeriesLabels {
         let (vm, host) = (self.alert_vm(&alert.labels), self.alert_host(&alert.labels));
         let user = vm.map(|vm| &vm.meta.labels).or(host.map(|host| &host.meta.labels));
         let mut labels = SeriesLabels::new();

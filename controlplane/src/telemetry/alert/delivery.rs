@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::command::AlertCommand;
-use novacron_controlplane_core::resources::alert::{NotificationId, RULE_ALERTS_MAX};
+use novacron_controlplane_core::resources::alert::{
+    NotificationId, OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX,
+};
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::DEFAULT_PROJECT;
 use novacron_controlplane_core::{Command, Envelope, State};
@@ -83,6 +85,7 @@ impl AlertSender {
         let (mut pause, mut refresh_at) = (POLL_INTERVAL, Instant::now());
         // An accepted notification stays queued until that is committed, but is not sent again.
         let mut accepted: Option<NotificationId> = None;
+        let mut late = LateAlerts::default();
         loop {
             let state = self.cluster.state();
             let Some(object) = state.store::<ReceiverSpec>().get(receiver) else { return };
@@ -93,7 +96,11 @@ impl AlertSender {
                 let result = if accepted == Some(*id) {
                     Ok(())
                 } else {
-                    self.send(spec, &format!("{receiver}-{}-{kind}", id.index), alerts).await
+                    let mut alerts = alerts.clone();
+                    if matches!(spec.target, ReceiverTarget::Alertmanager { .. }) {
+                        late.prolong(&mut alerts, &state);
+                    }
+                    self.send(spec, &format!("{receiver}-{}-{kind}", id.index), &alerts).await
                 };
                 accepted = result.is_ok().then_some(*id);
                 if let Err(error) = &result {
@@ -116,7 +123,7 @@ impl AlertSender {
                 }
             }
             if next.is_none() {
-                pause = POLL_INTERVAL;
+                (pause, late) = (POLL_INTERVAL, LateAlerts::default());
             }
             drop(state);
             sleep(pause).await;
@@ -154,6 +161,26 @@ impl AlertSender {
         result
             .inspect_err(|error| tracing::warn!(%error, "cannot record a change of alerts"))
             .is_ok()
+    }
+}
+
+/// Alerts that had already ended when they were sent to Alertmanager as firing.
+#[derive(Debug, Default)]
+struct LateAlerts(Vec<Alert>);
+
+impl LateAlerts {
+    /// Records the late ones of `alerts`, and removes the end from their resolutions, so that they
+    /// expire instead. Alertmanager notifies nobody of an alert that ends within its `group_wait`.
+    fn prolong(&mut self, alerts: &mut [Alert], state: &State) {
+        for alert in alerts {
+            let firing = Alert { ended_at: None, ..alert.clone() };
+            if self.0.contains(&firing) {
+                *alert = firing;
+            } else if alert.ended_at.is_none() && !state.alerts().any(|it| it.alert == firing) {
+                self.0.push(firing);
+            }
+        }
+        self.0.drain(..self.0.len().saturating_sub(OUTBOX_ALERTS_MAX));
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::Timestamp;
+use novacron_protocol::api::metrics::alert::ReceiverSpec;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::MetricKind::{Counter, Gauge};
 use novacron_protocol::wire::telemetry::{
@@ -78,6 +79,15 @@ impl MemberSampler {
         }
         for (reason, count) in error_counts(&self.telemetry, &self.receivers) {
             push("telemetry_errors_total", &[("reason", reason)], count);
+        }
+        let state = self.telemetry.cluster.state();
+        for peer in state.members().filter(|it| it.meta.id != self.telemetry.own()) {
+            let is_up = self.telemetry.peers.session(Peer::Member(peer.meta.id)).is_some();
+            push("peer_up", &[("peer", peer.meta.name.as_str())], u64::from(is_up));
+        }
+        for receiver in state.store::<ReceiverSpec>().iter() {
+            let is_up = state.alert_outbox(receiver.meta.id).is_none_or(|it| it.error.is_none());
+            push("receiver_up", &[("receiver", receiver.meta.name.as_str())], u64::from(is_up));
         }
         let stored = self.telemetry.store.coverage(source, Tier::Raw);
         // Later spans come from a clock that was ahead.

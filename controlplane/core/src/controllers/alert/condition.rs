@@ -10,7 +10,7 @@ use novacron_protocol::api::metrics::query::{
 use novacron_protocol::vm::VmState;
 use novacron_protocol::{Millis, Timestamp};
 
-use crate::resources::alert::FiringAlert;
+use crate::resources::alert::{FiringAlert, overflow_labels};
 use crate::resources::vm::ObservedState;
 use crate::state::State;
 
@@ -144,7 +144,38 @@ pub(super) fn check(
         })
     };
     let series = tables.first().into_iter().flatten().filter(|(labels, _)| exists(state, labels));
-    series.filter_map(|(labels, points)| Some((labels.clone(), finding(labels, points)?))).collect()
+    let mut findings: Findings = series
+        .filter_map(|(labels, points)| Some((labels.clone(), finding(labels, points)?)))
+        .collect();
+    if let (AlertCondition::Absence { query }, Some(recent)) = (condition, tables.get(1)) {
+        // After a day, neither query returns an absent series. If its subject has other series,
+        // it was removed or relabelled.
+        for (labels, known) in firing {
+            if is_expected(state, query, known) && !recent.keys().any(|it| same_subject(labels, it))
+            {
+                findings.entry(labels.clone()).or_insert_with(|| Some("no samples".to_owned()));
+            }
+        }
+    }
+    findings
+}
+
+/// Whether the series of an absence alert should have samples, and `query` still selects it.
+fn is_expected(state: &State, query: &SeriesQuery, firing: &FiringAlert) -> bool {
+    let (labels, current) = (&firing.alert.labels, state.routing_labels(&firing.alert));
+    // On a host's series, `member` is the other end of a link.
+    let member = labels.get("member").filter(|_| !labels.contains_key("host"));
+    *labels != overflow_labels()
+        && exists(state, labels)
+        && member.is_none_or(|name| state.members().any(|it| it.meta.name.as_str() == name))
+        && reporting_since(state, labels).is_some()
+        && query.matchers.iter().all(|it| !current.contains_key(&it.label) || it.matches(&current))
+}
+
+/// Whether two series belong to the same VM, host or member.
+fn same_subject(a: &SeriesLabels, b: &SeriesLabels) -> bool {
+    let key = ["vm_id", "host", "member"].into_iter().find(|key| a.contains_key(*key));
+    key.is_some_and(|key| a.get(key) == b.get(key))
 }
 
 /// Keeps the labels that identify an alert, so that it survives a migration or a new user label.

@@ -14,7 +14,11 @@ type Row = (&'static str, AlertSeverity, u64, &'static str, AlertCondition);
 
 /// Returns the name and settings of each built-in rule.
 pub(crate) fn built_in_rules() -> impl Iterator<Item = (&'static str, AlertRuleSpec)> {
-    let rows = load_rules().into_iter().chain(storage_rules()).chain(cluster_rules());
+    let rows = load_rules()
+        .into_iter()
+        .chain(storage_rules())
+        .chain(cluster_rules())
+        .chain(member_rules());
     rows.map(|(name, severity, minutes, summary, condition)| {
         let (for_ms, summary) = (minutes * MINUTE_MS, summary.to_owned());
         (name, AlertRuleSpec { condition, for_ms, severity, summary, disabled: false })
@@ -76,7 +80,9 @@ fn cluster_rules() -> Vec<Row> {
     let total = sum_by(over(query("member_requests_total", Rate), 60), &[]);
     let errors = only(total.clone(), &["status=5xx"]);
     let burn = AlertCondition::BurnRate { errors, total, objective: 0.999, factor: 14.4 };
-    let lost = above(over(query("member_telemetry_errors_total", Rate), 15), None, 0.0);
+    // Eviction is routine once the history has reached its size limit.
+    let lost = only(query("member_telemetry_errors_total", Rate), &["reason!=evicted-blocks"]);
+    let lost = above(over(lost, 15), None, 0.0);
     let lag = above(query("member_export_lag_seconds", Last), None, 900.0);
     vec![
         ("host-unreachable", Critical, 1, "Contact is lost", AlertCondition::HostUnreachable),
@@ -89,6 +95,26 @@ fn cluster_rules() -> Vec<Row> {
         ("telemetry-errors", Warning, 5, "The member is discarding samples", lost),
         ("export-lag", Warning, 15, "The export of metrics is behind", lag),
         ("rule-failure", Warning, 15, "Cannot evaluate alert rules", AlertCondition::RuleFailure),
+    ]
+}
+
+fn member_rules() -> Vec<Row> {
+    let below = |query: SeriesQuery, limit: f64| AlertCondition::Threshold {
+        query,
+        divide_by: None,
+        above: None,
+        below: Some(limit),
+    };
+    // Every member reports these metrics, so a sum of zero means that they all agree.
+    let down =
+        |metric: &str, label: &str| below(sum_by(over(query(metric, Last), 1), &[label]), 1.0);
+    let (peer, receiver) = (down("member_peer_up", "peer"), down("member_receiver_up", "receiver"));
+    // Members stop storing samples, including this one, with less than 1 GiB free.
+    let disk = below(query("member_disk_avail_bytes", Last), f64::from(2_u32 << 30));
+    vec![
+        ("member-unreachable", Critical, 5, "No other member is connected to the member", peer),
+        ("member-disk", Warning, 5, "The member is low on disk space", disk),
+        ("receiver-failing", Warning, 15, "Cannot deliver alerts to the receiver", receiver),
     ]
 }
 

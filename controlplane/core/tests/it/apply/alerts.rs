@@ -334,3 +334,40 @@ fn flood_of_silenced_alerts_leaves_room_for_others() {
     result.series.extend(web(2.0).series);
     assert_eq!(lab.step(0, result), "+test vm=web");
 }
+
+#[test]
+fn overflow_alert_reaches_the_receivers_of_the_omitted_alerts() {
+    let mut lab = AlertLab::new(above_one(), 0);
+    lab.add_receiver(3, "site=a");
+    lab.add_receiver(4, "site=b");
+    for value in [2.0, 2.0, 2.0, 0.0] {
+        let mut result = disks(RULE_ALERTS_MAX, value);
+        result.series.extend(web(value).series);
+        lab.round(15, &[result]);
+    }
+    let overflow = "+test alert_overflow=true, -test alert_overflow=true";
+    assert_eq!([3, 4].map(|n| lab.deliver(n)), [overflow, ""]);
+}
+
+#[test]
+fn absence_alert_lasts_until_the_vm_reports_or_stops() {
+    let nothing = QueryResult::default;
+    let day = |lab: &mut AlertLab, result: QueryResult| {
+        for _ in 0..8 {
+            lab.round(3 * 3_600, &[result.clone(), result.clone()]);
+        }
+        lab.deliver(RECEIVER)
+    };
+    for (state, result) in [
+        (VmState::Running, web(1.0)),
+        (VmState::Running, web_on("h1 device=vdb", &[1.0])),
+        (VmState::Stopped, nothing()),
+    ] {
+        let mut lab = AlertLab::new(AlertCondition::Absence { query: query() }, 0);
+        lab.round(600, &[web(1.0), nothing()]);
+        lab.change_leader();
+        assert_eq!(day(&mut lab, nothing()), "+test vm=web");
+        lab.cluster.report(1, state, "").unwrap();
+        assert_eq!(day(&mut lab, result), "-test vm=web");
+    }
+}

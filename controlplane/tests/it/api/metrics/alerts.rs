@@ -11,6 +11,8 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::AlertCommand;
 use novacron_controlplane_core::controllers::alert::queries;
 use novacron_protocol::Timestamp;
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::api::metrics::alert::Alert;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{Batch, Metric, MetricKind, SeriesKey, Tier, catalog};
 use novacron_tsdb::query::QueryPlan;
@@ -21,6 +23,19 @@ use crate::api::fixture::{TestMember, TestResponse, eventually};
 
 fn create(member: &TestMember, plural: &str, name: &str, spec: &Value) -> TestResponse {
     member.post(&format!("/{plural}"), json!({ "name": name, "spec": spec }))
+}
+
+fn start_alerts(member: &TestMember, interval: Duration) {
+    let service = AlertService {
+        sender: AlertSender {
+            cluster: member.cluster.clone(),
+            keyring: member.keyring.clone(),
+            clock: member.clock,
+        },
+        queries: QueryService::new(member.telemetry.clone()),
+        interval,
+    };
+    member.runtime.spawn(service.run());
 }
 
 /// An HTTP server that answers with `status` and records each request's id and first alert.
@@ -68,16 +83,7 @@ fn failing_webhook_gets_its_alerts_later_and_delays_no_other() {
     let condition = json!({ "type": "threshold", "query": query, "above": 80 });
     create(&member, "alert-rules", "hot", &json!({ "condition": condition, "summary": "Hot" }))
         .expect(201);
-    let service = AlertService {
-        sender: AlertSender {
-            cluster: member.cluster.clone(),
-            keyring: member.keyring.clone(),
-            clock: member.clock,
-        },
-        queries: QueryService::new(member.telemetry.clone()),
-        interval: Duration::from_millis(100),
-    };
-    member.runtime.spawn(service.run());
+    start_alerts(&member, Duration::from_millis(100));
 
     for (age_ms, value, is_resolved) in [(2_000, 90, false), (1_000, 70, true)] {
         sample(age_ms, value);
@@ -210,5 +216,94 @@ fn project_users_see_only_the_alerts_of_their_vms() {
         assert_eq!(alerts.json["items"].as_array().unwrap().len(), count);
         let events = member.request("GET", "/events?all_projects=true").bearer(&token).send(None);
         assert_eq!(events.expect(200).json.to_string().matches("alert.fired").count(), count);
+    }
+}
+
+#[test]
+fn alert_that_ended_before_its_delivery_stays_active_in_alertmanager() {
+    let member = TestMember::start();
+    let posts = Arc::new(Mutex::new(Vec::<Value>::new()));
+    let shared = Arc::clone(&posts);
+    let router = axum::Router::new().fallback(move |body: String| {
+        shared.lock().extend(serde_json::from_str::<Vec<Value>>(&body).unwrap());
+        std::future::ready(StatusCode::OK)
+    });
+    let listener = member.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    member.runtime.spawn(axum::serve(listener, router).into_future());
+    let spec = json!({ "target": { "type": "alertmanager", "url": url } });
+    create(&member, "receivers", "manager", &spec).expect(201);
+    let [missed, seen] = ["missed", "seen"].map(|host| -> Alert {
+        let alert = json!({
+            "rule": "test", "severity": "info", "labels": { "host": host }, "summary": "Bad",
+            "started_at": UtcTime(member.clock.timestamp()),
+        });
+        serde_json::from_value(alert).unwrap()
+    });
+    let transition = |fired, resolved| {
+        let rule = "test".parse().unwrap();
+        member.propose(Command::Alert(AlertCommand::Transition { rule, fired, resolved }));
+    };
+    let is_active = |host: &str| {
+        eventually(|| (member.get("/receivers/manager").json["pending"] == 0).then_some(()));
+        let post = posts.lock().iter().rfind(|it| it["labels"]["host"] == host).cloned().unwrap();
+        post["endsAt"].as_str().unwrap().parse::<UtcTime>().unwrap().0 > member.clock.timestamp()
+    };
+    transition(vec![missed.clone(), seen.clone()], vec![]);
+    transition(vec![], vec![missed.labels]);
+    start_alerts(&member, Duration::from_secs(3_600));
+    assert!(is_active("missed") && is_active("seen"));
+    transition(vec![], vec![seen.labels]);
+    assert!(!is_active("seen"));
+}
+
+#[test]
+fn writing_a_rule_needs_access_to_all_metrics() {
+    let member = TestMember::start();
+    let role = json!({ "rules": [{ "verbs": ["read", "write"], "kinds": ["alerts"] }] });
+    create(&member, "roles", "pager", &role).expect(201);
+    let mut spec = member.get("/alert-rules/vm-steal").expect(200).json["spec"].clone();
+    spec["condition"]["above"] = json!(0);
+    let (pager, operator) = (member.cluster_user("ann", "pager"), member.user("bob", "operator"));
+    for (method, path, name, status) in [
+        ("POST", "/alert-rules", "own", 201),
+        ("PUT", "/alert-rules/own", "own", 200),
+        ("PUT", "/alert-rules/vm-steal", "vm-steal", 200),
+    ] {
+        for (token, status) in [(&pager, 403), (&operator, status)] {
+            let body = json!({ "name": name, "spec": spec });
+            member.request(method, path).bearer(token).send(Some(body)).expect(status);
+        }
+    }
+}
+
+mod long {
+    use novacron_controlplane::telemetry::export::Exporter;
+
+    use super::*;
+
+    #[test]
+    fn failing_receiver_is_reported_to_another() {
+        let member = TestMember::start();
+        let good = Webhook::start(&member, "good", 200);
+        Webhook::start(&member, "dead", 503);
+        let mut spec = member.get("/alert-rules/receiver-failing").json["spec"].clone();
+        spec["for_ms"] = json!(0);
+        create(&member, "alert-rules", "at-once", &spec).expect(201);
+        let alert = json!({
+            "rule": "test", "severity": "info", "labels": {}, "summary": "Bad",
+            "started_at": "2027-01-01T00:00:00Z",
+        });
+        let (rule, fired) = ("test".parse().unwrap(), vec![serde_json::from_value(alert).unwrap()]);
+        member.propose(Command::Alert(AlertCommand::Transition { rule, fired, resolved: vec![] }));
+        start_alerts(&member, Duration::from_millis(500));
+        member.runtime.block_on(async {
+            let exporter = Exporter::start(member.telemetry.clone(), &[], &[], &member.data);
+            exporter.unwrap().sample_member(member.telemetry.clone(), Arc::default());
+        });
+        let (_, alert) = eventually(|| {
+            good.requests.lock().iter().find(|it| it.1["rule"] == "at-once").cloned()
+        });
+        assert_eq!(alert["labels"], json!({ "receiver": "dead" }));
     }
 }

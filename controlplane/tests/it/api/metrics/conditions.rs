@@ -95,6 +95,10 @@ impl RuleLab {
                 ("member_requests_total", &[("status", "2xx")], n * 100.0),
                 ("member_requests_total", &[("status", "5xx")], n * pick(1.0, 2.0)),
                 ("member_telemetry_errors_total", &[("reason", "clock")], pick(9.0, n)),
+                ("member_telemetry_errors_total", &[("reason", "evicted-blocks")], n),
+                ("member_peer_up", &[("peer", "m2")], pick(1.0, 0.0)),
+                ("member_receiver_up", &[("receiver", "chat")], pick(1.0, 0.0)),
+                ("member_disk_avail_bytes", &[], pick(2.2e9, 2.1e9)),
                 ("member_export_lag_seconds", &[("receiver", "main")], pick(899.0, 901.0)),
             ];
             self.store(Peer::Member(self.member.telemetry.own()), at, member);

@@ -11,7 +11,7 @@ use novacron_protocol::api::metrics::alert::{
 };
 use novacron_protocol::api::metrics::query::{SeriesQuery, WindowFunction};
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
-use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use uuid::Uuid;
 
 use super::validate;
@@ -56,6 +56,14 @@ impl Updatable for AlertRuleSpec {
     fn update(&mut self, input: Self) -> Result<(), ApiError> {
         *self = validate::rule(input)?;
         Ok(())
+    }
+
+    /// A rule can select any series, and its alerts reveal their labels and values.
+    fn authorize(ctx: &RequestContext, _: Option<&Self>, _: &Self) -> Result<(), ApiError> {
+        let state = ctx.api.cluster.state();
+        [AccessKind::Vms, AccessKind::Hosts, AccessKind::Metrics]
+            .into_iter()
+            .try_for_each(|kind| ctx.caller.require(&state, Verb::Read, kind, None))
     }
 }
 
@@ -115,6 +123,7 @@ async fn update(
     }
     let new =
         Manifest { labels: body.labels, spec: validate::rule(body.spec)?, ..Manifest::from(&old) };
+    AlertRuleSpec::authorize(&ctx, Some(&old.spec), &new.spec)?;
     let mut changes = diff::between("labels", &old.meta.labels, &new.labels);
     changes.extend(diff::between("", &old.spec, &new.spec));
     let change = ctx.submit(Command::create(new), dry_run).await?;
