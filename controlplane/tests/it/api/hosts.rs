@@ -58,6 +58,7 @@ fn migration_candidates_omit_the_source_and_give_migration_reasons() {
     let (host, image) = (member.host("h1"), member.image("kernel"));
     member.host("h2");
     member.run_vm(member.create_vm("web", image), host, VmState::Running);
+    member.get("/vms/web/migration").expect(204);
     let found = member.get("/vms/web/migration/candidates").expect(200).json;
     assert_eq!(found["summary"], "0 of 1 other hosts can take the VM");
     assert_eq!(found["hosts"][0]["host"]["name"], "h2");

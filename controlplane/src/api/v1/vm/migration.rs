@@ -109,15 +109,14 @@ pub(crate) async fn candidates(mut ctx: RequestContext) -> ApiResult {
 
 /// Show the progress of a VM's migration.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/migration", operation_id = "migration",
-    responses((status = 200, description = "The migration", body = MigrationView)))]
+    responses((status = 200, description = "The migration", body = MigrationView),
+        (status = 204, description = "The VM is not migrating")))]
 pub(crate) async fn show(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
-    let missing = || {
-        let detail = format!("VM {} is not migrating", vm.meta.name);
-        ApiError::new(ProblemCode::NotFound, detail)
+    let Some(mut migration) = view::migration(&read.state, vm) else {
+        return Ok(ApiResponse::empty().read_from(&read));
     };
-    let mut migration = view::migration(&read.state, vm).ok_or_else(missing)?;
     migration.progress = progress(&ctx.api, vm).await;
     migration.forecast = migration.progress.and_then(|progress| progress.forecast());
     Ok(ApiResponse::ok(&migration).read_from(&read))
