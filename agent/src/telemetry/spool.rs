@@ -1,7 +1,8 @@
 //! The agent's on-disk buffer of recent samples, from which it back-fills the members.
 //!
-//! A sled key is a row's time. Its value is a byte that is 1 if the row starts a segment, followed
-//! by the encoded row. A segment's rows share an encoder, so they are read and expire together.
+//! A row's record is a byte that is 1 if the row starts a segment, followed by the encoded row. It is
+//! stored in chunks, whose sled keys are the row's time and the chunk's index. A segment's rows
+//! share an encoder, so they are read and expire together.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,8 +18,11 @@ const SEGMENT_ROWS: u64 = 360;
 const SEGMENT_BYTES: u64 = 256 << 10;
 /// A row that follows a longer pause starts a segment, so that the pause does not count as history.
 const PAUSE_MAX_MS: u64 = 3_600_000;
-/// Estimated size of a row's key and sled's headers.
-const ROW_OVERHEAD_BYTES: u64 = 32;
+/// Estimated size of a chunk's key and sled's headers.
+const CHUNK_OVERHEAD_BYTES: usize = 32;
+/// Keeps sled's leaves, of about 16 values, below a quarter of [`SLED_SEGMENT_BYTES`]. sled 0.34
+/// writes larger ones to separate files and leaks some of those (`findings/sled-blob-leak.sh`).
+const CHUNK_BYTES: usize = 512;
 const SLED_CACHE_BYTES: u64 = 256 << 10;
 const SLED_SEGMENT_BYTES: usize = 64 << 10;
 
@@ -130,8 +134,12 @@ impl Spool {
         let mut record = vec![u8::from(encoder.is_none())];
         let mut encoder = encoder.unwrap_or_default();
         record.extend(encoder.encode(batch)?);
-        self.db.insert(span.through.0.to_be_bytes(), record.as_slice())?;
-        self.index(span.through, &record)?;
+        let mut chunks = sled::Batch::default();
+        for (index, chunk) in (0_u32..).zip(record.chunks(CHUNK_BYTES)) {
+            chunks.insert(chunk_key(span.through, index), chunk);
+            self.index(span.through, index, chunk)?;
+        }
+        self.db.apply_batch(chunks)?;
         self.encoder = Some(encoder);
         self.expire()?;
         self.db.flush()?;
@@ -149,7 +157,15 @@ impl Spool {
         let Some(segment) = self.segments.iter().find(|it| it.span.after == span.after) else {
             return Ok(Vec::new());
         };
-        self.records(segment.span).values().map(|record| Ok(record?[1..].to_vec())).collect()
+        let mut rows: Vec<Vec<u8>> = Vec::new();
+        for entry in self.chunks(segment.span) {
+            let (key, chunk) = entry?;
+            match parse_key(&key)? {
+                (_, 0) => rows.push(chunk[1..].to_vec()),
+                _ => rows.last_mut().ok_or(SpoolError::InvalidRecord)?.extend_from_slice(&chunk),
+            }
+        }
+        Ok(rows)
     }
 
     fn expire(&mut self) -> Result<(), SpoolError> {
@@ -164,42 +180,54 @@ impl Spool {
         Ok(())
     }
 
-    /// Removes the rows in `span` and returns their number. Starts with the newest, so that the
-    /// rest can still be decoded after a crash.
+    /// Removes the rows in `span` atomically and returns their number.
     fn remove(&self, span: TimeSpan) -> Result<u64, SpoolError> {
-        let keys: Vec<_> = self.records(span).keys().collect::<Result<_, _>>()?;
-        for key in keys.iter().rev() {
-            self.db.remove(key)?;
+        let (mut removals, mut rows) = (sled::Batch::default(), 0);
+        for key in self.chunks(span).keys() {
+            let key = key?;
+            rows += u64::from(parse_key(&key)?.1 == 0);
+            removals.remove(key);
         }
-        Ok(keys.len() as u64)
+        self.db.apply_batch(removals)?;
+        Ok(rows)
     }
 
-    fn records(&self, span: TimeSpan) -> sled::Iter {
-        self.db.range((span.after.0 + 1).to_be_bytes()..=span.through.0.to_be_bytes())
+    fn chunks(&self, span: TimeSpan) -> sled::Iter {
+        self.db.range(chunk_key(span.after, u32::MAX)..chunk_key(span.through, u32::MAX))
     }
 
     fn reindex(&mut self) -> Result<(), SpoolError> {
         self.segments.clear();
         self.encoder = None;
         for entry in self.db.iter() {
-            let (key, record) = entry?;
-            let key = <[u8; 8]>::try_from(&key[..]).map_err(|_| SpoolError::InvalidRecord)?;
-            self.index(Timestamp(u64::from_be_bytes(key)), &record)?;
+            let (key, chunk) = entry?;
+            let (at, index) = parse_key(&key)?;
+            self.index(at, index, &chunk)?;
         }
         Ok(())
     }
 
-    fn index(&mut self, at: Timestamp, record: &[u8]) -> Result<(), SpoolError> {
-        if *record.first().ok_or(SpoolError::InvalidRecord)? == 1 {
+    fn index(&mut self, at: Timestamp, index: u32, chunk: &[u8]) -> Result<(), SpoolError> {
+        if index == 0 && *chunk.first().ok_or(SpoolError::InvalidRecord)? == 1 {
             let span = TimeSpan { after: Timestamp(at.0.saturating_sub(1)), through: at };
             self.segments.push_back(SpoolSegment { span, rows: 0, bytes: 0 });
         }
         let segment = self.segments.back_mut().ok_or(SpoolError::InvalidRecord)?;
         segment.span.through = at;
-        segment.rows += 1;
-        segment.bytes += record.len() as u64 + ROW_OVERHEAD_BYTES;
+        segment.rows += u64::from(index == 0);
+        segment.bytes += (chunk.len() + CHUNK_OVERHEAD_BYTES) as u64;
         Ok(())
     }
+}
+
+fn chunk_key(at: Timestamp, index: u32) -> Vec<u8> {
+    [&at.0.to_be_bytes()[..], &index.to_be_bytes()[..]].concat()
+}
+
+fn parse_key(key: &[u8]) -> Result<(Timestamp, u32), SpoolError> {
+    let (at, index) = key.split_first_chunk::<8>().ok_or(SpoolError::InvalidRecord)?;
+    let index = <[u8; 4]>::try_from(index).map_err(|_| SpoolError::InvalidRecord)?;
+    Ok((Timestamp(u64::from_be_bytes(*at)), u32::from_be_bytes(index)))
 }
 
 fn duration_ms(span: TimeSpan) -> u64 {

@@ -71,6 +71,30 @@ fn a_full_spool_drops_its_oldest_rows() {
 }
 
 #[test]
+fn large_rows_read_back_and_create_no_blob_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(dir.path(), UNLIMITED).unwrap();
+    let (mut builder, mut noise, mut rows) = (BatchBuilder::default(), 1_i64, Vec::new());
+    for at in 1..=24 {
+        for series in 0..400 {
+            let metric = Metric::new(&format!("m{series}"), &[], MetricKind::Gauge, 0).unwrap();
+            noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            builder.push(SeriesKey { metric, vm: None }, noise >> 8);
+        }
+        let row = builder.finish(span(at - 1, at)).unwrap();
+        spool.append(&row).unwrap();
+        rows.push(row);
+    }
+    assert!(spool.bytes() > 24 * 2_000);
+    assert_eq!(fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0);
+
+    let (mut spool, mut decoder) = (reopen(spool, dir.path()), BatchDecoder::default());
+    let messages = spool.read(spool.segments[0].span).unwrap();
+    assert!(messages.iter().map(|it| decoder.decode(it).unwrap()).eq(rows));
+    assert_eq!(append(&mut spool, [23]), 2, "discarded rows are counted, not their chunks");
+}
+
+#[test]
 fn rows_expire_by_recorded_history_and_not_by_a_clock_jump() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(dir.path(), SpoolLimits { history_ms: 3000, ..UNLIMITED }).unwrap();
