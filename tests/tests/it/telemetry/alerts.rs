@@ -1,18 +1,16 @@
 //! Delivery of alerts to a real Alertmanager.
 
 mod integrations {
-    use std::fs::{self, File};
-    use std::os::fd::AsFd as _;
+    use std::fs;
     use std::time::Duration;
 
     use anyhow::{Context as _, Result, ensure};
     use novacron_protocol::api::metrics::alert::AlertView;
-    use novacron_tests::lab::hypervisor::Driver;
+    use novacron_tests::lab::Lab;
     use novacron_tests::lab::monitoring::MonitoringServer;
-    use novacron_tests::lab::testing::{self, CpuLoad};
-    use novacron_tests::lab::{Lab, Plan};
     use novacron_tests::wait;
-    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+    use crate::telemetry::fixture::with_lab;
 
     /// Shorter than the time after which Alertmanager lets an alert expire by itself.
     const LIMIT: Duration = Duration::from_secs(180);
@@ -28,16 +26,7 @@ spec: {condition: {type: host-unreachable}, summary: Gone}
 
     #[test]
     fn alertmanager_gets_an_alert_and_its_resolution_across_a_leader_change() -> Result<()> {
-        let plan =
-            Plan { name: "alerts".to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
-        testing::with_lab(plan, CpuLoad::Low, |lab| {
-            let own = File::open("/proc/thread-self/ns/net")?;
-            let members = File::open(format!("/run/netns/{}", lab.network.net.name()))?;
-            move_into_link_name_space(members.as_fd(), Some(LinkNameSpaceType::Network))?;
-            let result = fire_and_resolve(lab);
-            move_into_link_name_space(own.as_fd(), Some(LinkNameSpaceType::Network))?;
-            result
-        })
+        with_lab("alerts", fire_and_resolve)
     }
 
     fn fire_and_resolve(lab: &mut Lab) -> Result<()> {

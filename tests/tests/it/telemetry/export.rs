@@ -1,21 +1,18 @@
 //! Export to a real Prometheus and VictoriaMetrics, and the shipped rules and dashboards.
 
 mod integrations {
-    use std::fs::{self, File};
-    use std::os::fd::AsFd as _;
     use std::time::Duration;
-    use std::{env, thread};
+    use std::{env, fs, thread};
 
     use anyhow::{Context as _, Result, ensure};
     use novacron_protocol::api::metrics::query::QueryResult;
-    use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::monitoring::{MonitoringServer, promtool};
     use novacron_tests::lab::network::member_address;
-    use novacron_tests::lab::testing::{self, CpuLoad};
-    use novacron_tests::lab::{Lab, Plan, process};
+    use novacron_tests::lab::{Lab, process};
     use novacron_tests::wait;
-    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use serde_json::{Value, json};
+
+    use crate::telemetry::fixture::{kill_agent_and_read_spool, replace_disk, with_lab};
 
     const LIMIT: Duration = Duration::from_secs(180);
     const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/monitoring");
@@ -101,29 +98,20 @@ mod integrations {
             // Any of the members may be the one that exports the host.
             for index in 0..lab.members.len() {
                 lab.members[index].daemon.kill()?;
-                let data = lab.dir().join(lab.members[index].name()).join("data");
-                fs::remove_dir_all(data.join("telemetry"))?;
-                fs::remove_file(data.join("export-progress"))?;
                 wait_until_equal(lab, &prometheus, start_s)?;
-                lab.members[index].daemon.start()?;
+                replace_disk(lab, index, 1)?;
                 wait_until_equal(lab, &prometheus, start_s)?;
             }
-            Ok(())
-        })
-    }
 
-    /// Runs `test` in the network namespace of a new fleet's members.
-    fn with_lab(name: &str, test: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
-        let plan = Plan { name: name.to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
-        testing::with_lab(plan, CpuLoad::Low, |lab| {
-            let enter =
-                |it: File| move_into_link_name_space(it.as_fd(), Some(LinkNameSpaceType::Network));
-            let original = File::open("/proc/thread-self/ns/net")?;
-            enter(File::open(format!("/run/netns/{}", lab.network.net.name()))?)?;
-            // The teardown kills every process in the namespace, so leave it even after a panic.
-            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(lab)));
-            enter(original)?;
-            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            // A row that the history and Prometheus both lack would still be in the spool.
+            let received = received_s(&prometheus)?;
+            let range = start_s..=*received.last().context("no samples")?;
+            let spooled = kill_agent_and_read_spool(lab)?.into_iter().map(|at| at / 1000);
+            let spooled: Vec<u64> = spooled.filter(|at| range.contains(at)).collect();
+            ensure!(received == spooled, "received {received:?}, spooled {spooled:?}");
+            let back_filled = received.iter().filter(|at| cut.contains(*at)).count();
+            println!("{} rows in {range:?} s, {back_filled} of them in the cut", received.len());
+            Ok(())
         })
     }
 

@@ -77,6 +77,7 @@ name = 'data'
             }
             let rates = points(&fleet, CPU, "rate --since 1h --step 2s --window 30s")?;
             let peak = rates.into_iter().fold(0.0, f64::max);
+            println!("peak CPU rate: {peak}");
             ensure!(peak > 0.0 && peak <= 1.05, "one vCPU used {peak} CPUs");
             // Saving memory and copying disks are not writes of the guest.
             let written = points(&fleet, WRITTEN, "max --since 1h --group-by host")?;
@@ -108,6 +109,7 @@ name = 'data'
     }
 
     fn assert_close(what: &str, reported: f64, known: f64) {
+        println!("{what}: reported {reported}, known {known}");
         assert!((reported / known - 1.0).abs() <= 0.05, "{what}: {reported} instead of {known}");
     }
 }

@@ -8,12 +8,12 @@ use novacron_protocol::Timestamp;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::api::metrics::QueryResult;
 use novacron_protocol::host::Connectivity;
+use novacron_tests::lab::Lab;
 use novacron_tests::lab::fleet::Fleet;
-use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::member::Member;
-use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
+
+use super::fixture::{kill_agent_and_read_spool, replace_disk, with_lab};
 
 const LIMIT: Duration = Duration::from_secs(180);
 /// Counts the samples of a series that is in every row.
@@ -22,59 +22,69 @@ const COUNT_ROWS: &str = "metrics query novacron_agent_dropped_samples_total --m
 
 #[test]
 fn history_survives_a_link_cut_crashes_and_lost_disks() -> Result<()> {
-    run("history", Duration::ZERO)
+    with_lab("history", |lab| cut_and_crash(lab, Duration::ZERO).map(drop))
 }
 
 mod long {
-    use std::time::Duration;
+    use super::*;
 
     #[test]
-    fn history_survives_a_ten_minute_link_cut() -> anyhow::Result<()> {
-        super::run("history10", Duration::from_secs(600))
+    fn history_survives_a_ten_minute_link_cut() -> Result<()> {
+        with_lab("history10", |lab| cut_and_crash(lab, Duration::from_secs(600)).map(drop))
+    }
+
+    #[test]
+    fn history_survives_the_replacement_of_every_member() -> Result<()> {
+        with_lab("handover", |lab| {
+            let spooled = cut_and_crash(lab, Duration::ZERO)?;
+            for index in 0..lab.members.len() {
+                replace_disk(lab, index, 0)?;
+                wait_for_rows(lab, &spooled)?;
+                restart_members(lab)?;
+            }
+            wait_for_rows(lab, &spooled)
+        })
     }
 }
 
-fn run(name: &str, cut_for: Duration) -> Result<()> {
-    let plan = Plan { name: name.to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
-    testing::with_lab(plan, CpuLoad::Low, |lab| {
-        let fleet = lab.fleet();
-        lab.hosts[0].set_metrics_interval(Duration::from_millis(200))?;
-        wait::for_true("live rows", LIMIT, || Ok(stored_times(&fleet, "--since 1m")?.len() > 5))?;
+/// Checks the history after each fault. Leaves the agent stopped, and returns the rows' times.
+fn cut_and_crash(lab: &mut Lab, cut_for: Duration) -> Result<Vec<u64>> {
+    let fleet = lab.fleet();
+    lab.hosts[0].set_metrics_interval(Duration::from_millis(200))?;
+    wait::for_true("live rows", LIMIT, || Ok(stored_times(&fleet, "--since 1m")?.len() > 5))?;
 
-        lab.network.cut(1)?;
-        thread::sleep(cut_for);
-        wait::for_true("h1 to be disconnected", LIMIT, || {
-            Ok(fleet.host("h1")?.connectivity == Connectivity::Disconnected)
-        })?;
-        lab.hosts[0].agent.kill()?;
-        let mut spooled = Vec::new();
-        let spool = sled::Config::new().path(lab.hosts[0].data().join("spool"));
-        for key in spool.segment_size(64 << 10).open()?.iter().keys() {
-            spooled.push(u64::from_be_bytes(key?[..].try_into()?));
-        }
-        ensure!(compare(&fleet, &spooled).is_err(), "no row was held back by the cut");
+    lab.network.cut(1)?;
+    thread::sleep(cut_for);
+    wait::for_true("h1 to be disconnected", LIMIT, || {
+        Ok(fleet.host("h1")?.connectivity == Connectivity::Disconnected)
+    })?;
+    let spooled = kill_agent_and_read_spool(lab)?;
+    ensure!(compare(&fleet, &spooled).is_err(), "no row was held back by the cut");
 
-        // Killing all members at once loses the rows that both owners had only in memory.
-        lab.members.iter_mut().try_for_each(|member| member.daemon.kill())?;
-        lab.members.iter_mut().try_for_each(|member| member.daemon.start())?;
-        lab.network.heal(1)?;
-        lab.hosts[0].agent.start()?;
-        wait_for_rows(lab, &spooled)?;
+    // Killing all members at once loses the rows that both owners had only in memory.
+    lab.members.iter_mut().try_for_each(|member| member.daemon.kill())?;
+    lab.members.iter_mut().try_for_each(|member| member.daemon.start())?;
+    lab.network.heal(1)?;
+    lab.hosts[0].agent.start()?;
+    wait_for_rows(lab, &spooled)?;
 
-        // Without the agent, only the other owner can refill a lost disk. The first round of
-        // restarts makes both owners compare their history.
-        lab.hosts[0].agent.kill()?;
-        for member in &mut lab.members {
-            member.daemon.stop(LIMIT)?;
-            start_and_catch_up(member)?;
-        }
-        for member in &mut lab.members {
-            member.daemon.kill()?;
-            fs::remove_dir_all(member.admin_context().with_file_name("telemetry"))?;
-            start_and_catch_up(member)?;
-        }
-        wait_for_rows(lab, &spooled)?;
-        lab.hosts[0].agent.start()
+    // Without the agent, only the other owner can refill a lost disk.
+    lab.hosts[0].agent.kill()?;
+    restart_members(lab)?;
+    for member in &mut lab.members {
+        member.daemon.kill()?;
+        fs::remove_dir_all(member.admin_context().with_file_name("telemetry"))?;
+        start_and_catch_up(member)?;
+    }
+    wait_for_rows(lab, &spooled)?;
+    Ok(spooled)
+}
+
+/// Restarts the members in turn. Afterwards, both owners are known to have compared their history.
+fn restart_members(lab: &mut Lab) -> Result<()> {
+    lab.members.iter_mut().try_for_each(|member| {
+        member.daemon.stop(LIMIT)?;
+        start_and_catch_up(member)
     })
 }
 

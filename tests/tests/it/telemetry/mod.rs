@@ -2,6 +2,7 @@
 
 mod alerts;
 mod export;
+mod fixture;
 mod guest_load;
 mod history;
 mod query;
