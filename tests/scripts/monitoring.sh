@@ -34,9 +34,15 @@ if [ ! -e "$dir/installed" ]; then
         if ! "${command[@]}" --version >/dev/null 2>&1; then
             command=("$libraries"/ld-linux*.so.? --library-path "$libraries" "${command[@]}")
         fi
+        "${command[@]}" --version >&2
+        # Debian's Alertmanager reads its templates from a fixed path. Its tests run as root.
+        if [ "$program" = prometheus-alertmanager ]; then
+            # shellcheck disable=SC2016
+            command=(unshare --mount sh -c 'mount --bind "$0" /usr/share && exec "$@"'
+                "$dir/root/usr/share" "${command[@]}")
+        fi
         printf '#!/bin/bash\nexec %s "$@"\n' "${command[*]@Q}" >"$dir/bin/$program"
         chmod +x "$dir/bin/$program"
-        "$dir/bin/$program" --version >&2
     done
     rm -rf "$dir/apt"
     touch "$dir/installed"
