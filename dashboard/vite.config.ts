@@ -3,11 +3,12 @@
 import { fileURLToPath } from "node:url";
 import react from "@vitejs/plugin-react";
 import { defineConfig } from "vite";
+import { licences } from "./licences";
 
 const member = new URL(process.env.NOVACRON_MEMBER ?? "https://localhost:7411").origin;
 
 export default defineConfig({
-  plugins: [react()],
+  plugins: [react(), licences()],
   resolve: { alias: { "~": fileURLToPath(new URL("src", import.meta.url)) } },
   // noVNC uses top-level await, which needs ES2022.
   optimizeDeps: { esbuildOptions: { target: "es2022" } },

@@ -1,6 +1,6 @@
 // The project switcher, the links to all pages, and the user's menu.
 
-import { CircleUser, Keyboard, LogOut, Moon, Sun, SunMoon } from "lucide-react";
+import { CircleUser, Keyboard, LogOut, Moon, Scale, Sun, SunMoon } from "lucide-react";
 import { NavLink, useMatch, useNavigate } from "react-router";
 import { logOut, useAction, useProject, useSession } from "~/api";
 import { paths } from "~/lib/paths";
@@ -66,6 +66,11 @@ export function Sidebar({ onShowShortcuts }: { onShowShortcuts: () => void }) {
           { label: "Account", icon: CircleUser, to: paths.account() },
           { label: "Keyboard shortcuts", icon: Keyboard, onSelect: onShowShortcuts },
           ...THEME_COMMANDS.map((it) => ({ ...it, checked: it.choice === choice })),
+          {
+            label: "Third-party licences",
+            icon: Scale,
+            onSelect: () => window.open("/licences.txt"),
+          },
           { label: "Log out", icon: LogOut, onSelect: leave.mutate },
         ]}
       >
