@@ -27,9 +27,14 @@ function onResize(listener: () => void) {
   return () => removeEventListener("resize", listener);
 }
 
+/** Whether the window is wider than `widthPx`. */
+export function useWiderThan(widthPx: number): boolean {
+  return useSyncExternalStore(onResize, () => !matchMedia(`(max-width: ${widthPx}px)`).matches);
+}
+
 /** Whether the phone layout is in effect. The style sheets use the same width. */
 export function usePhoneLayout(): boolean {
-  return useSyncExternalStore(onResize, () => matchMedia("(max-width: 800px)").matches);
+  return !useWiderThan(800);
 }
 
 /** Calls `handler` for key presses, except those meant for a dialog or a guest's console. */

@@ -1,10 +1,25 @@
 // Badges for states and labels.
 
 import type { ReactNode } from "react";
+import { MISSING } from "~/lib/format";
 import type { Tone } from "~/lib/toast";
 
 const STATES: [Tone, string[]][] = [
-  ["ok", ["running", "connected", "done", "ready", "healthy", "ok", "active", "resolved"]],
+  [
+    "ok",
+    [
+      "running",
+      "connected",
+      "done",
+      "ready",
+      "healthy",
+      "ok",
+      "active",
+      "enabled",
+      "success",
+      "resolved",
+    ],
+  ],
   [
     "info",
     ["pending", "placed", "preparing", "stopping", "deleting", "joining", "migrating", "draining"],
@@ -48,6 +63,7 @@ export function StateBadge({ state, tone, title }: { state: string; tone?: Tone;
 /** An object's labels as `key=value`. */
 export function Labels({ labels = {} }: { labels?: Record<string, string> }) {
   const texts = Object.entries(labels).map(([key, value]) => `${key}=${value}`);
+  if (texts.length === 0) return MISSING;
   return (
     <span className="labels" title={texts.join(", ")}>
       {texts.map((text) => (

@@ -91,6 +91,7 @@ export function ApiTokens({ allUsers }: { allUsers: boolean }) {
       description="A token has at most the permissions of its user."
       actions={
         <Button
+          variant="primary"
           icon={Plus}
           disabledReason={refusal}
           onClick={() => open(<CreateDialog onClose={close} />)}

@@ -89,6 +89,7 @@ export function Bindings({ project }: { project?: string }) {
       description="A binding gives a role to a user or group. Changes apply to existing logins."
       actions={
         <Button
+          variant="primary"
           icon={Plus}
           needs={["write", "bindings", project]}
           onClick={() => open(<BindingDialog project={project} onClose={close} />)}

@@ -41,14 +41,25 @@ export function Logins({ allUsers }: { allUsers: boolean }) {
               </>
             ),
           },
-          { header: "Address", cell: (login) => login.address ?? MISSING },
-          { header: "Logged in", secondary: true, cell: (login) => <Time at={login.created_at} /> },
+          { header: "Address", secondary: true, cell: (login) => login.address ?? MISSING },
+          {
+            header: "Logged in",
+            width: 120,
+            secondary: true,
+            cell: (login) => <Time at={login.created_at} />,
+          },
           {
             header: "Last renewed",
+            width: 120,
             secondary: true,
             cell: (login) => <Time at={login.refreshed_at} />,
           },
-          { header: "Expires", secondary: true, cell: (login) => formatDateTime(login.expires_at) },
+          {
+            header: "Expires",
+            width: 200,
+            secondary: true,
+            cell: (login) => formatDateTime(login.expires_at),
+          },
         ]}
       />
       {dialog}

@@ -110,7 +110,12 @@ function Roles() {
       title="All roles"
       description="A role is a set of permissions. A user's roles add up."
       actions={
-        <Button icon={Plus} needs={needs} onClick={() => open(<RoleDialog onClose={close} />)}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          needs={needs}
+          onClick={() => open(<RoleDialog onClose={close} />)}
+        >
           Create role
         </Button>
       }
@@ -123,6 +128,12 @@ function Roles() {
         columns={[
           { header: "Name", width: 180, cell: (role) => role.name },
           { header: "Type", width: 100, cell: (role) => (role.built_in ? "Built-in" : "Custom") },
+          {
+            header: "Verbs",
+            width: 260,
+            secondary: true,
+            cell: (role) => [...new Set(role.spec.rules?.flatMap((it) => it.verbs))].join(", "),
+          },
           {
             header: "Has permissions on",
             secondary: true,

@@ -53,8 +53,10 @@ function JoinTokens() {
           {
             header: "State",
             width: 110,
-            cell: ({ valid }) => (
-              <Badge tone={valid ? "ok" : "neutral"}>{valid ? "valid" : "invalid"}</Badge>
+            cell: ({ valid, uses_left }) => (
+              <Badge tone={valid ? "ok" : "neutral"}>
+                {valid ? "valid" : uses_left === 0 ? "used" : "invalid"}
+              </Badge>
             ),
           },
           { header: "Uses left", width: 100, secondary: true, cell: (token) => token.uses_left },

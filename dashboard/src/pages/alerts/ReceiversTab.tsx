@@ -151,8 +151,14 @@ export function ReceiversTab() {
   const test = useAction(sendTest, { success: "Delivered the test alert" });
   return (
     <>
-      <div className="toolbar">
-        <Button icon={Plus} needs={["write", "receivers"]} onClick={() => setEditing({})}>
+      <div className="spread">
+        <p className="muted">Receivers are notified when an alert fires.</p>
+        <Button
+          variant="primary"
+          icon={Plus}
+          needs={["write", "receivers"]}
+          onClick={() => setEditing({})}
+        >
           Create receiver
         </Button>
       </div>

@@ -66,8 +66,14 @@ export function RulesTab() {
   const rows = [...list.items].sort((a, b) => a.name.localeCompare(b.name));
   return (
     <>
-      <div className="toolbar">
-        <Button icon={Plus} needs={["write", "alerts"]} onClick={() => setEditing({})}>
+      <div className="spread">
+        <p className="muted">A rule raises an alert while its condition holds.</p>
+        <Button
+          variant="primary"
+          icon={Plus}
+          needs={["write", "alerts"]}
+          onClick={() => setEditing({})}
+        >
           Create rule
         </Button>
       </div>
@@ -78,7 +84,7 @@ export function RulesTab() {
         rows={rows}
         rowKey={(it) => it.name}
         columns={[
-          { header: "Name", width: 220, cell: (it) => it.name },
+          { header: "Name", width: 200, cell: (it) => it.name },
           {
             header: "Summary",
             secondary: true,
@@ -89,12 +95,12 @@ export function RulesTab() {
             header: "Origin",
             width: 100,
             secondary: true,
-            cell: (it) => (it.built_in ? "built in" : "custom"),
+            cell: (it) => (it.built_in ? "Built-in" : "Custom"),
           },
           {
             header: "State",
             width: 110,
-            cell: (it) => <StateBadge state={it.spec.disabled ? "disabled" : "active"} />,
+            cell: (it) => <StateBadge state={it.spec.disabled ? "disabled" : "enabled"} />,
           },
         ]}
         actions={(rule) => [

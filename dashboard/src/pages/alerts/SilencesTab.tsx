@@ -118,8 +118,14 @@ export function SilencesTab() {
   const [deleting, setDeleting] = useState<Silence>();
   return (
     <>
-      <div className="toolbar">
-        <Button icon={Plus} needs={["write", "alerts"]} onClick={() => setEditing({})}>
+      <div className="spread">
+        <p className="muted">Silenced alerts send no notifications.</p>
+        <Button
+          variant="primary"
+          icon={Plus}
+          needs={["write", "alerts"]}
+          onClick={() => setEditing({})}
+        >
           Create silence
         </Button>
       </div>

@@ -164,7 +164,7 @@ export function Links() {
   return (
     <Section
       title="DWCP links"
-      description="From the member that serves this page to hosts and other members."
+      description="From the member that serves this page to hosts and other members. Bandwidth estimates are too low while a link is idle."
       actions={<SearchInput label="Search peers" value={search} onChange={setSearch} />}
     >
       <Loaded query={query}>

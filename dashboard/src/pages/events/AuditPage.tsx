@@ -155,8 +155,11 @@ export default function AuditPage() {
         columns={[
           { header: "Time", width: 200, secondary: true, cell: (it) => formatDateTime(it.at) },
           { header: "Actor", width: 140, cell: (it) => it.actor },
-          { header: "Action", cell: (it) => <span title={it.action}>{it.action}</span> },
-          { header: "Result", width: 100, cell: (it) => <StateBadge state={it.result} /> },
+          {
+            header: "Action",
+            cell: (it) => <code title={it.action}>{shortAction(it.action)}</code>,
+          },
+          { header: "Result", width: 108, cell: (it) => <StateBadge state={it.result} /> },
           {
             header: "Detail",
             secondary: true,
@@ -182,7 +185,7 @@ export default function AuditPage() {
               ["Project", shown.project],
               ["Result", shown.result],
               ["Detail", shown.detail],
-              ["Request id", shown.request],
+              ["Request ID", shown.request],
               ["Hash", shown.hash],
             ]}
           />
@@ -190,4 +193,9 @@ export default function AuditPage() {
       )}
     </Page>
   );
+}
+
+/** Leaves out the API prefix and IDs, so that the end of the path fits into its column. */
+function shortAction(action: string): string {
+  return action.replace("/api/v1", "").replace(/[\da-f-]{36}/g, "…");
 }

@@ -88,7 +88,12 @@ export default function EventsPage() {
             rowKey={(it) => `${it.index}.${it.ordinal}`}
             columns={[
               { header: "Time", width: 110, cell: (it) => <Time at={it.at} /> },
-              { header: "Event", width: 190, secondary: true, cell: (it) => it.kind },
+              {
+                header: "Event",
+                width: 190,
+                secondary: true,
+                cell: (it) => <code>{it.kind}</code>,
+              },
               { header: "Message", cell: (it) => <span title={it.message}>{it.message}</span> },
               !selected && {
                 header: "Project",

@@ -18,6 +18,7 @@ function allocation(header: string, key: keyof Schema<"ResourceAmounts">): Colum
     host.capacity?.[key] ? host.allocated[key] / host.capacity[key] : 0;
   return {
     header,
+    width: 130,
     secondary: true,
     sortBy: share,
     cell: (host) => host.capacity && <Meter label={header} value={share(host)} />,
@@ -32,13 +33,13 @@ const COLUMNS: Column<Host>[] = [
   },
   {
     header: "State",
-    width: 220,
+    width: 200,
     sortBy: (it) => hostStates(it).join(),
     cell: (it) => <HostState host={it} />,
   },
   {
     header: "VMs",
-    width: 70,
+    width: 64,
     align: "end",
     secondary: true,
     sortBy: (it) => it.vms,
@@ -47,7 +48,7 @@ const COLUMNS: Column<Host>[] = [
   allocation("vCPUs allocated", "cpus"),
   allocation("Memory allocated", "memory"),
   allocation("Storage allocated", "disk"),
-  { header: "Labels", secondary: true, cell: (it) => <Labels labels={it.labels} /> },
+  { header: "Labels", width: 190, secondary: true, cell: (it) => <Labels labels={it.labels} /> },
 ];
 
 function matches(host: Host, search: string): boolean {

@@ -2,7 +2,7 @@
 
 import { Link } from "react-router";
 import { type Schema, useList } from "~/api";
-import { formatBytes } from "~/lib/format";
+import { formatBytes, MISSING } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { useVmActions } from "~/pages/vm/actions/useVmActions";
 import { EmptyState, StateBadge, Table } from "~/ui";
@@ -36,7 +36,11 @@ export function HostVms({ host }: { host: Schema<"HostView"> }) {
               ),
           },
           { header: "Project", secondary: true, cell: (it) => it.project },
-          { header: "Addresses", secondary: true, cell: (it) => it.addresses?.join(", ") },
+          {
+            header: "IP addresses",
+            secondary: true,
+            cell: (it) => it.addresses?.join(", ") || MISSING,
+          },
           {
             header: "Memory",
             width: 110,

@@ -37,7 +37,7 @@ export function HostSummary({ host }: Props) {
   const { name, capacity, allocated, cpu, platform } = host;
   return (
     <div className="split">
-      <Section title="Use" actions={<TimeRangePicker />}>
+      <Section title="Usage" actions={<TimeRangePicker />}>
         <MetricChart
           title="CPU"
           format={formatPercent}
@@ -110,7 +110,7 @@ export function HostSummary({ host }: Props) {
               ["Agent version", host.agent_version],
               ["Joined", <Time key="joined" at={host.created_at} />],
               ["Labels", <Labels key="labels" labels={host.labels} />],
-              ["ID", host.id],
+              ["ID", <code key="id">{host.id}</code>],
             ]}
           />
         </Card>
@@ -129,7 +129,7 @@ export function HostStorage({ host: { name, pools = [] } }: Props) {
           label="Storage pools"
           rows={pools}
           rowKey={(it) => it.name}
-          empty={<EmptyState title="The host has reported no pools" />}
+          empty={<EmptyState title="No named pools">All disks are in the default pool.</EmptyState>}
           columns={[
             { header: "Name", cell: (it) => it.name },
             {

@@ -36,7 +36,7 @@ function DetailsDialog({ image, onClose }: Props) {
     <Dialog title={`Image ${image.name}`} wide onClose={onClose}>
       <Properties
         items={[
-          ["Id", image.id],
+          ["ID", image.id],
           ["Project", image.project],
           ["Owner", image.owner],
           image.cmdline !== "" && ["Kernel command line", image.cmdline],
@@ -159,9 +159,10 @@ export default function ImagesPage() {
         rowKey={(it) => it.id}
         columns={[
           { header: "Name", cell: (it) => it.name, sortBy: (it) => it.name },
-          !selected && { header: "Project", secondary: true, cell: (it) => it.project },
+          !selected && { header: "Project", width: 100, cell: (it) => it.project },
           {
             header: "Content",
+            width: 180,
             secondary: true,
             cell: (it) => it.files.map((file) => file.role).join(", "),
           },

@@ -5,11 +5,27 @@ import { useState } from "react";
 import { useSearchParams } from "react-router";
 import { type MetricQuery, type Schema, useProject } from "~/api";
 import { formatByteRate, formatBytes, formatNumber } from "~/lib/format";
-import { EmptyState, Form, MetricChart, Page, TimeRangePicker } from "~/ui";
+import { Button, Card, EmptyState, Form, MetricChart, Page, TimeRangePicker } from "~/ui";
 import { AGGREGATIONS, FUNCTIONS, QueryFields } from "./fields";
 import { formatMatchers, parseMatchers, splitList } from "./matchers";
 
 const SERIES_DEFAULT = 6;
+
+const EXAMPLES = [
+  { label: "CPU by VM", metric: "novacron_vm_cpu_seconds_total", function: "rate", group_by: "vm" },
+  {
+    label: "Memory by VM",
+    metric: "novacron_vm_memory_rss_bytes",
+    function: "mean",
+    group_by: "vm",
+  },
+  {
+    label: "Disk writes by VM",
+    metric: "novacron_vm_disk_written_bytes_total",
+    function: "rate",
+    group_by: "vm",
+  },
+];
 
 function readQuery(params: URLSearchParams): MetricQuery {
   const text = (name: string) => params.get(name) || undefined;
@@ -77,20 +93,32 @@ export default function ExplorerPage() {
   const { selected } = useProject();
   return (
     <Page title="Metrics" actions={<TimeRangePicker />}>
-      <QueryForm key={JSON.stringify(query)} query={query} />
-      {query.metric ? (
-        <MetricChart
-          key={query.metric}
-          title={query.metric}
-          project={selected}
-          format={valueFormat(query)}
-          series={[{ label: seriesName, query }]}
-        />
-      ) : (
-        <EmptyState icon={ChartLine} title="Choose a metric">
-          Type part of a name, such as cpu or memory, to see the stored metrics.
-        </EmptyState>
-      )}
+      <div className="stack explorer">
+        <Card>
+          <QueryForm key={JSON.stringify(query)} query={query} />
+        </Card>
+        {query.metric ? (
+          <MetricChart
+            key={query.metric}
+            title={query.metric}
+            project={selected}
+            format={valueFormat(query)}
+            series={[{ label: seriesName, query }]}
+          />
+        ) : (
+          <EmptyState
+            icon={ChartLine}
+            title="Choose a metric"
+            action={EXAMPLES.map(({ label, ...params }) => (
+              <Button key={label} to={`?${new URLSearchParams({ ...params, aggregate: "sum" })}`}>
+                {label}
+              </Button>
+            ))}
+          >
+            Type part of a name, such as cpu or memory, to see the stored metrics.
+          </EmptyState>
+        )}
+      </div>
     </Page>
   );
 }

@@ -2,7 +2,7 @@
 
 import { ListChecks } from "lucide-react";
 import { useList, useProject } from "~/api";
-import { formatDuration, MISSING } from "~/lib/format";
+import { formatDuration, MISSING, sentenceCase } from "~/lib/format";
 import { useUrlState } from "~/lib/url-state";
 import { EmptyState, Page, Segmented, Table, Time } from "~/ui";
 import { CancelButton, OperationBadge, OperationTitle } from "./parts";
@@ -22,7 +22,7 @@ export default function OperationsPage() {
       <div className="toolbar">
         <Segmented
           label="Status"
-          options={["all", ...STATUSES]}
+          options={["all", ...STATUSES].map((value) => ({ value, label: sentenceCase(value) }))}
           value={status}
           onChange={setStatus}
         />

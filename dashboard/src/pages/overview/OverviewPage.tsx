@@ -17,6 +17,7 @@ import {
   Page,
   Section,
   Stat,
+  StateBadge,
   stateTone,
   Time,
 } from "~/ui";
@@ -55,7 +56,7 @@ function Capacity({ overview: { vms, capacity } }: Props) {
           >
             {capacity && (
               <Meter
-                label={`of ${format(capacity.total[key])} in the fleet`}
+                label={`of ${format(capacity.total[key])}`}
                 value={capacity.allocated[key]}
                 max={capacity.total[key]}
               />
@@ -143,6 +144,11 @@ export default function OverviewPage() {
   return (
     <Page
       title="Overview"
+      badge={
+        query.data?.problems_total === 0 && (
+          <StateBadge tone="ok" state="No problems need attention" />
+        )
+      }
       actions={
         <Button variant="primary" icon={Plus} to={paths.vmCreate()} needs={["write", "vms"]}>
           Create VM

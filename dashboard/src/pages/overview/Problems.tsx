@@ -5,7 +5,7 @@ import { Link } from "react-router";
 import type { Schema } from "~/api";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
-import { Button, Card, Notice, StateBadge } from "~/ui";
+import { Button, Card, StateBadge } from "~/ui";
 
 type Problem = Schema<"OverviewProblem">;
 
@@ -20,7 +20,7 @@ function problemPath({ kind, name, project }: Problem): string {
 /** Lists the most severe of `total` problems, each with a link to its subject. */
 export function Problems({ problems, total }: { problems: Problem[]; total: number }) {
   const [expanded, setExpanded] = useState(false);
-  if (total === 0) return <Notice tone="ok" title="No problems need attention" />;
+  if (total === 0) return null;
   const more = problems.length - COLLAPSED_COUNT;
   return (
     <Card

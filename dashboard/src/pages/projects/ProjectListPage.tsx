@@ -70,6 +70,7 @@ export default function ProjectListPage() {
           { header: "Description", secondary: true, cell: ({ spec }) => spec.description },
           ...QUOTAS.map((quota) => ({
             header: quota.label,
+            width: quota.key === "vms" || quota.key === "vcpus" ? 124 : 176,
             secondary: quota.key !== "vms",
             cell: (project: Project) => <QuotaMeter project={project} quota={quota} />,
             sortBy: (project: Project) => project.usage[quota.key],

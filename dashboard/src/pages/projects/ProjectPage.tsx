@@ -3,11 +3,11 @@
 import { useParams } from "react-router";
 import { useApi } from "~/api";
 import { paths } from "~/lib/paths";
-import { Button, Card, Labels, Loaded, Page, Properties, Time } from "~/ui";
+import { Button, Card, Labels, Loaded, Meter, Page, Properties, Stat, Time } from "~/ui";
 import { Bindings } from "../access/Bindings";
 import { useDialog } from "../access/shared";
 import { ProjectDialog } from "./ProjectDialog";
-import { QUOTAS, QuotaMeter } from "./quotas";
+import { QUOTAS } from "./quotas";
 
 /** Shows a project's quota and who has access to it. */
 export default function ProjectPage() {
@@ -34,11 +34,22 @@ export default function ProjectPage() {
         {(project) => (
           <>
             <div className="grid-stats">
-              {QUOTAS.map((quota) => (
-                <Card key={quota.key} title={quota.label}>
-                  <QuotaMeter project={project} quota={quota} />
-                </Card>
-              ))}
+              {QUOTAS.map(({ key, label, format }) => {
+                const used = project.usage[key];
+                const limit = project.spec.quota?.[key];
+                return (
+                  <Stat
+                    key={key}
+                    label={label}
+                    value={format(used)}
+                    detail={limit == null && "No limit"}
+                  >
+                    {limit != null && (
+                      <Meter label={`of ${format(limit)}`} value={used} max={limit} />
+                    )}
+                  </Stat>
+                );
+              })}
             </div>
             <Card title="Details">
               <Properties

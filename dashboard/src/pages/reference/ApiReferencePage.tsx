@@ -145,7 +145,7 @@ export default function ApiReferencePage() {
       title="API reference"
       description="The dashboard and the CLI use this API. Scripts authenticate with an API token."
       actions={
-        <a href={PATH} download>
+        <a className="button" href={PATH} download>
           Download the OpenAPI document
         </a>
       }

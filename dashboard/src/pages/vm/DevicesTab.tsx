@@ -9,6 +9,14 @@ const DEFAULT = "default";
 
 const onOff = (value?: boolean | null) => (value == null ? DEFAULT : value ? "on" : "off");
 
+function withMaximum(
+  value: number,
+  max: number | null | undefined,
+  format: (it: number) => string,
+) {
+  return max && max > value ? `${format(value)}, can grow to ${format(max)}` : format(value);
+}
+
 function formatLimits({ iops, bytes_per_second: rate }: Schema<"IoLimits"> = {}) {
   return (
     [iops && `${iops} IOPS`, rate && formatByteRate(rate)].filter(Boolean).join(", ") || MISSING
@@ -24,7 +32,7 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
     spec.image || spec.disk ? [{ ...spec.root, name: "Root disk", size: spec.disk }] : [];
   const nics = (spec.networks ?? []).map((nic, index) => ({
     ...nic,
-    name: `NIC ${nic.slot ?? index}`,
+    name: `NIC ${index + 1}`,
   }));
   return (
     <div className="split">
@@ -62,7 +70,7 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
               {
                 header: "MAC address",
                 width: 160,
-                cell: (it) => <span className="mono">{it.mac ?? MISSING}</span>,
+                cell: (it) => <span className="mono">{it.mac ?? "automatic"}</span>,
               },
               { header: "Model", secondary: true, cell: (it) => it.model ?? DEFAULT },
             ]}
@@ -83,11 +91,8 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
         <Properties
           items={[
             ["Image", imageName(spec.image)],
-            ["vCPUs", `${spec.cpus} of at most ${spec.cpus_max ?? spec.cpus}`],
-            [
-              "Memory",
-              `${formatBytes(spec.memory)} of at most ${formatBytes(spec.memory_max ?? spec.memory)}`,
-            ],
+            ["vCPUs", withMaximum(spec.cpus, spec.cpus_max, String)],
+            ["Memory", withMaximum(spec.memory, spec.memory_max, formatBytes)],
             ["CPU model", pin?.cpu_model ?? spec.cpu_model],
             ["Machine type", pin?.machine ?? spec.machine],
             ["Guest OS", spec.os ?? "linux"],

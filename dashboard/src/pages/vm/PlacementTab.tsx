@@ -32,8 +32,8 @@ function HostCard({
       {parts.map((part) => (
         <div key={part.name}>
           <Meter
-            label={`${sentenceCase(part.name)} (weight ${part.weight})`}
-            tone="info"
+            label={`${part.name === "cpus" ? "vCPUs" : sentenceCase(part.name)} (weight ${part.weight})`}
+            tone={current ? "info" : "neutral"}
             value={part.permille}
             max={1000}
           />
@@ -53,7 +53,7 @@ export function PlacementTab({ vm }: { vm: Vm }) {
       {({ summary, hosts, feasible, infeasible }) => (
         <Section
           title={vm.host ? `Why this VM is on ${vm.host.name}` : "Why this VM has no host"}
-          description={summary}
+          description={sentenceCase(summary)}
         >
           <div className="grid">
             {hosts.map((it) => (

@@ -50,7 +50,7 @@ function Charts({ vm }: { vm: Vm }) {
     {
       title: "Memory",
       format: formatBytes,
-      series: [memory("Used by guest", "used"), memory("Resident on host", "rss")],
+      series: [memory("In guest", "used"), memory("On host", "rss")],
     },
     {
       title: "Disk throughput",
@@ -131,7 +131,7 @@ export function SummaryTab({ vm }: { vm: Vm }) {
               ["Owner", vm.owner],
               ["Created", <Time key="created" at={vm.created_at} />],
               [
-                "Id",
+                "ID",
                 <span key="id" className="mono">
                   {vm.id}
                 </span>,

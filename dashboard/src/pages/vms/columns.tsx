@@ -4,7 +4,7 @@ import { RotateCw } from "lucide-react";
 import { Link } from "react-router";
 import { type Schema, useMetrics, useProject } from "~/api";
 import { formatBytes, formatPercent, MISSING } from "~/lib/format";
-import { useDebounced, usePhoneLayout } from "~/lib/hooks";
+import { useDebounced, usePhoneLayout, useWiderThan } from "~/lib/hooks";
 import { paths } from "~/lib/paths";
 import { type Column, Sparkline, StateBadge, Time } from "~/ui";
 import { FilterLink } from "./VmFilters";
@@ -12,6 +12,8 @@ import { FilterLink } from "./VmFilters";
 type Vm = Schema<"VmView">;
 
 const SPARKLINE_RANGE_MS = 15 * 60_000;
+/** The least share of the vCPUs that fills a sparkline, so that an idle VM looks flat. */
+const SPARKLINE_SCALE_MIN = 0.1;
 
 function State({ vm }: { vm: Vm }) {
   const reason = vm.observed.kind === "known" ? vm.observed.reason : undefined;
@@ -49,7 +51,7 @@ function CpuUse({ vm, cores }: { vm: Vm; cores?: (number | null)[] }) {
       <Sparkline
         label={`CPU use of ${vm.name} in the last 15 minutes`}
         values={cores}
-        max={vm.spec.cpus}
+        max={vm.spec.cpus * SPARKLINE_SCALE_MIN}
       />
       {vm.state === "running" && latest != null && (
         <span className="muted small">{formatPercent(latest / vm.spec.cpus)}</span>
@@ -62,6 +64,8 @@ function CpuUse({ vm, cores }: { vm: Vm; cores?: (number | null)[] }) {
 export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
   const { selected, projects } = useProject();
   const phone = usePhoneLayout();
+  const showSize = useWiderThan(1200);
+  const showCreated = useWiderThan(1500);
   const ids = useDebounced(visible.map((vm) => vm.id).join("|"));
   const metrics = useMetrics(
     [
@@ -83,7 +87,9 @@ export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
       cell: (vm) => (
         <>
           <Link to={paths.vm(vm)}>{vm.name}</Link>
-          {!selected && projects.length > 1 && <span className="muted small"> {vm.project}</span>}
+          {!selected && projects.length > 1 && (
+            <span className="muted small vm-project"> {vm.project}</span>
+          )}
         </>
       ),
     },
@@ -96,7 +102,7 @@ export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
     },
     {
       header: "IP address",
-      width: 144,
+      width: 132,
       secondary: true,
       cell: (vm) => <Addresses addresses={vm.addresses} />,
     },
@@ -106,8 +112,14 @@ export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
       secondary: true,
       cell: (vm) => <CpuUse vm={vm} cores={cores(vm)} />,
     },
-    { header: "vCPUs", width: 72, align: "end", secondary: true, cell: (vm) => vm.spec.cpus },
-    {
+    showSize && {
+      header: "vCPUs",
+      width: 72,
+      align: "end",
+      secondary: true,
+      cell: (vm) => vm.spec.cpus,
+    },
+    showSize && {
       header: "Memory",
       width: 84,
       align: "end",
@@ -125,6 +137,11 @@ export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
         </span>
       ),
     },
-    { header: "Created", width: 96, secondary: true, cell: (vm) => <Time at={vm.created_at} /> },
+    showCreated && {
+      header: "Created",
+      width: 96,
+      secondary: true,
+      cell: (vm) => <Time at={vm.created_at} />,
+    },
   ];
 }

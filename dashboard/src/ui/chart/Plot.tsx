@@ -40,19 +40,22 @@ function options(
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, sync: { key: "page" } },
     scales: {
-      y: { range: (_, low, high) => [Math.min(low, 0), high <= max ? max || 1 : high * 1.1] },
+      y: {
+        range: (_, low, high) => [Math.min(low, 0), high <= max * 1.01 ? max || 1 : high * 1.1],
+      },
     },
     axes: [
       {
         ...axis,
         size: 24,
-        space: 80,
+        space: 56,
         grid: { show: false },
         values: (_, ticks, _axis, _space, step) => ticks.map((ms) => timeLabel(ms, step)),
       },
       {
         ...axis,
-        size: 68,
+        size: (_, labels) => 12 + 6 * Math.max(3, ...(labels ?? []).map((it) => it.length)),
+        space: 34,
         grid: { stroke: token("--border"), width: 1 },
         ...(binary && { incrs: POWERS_OF_TWO }),
         values: (_, ticks) => ticks.map((value) => format(value)),

@@ -67,22 +67,24 @@ export function Form({
   return (
     <form className="stack" noValidate onSubmit={submit}>
       <FieldErrors value={failure?.byField}>{children}</FieldErrors>
-      {failure?.unplaced.map((text) => (
-        <Notice key={text} tone="danger" title={text} />
-      ))}
-      {failure?.byField.size === 0 && failure.unplaced.length === 0 && (
-        <ErrorNotice error={failure.error} />
-      )}
-      <div className="form-actions">
-        {onCancel && <Button onClick={onCancel}>Cancel</Button>}
-        <Button
-          type="submit"
-          variant={danger ? "danger" : "primary"}
-          busy={busy}
-          disabledReason={reason}
-        >
-          {submitLabel}
-        </Button>
+      <div className="stack form-footer">
+        {failure?.unplaced.map((text) => (
+          <Notice key={text} tone="danger" title={text} />
+        ))}
+        {failure?.byField.size === 0 && failure.unplaced.length === 0 && (
+          <ErrorNotice error={failure.error} />
+        )}
+        <div className="form-actions">
+          {onCancel && <Button onClick={onCancel}>Cancel</Button>}
+          <Button
+            type="submit"
+            variant={danger ? "danger" : "primary"}
+            busy={busy}
+            disabledReason={reason}
+          >
+            {submitLabel}
+          </Button>
+        </div>
       </div>
     </form>
   );

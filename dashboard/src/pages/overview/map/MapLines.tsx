@@ -56,15 +56,15 @@ function MigrationArc({
   const start = from.y - from.halfHeight;
   const end = to.y - to.halfHeight;
   // Different heights separate migrations between the same two hosts.
-  const peak = Math.min(start, end) - 100 + (index % LABELLED_MIGRATIONS_MAX) * 28;
+  const peak = Math.min(start, end) - 76 + (index % LABELLED_MIGRATIONS_MAX) * 18;
   const middle = (from.x + to.x) / 2;
-  const path = `M${from.x} ${start}Q${middle} ${peak} ${to.x} ${end}`;
+  const path = `M${from.x} ${start}C${from.x} ${peak} ${to.x} ${peak} ${to.x} ${end}`;
   return (
     <g className="map-migration">
       <path d={path} />
       <circle cx={to.x} cy={end} r={3.5} />
       <polygon points="-6,-5 6,0 -6,5" style={{ offsetPath: `path("${path}")` }} />
-      <text x={middle} y={(start + 2 * peak + end) / 4 - 7}>
+      <text x={middle} y={(start + 6 * peak + end) / 8 - 7}>
         {label}
       </text>
     </g>

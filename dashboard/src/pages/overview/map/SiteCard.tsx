@@ -1,7 +1,7 @@
 // One site on the map, with its hosts.
 
 import { Link } from "react-router";
-import { formatBitrate, formatDuration, formatPercent, plural } from "~/lib/format";
+import { formatDuration, formatPercent, plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { Badge, StateBadge, stateTone } from "~/ui";
 import type { MapHost, Site } from "./sites";
@@ -87,7 +87,6 @@ export function SiteCard({
       {link && (
         <div className="muted small">
           {formatDuration(link.rtt_us / 1000)} RTT · {formatPercent(link.loss_ppm / 1e6)} loss
-          {link.bandwidth_bps > 0 && ` · ${formatBitrate(link.bandwidth_bps)}`}
         </div>
       )}
     </section>

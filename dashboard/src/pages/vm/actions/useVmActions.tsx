@@ -2,6 +2,7 @@
 
 import {
   ArrowRightLeft,
+  CircleStop,
   Copy,
   Cpu,
   Download,
@@ -9,7 +10,6 @@ import {
   Pencil,
   Play,
   RotateCw,
-  Square,
   Terminal,
   TextCursorInput,
   Trash2,
@@ -52,7 +52,7 @@ export function useVmActions() {
         prominent: true,
         onSelect: send("resume"),
       },
-      stoppable && { label: "Stop", icon: Square, prominent: true, onSelect: ask(StopDialog) },
+      stoppable && { label: "Stop", icon: CircleStop, prominent: true, onSelect: ask(StopDialog) },
       running && { label: "Restart", icon: RotateCw, onSelect: ask(RestartDialog) },
       running && { label: "Pause", icon: Pause, onSelect: send("pause") },
       running && { label: "Reset", icon: Zap, onSelect: ask(ResetDialog) },
