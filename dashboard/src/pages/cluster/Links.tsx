@@ -109,7 +109,8 @@ function SessionDetails({ session }: { session: Session }) {
           <Properties
             items={[
               ["Address", `${session.remote_address} (${session.transport})`],
-              ["Congestion control", `${session.congestion}: ${session.congestion_reason}`],
+              ["Congestion control", session.congestion],
+              ["Reason", session.congestion_reason],
               ["Bandwidth cap", formatBitrate(session.rate_max_bps)],
               ["Compression ratio", formatNumber(session.compression_ratio)],
               ["MTU", `${session.mtu_bytes} bytes`],

@@ -61,10 +61,10 @@ export function PlacementPreview({
                   {it.filter_reasons?.length ? (
                     <Badge tone="warn">not eligible</Badge>
                   ) : (
-                    <Badge>eligible</Badge>
+                    <Badge title={it.summary}>score {it.score} of 1000</Badge>
                   )}
                 </div>
-                <p className="muted small">{it.summary}</p>
+                {!!it.filter_reasons?.length && <p className="muted small">{it.summary}</p>}
               </li>
             ))}
           </ul>

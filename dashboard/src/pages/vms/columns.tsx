@@ -64,7 +64,7 @@ function CpuUse({ vm, cores }: { vm: Vm; cores?: (number | null)[] }) {
 export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
   const { selected, projects } = useProject();
   const phone = usePhoneLayout();
-  const showSize = useWiderThan(1200);
+  const showSize = useWiderThan(1360);
   const showCreated = useWiderThan(1500);
   const ids = useDebounced(visible.map((vm) => vm.id).join("|"));
   const metrics = useMetrics(
