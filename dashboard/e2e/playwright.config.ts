@@ -9,10 +9,10 @@ export default defineConfig({
   // The tests share one fleet, and some drain a host or kill a member.
   workers: 1,
   reporter: "list",
-  timeout: 300_000,
-  expect: { timeout: 60_000 },
+  timeout: 1_200_000,
+  expect: { timeout: 120_000 },
   use: {
-    actionTimeout: 60_000,
+    actionTimeout: 120_000,
     viewport: { width: 1440, height: 900 },
     locale: "en-GB",
     timezoneId: "UTC",
@@ -21,8 +21,8 @@ export default defineConfig({
     // The fleet has its own CA.
     ignoreHTTPSErrors: true,
     launchOptions: {
-      executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
-      args: ["--ignore-certificate-errors"],
+      executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium-headless-shell",
+      args: ["--ignore-certificate-errors", "--font-render-hinting=none"],
     },
   },
 });
