@@ -115,7 +115,7 @@ fn locked_data_key_does_not_reveal_who_has_a_password() {
 fn throttled_guesses_are_counted_and_spare_a_known_device() {
     let member = with_ann();
     let first = log_in(&member);
-    eventually(|| (attempt(&member, "ann", "wrong", None).status == 429).then_some(()));
+    assert!((0..50).any(|_| attempt(&member, "ann", "wrong", None).status == 429));
     let body = json!({ "user": "ann", "password": PASSWORD, "device": first.device });
     anonymous(&member, "POST", "/auth/login").send(Some(body)).expect(200);
     refresh(&member, &first, "").expect(200);

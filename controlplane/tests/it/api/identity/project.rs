@@ -121,7 +121,9 @@ impl TwoProjects {
             let responses = self.sweep(projects[at], &|kind| objects(kind)[at].clone());
             let outcome = |(route, response): (String, TestResponse)| {
                 let json = &response.json;
-                let error = json!([json["code"], json["detail"], json["hint"], json["errors"]]);
+                // A successful response can have a random login code in this field.
+                let code = (response.status >= 400).then_some(&json["code"]);
+                let error = json!([code, json["detail"], json["hint"], json["errors"]]);
                 let error = sent.iter().fold(error.to_string(), |text, it| text.replace(it, "?"));
                 format!("{route}: {} {error}", response.status)
             };
