@@ -126,7 +126,13 @@ export default function LoginPage() {
               "Try again, or ask an administrator to check the audit log."}
           </Notice>
         )}
-        {link.error && <ErrorNotice error={link.error} />}
+        {link.error instanceof ApiError && link.error.status === 401 ? (
+          <Notice tone="danger" title="This link no longer works">
+            Its code was already used or has expired.
+          </Notice>
+        ) : (
+          <ErrorNotice error={link.error} />
+        )}
         {link.isPending ? (
           <Spinner />
         ) : link.confirm ? (
