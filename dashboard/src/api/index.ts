@@ -4,6 +4,7 @@ export { returnPath } from "~/lib/paths";
 export * from "./actions";
 export * from "./client";
 export * from "./error";
+export { withRefreshPaused } from "./live/refresh";
 export * from "./login";
 export * from "./metrics";
 export * from "./queries";

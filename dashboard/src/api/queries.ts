@@ -26,7 +26,8 @@ function get<Body>(path: string, params: unknown, signal: AbortSignal): Promise<
     path: string,
     init: object,
   ) => Promise<{ data: Body; response: Response }>;
-  return unwrap(send(path, { params, signal }));
+  // A 204 has no body, and the query cache refuses `undefined`.
+  return unwrap(send(path, { params, signal })).then((body) => body ?? (null as Body));
 }
 
 function refreshOptions({ enabled, pollMs, live }: ReadOptions) {

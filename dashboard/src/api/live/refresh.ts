@@ -12,9 +12,11 @@ const INTERVAL_MS = 1000;
 
 const outdated = new Set<Query>();
 let timer: ReturnType<typeof setTimeout> | undefined;
+let pauses = 0;
 
 function flush() {
   timer = outdated.size > 0 ? setTimeout(flush, INTERVAL_MS) : undefined;
+  if (pauses > 0) return;
   for (const query of outdated) {
     // A read in flight may predate the change, so another must follow it. Cancelling it instead
     // would let no read finish on a slow link to a busy cluster.
@@ -22,6 +24,12 @@ function flush() {
     outdated.delete(query);
     void queryClient.invalidateQueries({ predicate: (it) => it === query });
   }
+}
+
+/** Delays new reads until `run` ends, so that a page can remove its own object and then leave. */
+export async function withRefreshPaused(run: () => Promise<void>) {
+  pauses++;
+  await run().finally(() => pauses--);
 }
 
 /** Schedules a new read of every query that `cause` affects; see `isAffected`. */

@@ -1,6 +1,7 @@
 // The fields of a VM spec, shared by the create and edit pages.
 
 import { type ReactNode, useState } from "react";
+import { formatBytes } from "~/lib/format";
 import {
   Card,
   CheckboxField,
@@ -13,6 +14,7 @@ import {
 } from "~/ui";
 import type { SpecProps } from "./binding";
 import { NetworkFields, StorageFields } from "./DeviceFields";
+import { MEMORY_MIN } from "./dry-run";
 import "./vm-form.css";
 
 /** Edits a list as text, and keeps the separators that the user typed. */
@@ -223,7 +225,12 @@ export function SpecFields({ children, ...props }: SpecProps & { children?: Reac
       <Card title="Hardware">
         <div className="vm-form-fields">
           <NumberField label="vCPUs" required min={1} {...spec.number("cpus")} />
-          <SizeField label="Memory" required {...spec.number("memory")} />
+          <SizeField
+            label="Memory"
+            required
+            hint={spec.value.memory < MEMORY_MIN && `At least ${formatBytes(MEMORY_MIN)}`}
+            {...spec.number("memory")}
+          />
           <SelectField
             label="Guest OS"
             hint={spec.value.os === "windows" && "Windows 11 needs 2 vCPUs and 4 GiB of memory"}

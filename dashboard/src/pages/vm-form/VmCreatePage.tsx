@@ -34,7 +34,7 @@ function uploadEmptyImage(project: string) {
     api.POST("/api/v1/image-imports/upload", {
       params: { query: { project, name: EMPTY_IMAGE, raw: true } },
       headers: { "Content-Type": "application/octet-stream" },
-      body: [],
+      body: "",
       bodySerializer: () => new Uint8Array(2 ** 20),
     }),
   );

@@ -7,6 +7,8 @@ import { useDebounced } from "~/lib/hooks";
 type Spec = Schema<"VmSpec">;
 
 const TYPING_PAUSE_MS = 400;
+/** The least memory that the API accepts, in bytes. A size is often smaller while it is typed. */
+export const MEMORY_MIN = 16 * 2 ** 20;
 
 /** Calls `send` after a pause in typing. `context` is what else its result depends on. */
 export function useDryRun<Result>(
@@ -18,7 +20,9 @@ export function useDryRun<Result>(
   const key = JSON.stringify([context, spec]);
   const settled = useDebounced(key, TYPING_PAUSE_MS) === key;
   const complete =
-    spec.cpus > 0 && spec.memory > 0 && (spec.disks ?? []).every((it) => it.name && it.size);
+    spec.cpus > 0 &&
+    spec.memory >= MEMORY_MIN &&
+    (spec.disks ?? []).every((it) => it.name && it.size);
   const active = enabled && complete;
   const { data, error, isFetching } = useQuery({
     queryKey: ["vm-dry-run", key],

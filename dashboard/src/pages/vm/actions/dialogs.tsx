@@ -2,7 +2,7 @@
 
 import { useState } from "react";
 import { useNavigate, useParams } from "react-router";
-import { api, unwrap } from "~/api";
+import { api, unwrap, withRefreshPaused } from "~/api";
 import { paths } from "~/lib/paths";
 import {
   CheckboxField,
@@ -31,7 +31,7 @@ export function RenameDialog({ vm, onClose }: VmDialogProps) {
     <FormDialog
       title={`Rename ${vm.name}`}
       submitLabel="Rename"
-      onSubmit={rename}
+      onSubmit={() => withRefreshPaused(rename)}
       onClose={onClose}
     >
       <TextField
@@ -153,7 +153,7 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
       title={`Delete ${vm.name}`}
       confirmLabel="Delete"
       typed={vm.name}
-      onConfirm={remove}
+      onConfirm={() => withRefreshPaused(remove)}
       onClose={onClose}
     >
       <p>
