@@ -107,7 +107,7 @@ test: ## Run the unit, integration, end-to-end and browser tests; FILTER=name se
 test-dashboard: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,build) ## Run the dashboard's unit and browser tests; FILTER=name
 	@packaging/setup.sh lab browser
 	$(if $(FILTER),,$(NPM) test)
-	$(PLAYWRIGHT) --forbid-only $(if $(FILTER),--grep "$(FILTER)")
+	$(PLAYWRIGHT) --forbid-only $(if $(FILTER),--grep "$(FILTER)",--grep-invert @long)
 
 .PHONY: screenshots
 screenshots: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,build) ## Take the dashboard screenshots in docs/images
@@ -120,6 +120,7 @@ test-long: ## Run the soak tests and slow end-to-end tests; FILTER=name selects 
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	$(CARGO) build $(LONG_TESTS) --bins
 	$(CARGO) test $(LONG_TESTS) --no-fail-fast -- --skip integrations:: $(or $(FILTER),long::)
+	$(if $(FILTER),,$(MAKE) --no-print-directory test-dashboard FILTER=@long)
 
 .PHONY: test-integrations
 test-integrations: ## Test against Prometheus, Vault, an OIDC provider and other third-party programs; FILTER=name

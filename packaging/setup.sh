@@ -151,7 +151,7 @@ for mode in $MODES; do
     dashboard) have npm || packages="$packages nodejs npm" ;;
     browser)
         packages="$packages $BROWSER_TESTS"
-        have "${CHROMIUM:-/usr/bin/chromium}" || packages="$packages chromium"
+        have "${CHROMIUM:-/usr/bin/chromium-headless-shell}" || packages="$packages chromium-headless-shell"
         ;;
     check) packages="$packages $CHECK" ;;
     package) packages="$packages $PACKAGE" ;;

@@ -29,7 +29,7 @@ execFileSync(cli, ["--config", config, "--endpoint", baseURL, ...createUser], {
   input: `${login.password}\n`,
 });
 const browser = await chromium.launch({
-  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium-headless-shell",
   args: ["--ignore-certificate-errors"],
 });
 

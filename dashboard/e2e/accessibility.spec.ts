@@ -3,6 +3,7 @@
 import type { Page } from "@playwright/test";
 import { paths } from "../src/lib/paths";
 import { expect, expectAccessible, test } from "./harness";
+import { Fleet } from "./harness/fleet";
 
 const vm = { project: "default", name: "accessible" };
 
@@ -46,22 +47,19 @@ test("the login page has no serious accessibility violation", async ({ page, fle
   await checkWhenLoaded(page);
 });
 
-test("no page or tab has a serious accessibility violation", async ({ admin: page, fleet }) => {
-  test.slow();
-  await fleet.createVm(vm.name, "--stopped");
-  try {
-    for (const path of Object.values(PAGES)) {
-      await test.step(path, async () => {
-        await page.goto(fleet.url() + path);
+test.describe("no serious accessibility violation in any tab of", { tag: "@long" }, () => {
+  test.beforeAll(() => new Fleet().createVm(vm.name, "--stopped"));
+  test.afterAll(() => new Fleet().cli(`vm delete ${vm.name}`));
+
+  for (const path of Object.values(PAGES)) {
+    test(path, async ({ admin: page }) => {
+      await page.goto(path);
+      await checkWhenLoaded(page);
+      for (const tab of (await page.locator("nav.tabs a").all()).slice(1)) {
+        await tab.click();
+        await expect(tab).toHaveAttribute("aria-current", "page");
         await checkWhenLoaded(page);
-        for (const tab of (await page.locator("nav.tabs a").all()).slice(1)) {
-          await tab.click();
-          await expect(tab).toHaveAttribute("aria-current", "page");
-          await checkWhenLoaded(page);
-        }
-      });
-    }
-  } finally {
-    await fleet.cli(`vm delete ${vm.name}`);
+      }
+    });
   }
 });

@@ -2,9 +2,12 @@
 
 import type { Locator, Page } from "@playwright/test";
 import { expect, expectAccessible, test } from "./harness";
+import type { Fleet } from "./harness/fleet";
 
 const NAME = "journey";
 const VM_URL = `/vms/default/${NAME}`;
+/** For steps that copy a guest's disk or memory, which takes minutes on a busy machine. */
+const COPYING = { timeout: 600_000 };
 
 type Scope = Page | Locator;
 const button = (scope: Scope, name: string) => scope.getByRole("button", { name, exact: true });
@@ -41,7 +44,7 @@ async function uploadImage(page: Page, file: string) {
   await submit(page, "Upload");
 }
 
-async function createVm(page: Page, { start }: { start: boolean }) {
+async function createVm(page: Page) {
   await link(page, "VMs").first().click();
   await link(page, "Create VM").first().click();
   await field(page, "Name").fill(NAME);
@@ -49,9 +52,8 @@ async function createVm(page: Page, { start }: { start: boolean }) {
   await field(page, "vCPUs").fill("1");
   await field(page, "Memory unit").selectOption("MiB");
   await field(page, "Memory").fill("128");
-  await field(page, "Start after creation").setChecked(start);
   await button(page, "Create VM").click();
-  await expect(page.getByText(start ? "running" : "stopped", { exact: true })).toBeVisible();
+  await expect(page.getByText("running", { exact: true })).toBeVisible();
 }
 
 async function takeSnapshot(page: Page) {
@@ -59,44 +61,49 @@ async function takeSnapshot(page: Page) {
   await button(page, "Take snapshot").click();
   await field(page, "Name").fill("first");
   await submit(page, "Take snapshot");
-  await expect(button(page, "Actions for first")).toBeVisible();
+  await expect(button(page, "Actions for first")).toBeVisible(COPYING);
   await expect(button(page, "Take snapshot")).toBeEnabled();
 }
 
 /** Migrates the VM to the recommended host and returns that host's name. */
-async function migrate(page: Page, { live }: { live: boolean }) {
+async function migrate(page: Page) {
   await openTab(page, "Summary");
   await button(page, "Migrate").click();
   const dialog = page.getByRole("dialog");
   const host = await dialog.locator("label:has(:checked) strong").innerText();
-  if (live) {
-    await expect(dialog).toContainText(/Estimated downtime[\d.]+ m?s/);
-    await expectAccessible(page);
-  }
+  await expect(dialog).toContainText(/Estimated downtime[\d.]+ m?s/);
+  await expectAccessible(page);
   await submit(page, "Migrate");
-  await expect(region(page, "Details")).toContainText(`Host${host}`);
+  await expect(region(page, "Details")).toContainText(`Host${host}`, COPYING);
   await expect(region(page, "Details")).not.toContainText("In progress");
   await expect(region(page, "Migrating from")).toBeHidden();
   return host;
 }
 
 async function deleteVm(page: Page) {
-  await page.goto(`/vms?q=${NAME}`);
-  await button(page, `Actions for ${NAME}`).click();
+  await button(page, "More actions").click();
   await item(page, "Delete").click();
   await submit(page, "Delete", NAME);
-  await expect(button(page, `Actions for ${NAME}`)).toBeHidden();
+  await expect(page).toHaveURL("/vms");
+  await page.goto(`/vms?q=${NAME}`);
+  await expect(page.getByText("No VM matches the filters")).toBeVisible();
 }
 
 async function typeInConsole(page: Page, kind: "Serial" | "VNC", command: string) {
   await button(page, kind).click();
-  const input =
-    kind === "VNC"
-      ? page.getByRole("application").locator("canvas")
-      : field(page, "Terminal input");
+  const input = kind === "VNC" ? page.getByRole("application") : field(page, "Terminal input");
   await expect(input).toBeAttached();
   await expect(region(page, "Console").getByRole("status")).toHaveText("Connected");
   await input.pressSequentially(`${command}\n`);
+}
+
+async function useConsoles(page: Page, fleet: Fleet, project: string) {
+  await openTab(page, "Console");
+  await fleet.waitForSerial(NAME, { project });
+  await typeInConsole(page, "VNC", "cp /proc/meminfo /dev/console");
+  await typeInConsole(page, "Serial", "echo serial$((6*7))");
+  await expect(region(page, "Console")).toContainText("serial42");
+  await fleet.waitForSerial(NAME, { project, text: "MemTotal" });
 }
 
 async function expectCharts(page: Page) {
@@ -130,28 +137,17 @@ async function expectReadOnly(page: Page) {
   }
 }
 
-// A request for progress can arrive just after the migration has ended.
-test.beforeEach(({ errors }) => errors.allow(/status of 404.*\/migration\?/));
-
 test("an administrator takes a VM from upload to deletion, and others cannot change it", async ({
   page,
   viewer,
   projectUser,
   fleet,
-  errors,
 }) => {
   await logIn(page, "administrator", fleet.password);
   await uploadImage(page, fleet.imageFile);
-  await createVm(page, { start: true });
+  await createVm(page);
 
-  await test.step("the guest answers on both consoles", async () => {
-    await openTab(page, "Console");
-    await fleet.waitForSerial(NAME);
-    await typeInConsole(page, "VNC", "cp /proc/meminfo /dev/console");
-    await typeInConsole(page, "Serial", "echo serial$((6*7))");
-    await expect(region(page, "Console")).toContainText("serial42");
-    await fleet.waitForSerial(NAME, "MemTotal");
-  });
+  await useConsoles(page, fleet, "default");
   await takeSnapshot(page);
 
   await test.step("each tab describes the VM", async () => {
@@ -173,24 +169,24 @@ test("an administrator takes a VM from upload to deletion, and others cannot cha
   await test.step("a user of another project cannot see it", async () => {
     await projectUser.goto(`/vms?q=${NAME}`);
     await expect(projectUser.getByText("No VM matches the filters")).toBeVisible();
-    errors.allow(/status of 404.*\/vms\/journey\?project=default/);
-    await projectUser.goto(VM_URL);
-    await expect(projectUser.getByText("VM not found")).toBeVisible();
+    const refused = await projectUser.request.get(`/api/v1/vms/${NAME}?project=default`);
+    expect(refused.status()).toBe(404);
     await projectUser.close();
   });
 
-  const host = await migrate(page, { live: true });
+  const host = await migrate(page);
   try {
     await link(region(page, "Details"), host).click();
     await button(page, "Drain").click();
     await expect(page.getByRole("dialog").getByRole("row", { name: NAME })).toBeVisible();
     await submit(page, "Drain");
     await page.goto(VM_URL);
-    await expect(region(page, "Details")).toContainText(new RegExp(`Host(?!${host})h\\d`));
+    await expect(region(page, "Details")).toContainText(new RegExp(`Host(?!${host})h\\d`), COPYING);
     await button(page, "Migrate").click();
     await expect(
       page.getByRole("radio", { name: new RegExp(`^${host}.*(cordon|drain)`) }),
     ).toBeDisabled();
+    await submit(page, "Cancel");
   } finally {
     await fleet.cli(`host uncordon ${host}`);
   }
@@ -198,18 +194,24 @@ test("an administrator takes a VM from upload to deletion, and others cannot cha
   await fleet.cli(`image delete ${NAME}`);
 });
 
-test("a project's operator manages a VM in that project", async ({ page, fleet }) => {
+test("a project's operator manages a VM in that project", { tag: "@long" }, async ({
+  page,
+  fleet,
+}) => {
   await logIn(page, "shop-operator", fleet.password);
   await uploadImage(page, fleet.imageFile);
-  await createVm(page, { start: false });
+  await createVm(page);
   await expect(page).toHaveURL(`/vms/shop/${NAME}`);
   await expect(link(page, "Hosts")).toBeHidden();
+  await useConsoles(page, fleet, "shop");
+  await expectCharts(page);
   await takeSnapshot(page);
+  await migrate(page);
+  await openTab(page, "Snapshots");
   await button(page, "Actions for first").click();
   await item(page, "Revert").click();
   await submit(page, "Revert", "first");
-  await expect(page.getByText(`Reverted ${NAME} to first`)).toBeVisible();
-  await migrate(page, { live: false });
+  await expect(page.getByText(`Reverted ${NAME} to first`)).toBeVisible(COPYING);
   await deleteVm(page);
   await fleet.cli(`image delete ${NAME} --project shop`);
 });

@@ -22,14 +22,13 @@ async function remove(page: Page, kind: string, name: string) {
   await expect(page.getByRole("row", { name })).toBeHidden();
 }
 
-test("an operation cancelled in the drawer appears in the events and the audit log", async ({
-  admin,
-  fleet,
-}) => {
+test("an operation cancelled in the drawer appears in the events and the audit log", {
+  tag: "@long",
+}, async ({ admin, fleet }) => {
   await admin.goto("/operations");
   await admin.getByRole("button", { name: /^Operations/ }).click();
   // No host has this much memory, so the creation keeps running.
-  await fleet.cli("vm create oversized --image shell --memory 900GiB");
+  await fleet.cli("vm create oversized --image shell --memory 900GiB --detach");
   const drawer = admin.getByRole("dialog", { name: "Operations" });
   await drawer.getByRole("button", { name: "Cancel operation on oversized" }).click();
   await admin.getByLabel("Type oversized to confirm").fill("oversized");
@@ -46,7 +45,10 @@ test("an operation cancelled in the drawer appears in the events and the audit l
   await expect(admin.getByText("audit log is intact")).toBeVisible();
 });
 
-test("rules, silences and receivers are created and deleted", async ({ admin, errors }) => {
+test("rules, silences and receivers are created and deleted", { tag: "@long" }, async ({
+  admin,
+  errors,
+}) => {
   errors.allow(/status of 422/);
   await admin.goto("/alerts");
   await create(admin, "rule", {
@@ -74,7 +76,9 @@ test("rules, silences and receivers are created and deleted", async ({ admin, er
   await remove(admin, "receiver", "closed-port");
 });
 
-test("the explorer charts a query and keeps it in the URL", async ({ viewer }) => {
+test("the explorer charts a query and keeps it in the URL", { tag: "@long" }, async ({
+  viewer,
+}) => {
   await viewer.goto("/explore");
   await viewer.getByLabel("Metric", { exact: true }).fill("novacron_host_memory_size_bytes");
   await viewer.getByLabel("Group by labels").fill("site");
@@ -84,7 +88,9 @@ test("the explorer charts a query and keeps it in the URL", async ({ viewer }) =
   await expectAccessible(viewer);
 });
 
-test("the API reference shows a route's permission and schemas", async ({ viewer }) => {
+test("the API reference shows a route's permission and schemas", { tag: "@long" }, async ({
+  viewer,
+}) => {
   await viewer.goto("/reference?q=volumes+resize");
   await viewer.getByText("Grow a detached volume").click();
   await expect(viewer.getByText("write volumes")).toBeVisible();

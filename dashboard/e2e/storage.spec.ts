@@ -15,7 +15,7 @@ async function remove(page: Page, kind: string, name: string) {
   await expect(page.getByRole("row", { name })).toBeHidden();
 }
 
-test("an uploaded OVA becomes a qcow2 image", async ({ admin }, info) => {
+test("an uploaded OVA becomes a qcow2 image", { tag: "@long" }, async ({ admin }, info) => {
   const cwd = info.outputPath();
   execFileSync("qemu-img", ["create", "-f", "vmdk", "disk.vmdk", "3M"], { cwd });
   execFileSync("tar", ["cf", "Appliance.ova", "disk.vmdk"], { cwd });
@@ -31,13 +31,11 @@ test("a project user cannot make a member convert a disk", async ({ projectUser,
   errors.allow(/status of 403/);
   await projectUser.goto("/images");
   await projectUser.getByRole("button", { name: "Upload image" }).click();
-  await projectUser
-    .getByLabel("File", { exact: true })
-    .setInputFiles({
-      name: "old.vmdk",
-      mimeType: "application/octet-stream",
-      buffer: Buffer.from("KDMV"),
-    });
+  await projectUser.getByLabel("File", { exact: true }).setInputFiles({
+    name: "old.vmdk",
+    mimeType: "application/octet-stream",
+    buffer: Buffer.from("KDMV"),
+  });
   await expect(projectUser.getByRole("dialog")).toContainText(
     "novacron image import old --disk old.vmdk",
   );
@@ -49,7 +47,7 @@ test("a project user cannot make a member convert a disk", async ({ projectUser,
   expect(problem).toMatchObject({ status: 403, hint: expect.stringContaining("locally") });
 });
 
-test("a volume is created, grown and deleted", async ({ admin }) => {
+test("a volume is created, grown and deleted", { tag: "@long" }, async ({ admin }) => {
   const dialog = admin.getByRole("dialog");
   await admin.goto("/volumes");
   await admin.getByRole("button", { name: "Create volume" }).click();

@@ -2,15 +2,16 @@
 
 import { expect, expectAccessible, test } from "./harness";
 
-test("a VM is created with a placement preview and edited with a diff", async ({
+test("a VM is created with a placement preview and edited with a diff", { tag: "@long" }, async ({
   admin: page,
   fleet,
   errors,
 }) => {
-  errors.allow(/status of 422/);
+  errors.allow(/status of 422(?!.*dry_run)/);
   const field = (label: string) => page.getByLabel(label, { exact: true });
   await page.goto("/vms/new?project=default&image=shell");
   await field("Memory unit").selectOption("MiB");
+  await expect(field("Memory")).toHaveAccessibleDescription("At least 16 MiB");
   await field("Memory").fill("128");
   await page.getByText("Placement and availability").click();
   await field("Required host labels").fill("absent=true");
@@ -24,7 +25,7 @@ test("a VM is created with a placement preview and edited with a diff", async ({
   await field("Name").fill("form");
   await expect(page.getByText("novacron vm create form")).toContainText("--memory 128MiB");
   await page.getByRole("button", { name: "Create VM" }).click();
-  await expect(page).toHaveURL("/vms/default/form");
+  await expect(page).toHaveURL("/vms/default/form?project=default");
 
   await page.goto("/vms/default/form/edit");
   await field("vCPUs").fill("2");

@@ -3,12 +3,9 @@
 import { expect, expectAccessible, test } from "../harness";
 import { button, choose, send, submit } from "./steps";
 
-test("a group's custom role reveals a secret until its binding is deleted", async ({
-  admin,
-  logIn,
-  fleet,
-  errors,
-}) => {
+test("a group's custom role reveals a secret until its binding is deleted", {
+  tag: "@long",
+}, async ({ admin, logIn, fleet }) => {
   await admin.goto("/projects");
   await button(admin, "Create project").click();
   await submit(admin, "Create", { Name: "billing", "VMs (quota)": "2" });
@@ -54,7 +51,6 @@ test("a group's custom role reveals a secret until its binding is deleted", asyn
   const refused = await accountant.request.get("/api/v1/secrets/database/value?project=billing");
   expect(refused.status()).toBe(404);
 
-  errors.allow(/status of 404.*project=billing/);
   for (const [path, name] of Object.entries({
     secrets: "database",
     users: "accountant",
@@ -68,7 +64,7 @@ test("a group's custom role reveals a secret until its binding is deleted", asyn
   await fleet.cli("role delete revealer");
 });
 
-test("an API token has its scope and works until it is revoked", async ({
+test("an API token has its scope and works until it is revoked", { tag: "@long" }, async ({
   projectUser: page,
   request,
 }) => {

@@ -7,7 +7,7 @@ import { expect as baseExpect, chromium } from "@playwright/test";
 const [baseURL, user] = process.argv.slice(2);
 const expect = baseExpect.configure({ timeout: 60_000 });
 const browser = await chromium.launch({
-  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium-headless-shell",
   args: ["--no-proxy-server"],
 });
 try {

@@ -73,6 +73,14 @@ test("another origin cannot write or open a WebSocket with the user's cookies", 
   await expect(await admin.request.get("/api/v1/auth/whoami")).toBeOK();
 });
 
+test("a link to another project's VM reveals nothing", async ({ projectUser, fleet, errors }) => {
+  errors.allow(/status of 404.*\/vms\/private\?project=default/);
+  await fleet.createVm("private", "--detach", "--host-label=absent=true");
+  await projectUser.goto("/vms/default/private");
+  await expect(projectUser.getByText("VM not found")).toBeVisible();
+  await fleet.cli("vm delete private");
+});
+
 test("markup is refused in names and labels, and is text elsewhere", async ({
   admin,
   fleet,

@@ -1,13 +1,22 @@
 // Accessibility checks with axe-core.
 
-import { AxeBuilder } from "@axe-core/playwright";
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import { expect, type Page } from "@playwright/test";
+
+const AXE_FILE = createRequire(import.meta.url).resolve("axe-core/axe.min.js");
+
+/** The global that `AXE_FILE` defines in a page. */
+declare const axe: typeof import("axe-core");
 
 /**
  * Fails the test, without ending it, if the page has a serious or critical violation in either
  * theme. The page must follow the system's colour scheme, which is the default.
  */
 export async function expectAccessible(page: Page): Promise<void> {
+  // @axe-core/playwright would load the script four times for each check.
+  if (await page.evaluate(() => typeof axe === "undefined"))
+    await page.evaluate(readFileSync(AXE_FILE, "utf8"));
   for (const colorScheme of ["dark", "light"] as const) {
     await page.emulateMedia({ colorScheme });
     // Colours in the middle of a transition would give wrong contrast ratios.
@@ -17,9 +26,9 @@ export async function expectAccessible(page: Page): Promise<void> {
         if (animation instanceof CSSTransition) animation.finish();
       }
     });
-    // Legacy mode avoids opening a second page, which only cross-origin frames need.
-    const axe = new AxeBuilder({ page }).setLegacyMode();
-    const { violations } = await axe.options({ resultTypes: ["violations"] }).analyze();
+    const violations = await page.evaluate(
+      async () => (await axe.run({ resultTypes: ["violations"] })).violations,
+    );
     const serious = violations
       .filter(({ impact }) => impact === "serious" || impact === "critical")
       .flatMap(({ id, nodes }) => nodes.map((it) => `${id}: ${it.html}: ${it.failureSummary}`));

@@ -43,10 +43,13 @@ export class Fleet {
   }
 
   /** Waits until a VM's serial log contains `text`, by default the first line of its shell. */
-  async waitForSerial(vm: string, text = "NOVACRON SHELL READY"): Promise<void> {
+  async waitForSerial(
+    vm: string,
+    { project = "default", text = "NOVACRON SHELL READY" } = {},
+  ): Promise<void> {
     await expect(async () => {
-      expect(await this.cli(`vm console ${vm} --tail 65536`)).toContain(text);
-    }).toPass({ timeout: 180_000 });
+      expect(await this.cli(`vm console ${vm} --project ${project} --tail 65536`)).toContain(text);
+    }).toPass({ timeout: 600_000 });
   }
 
   /** Waits until a running member is the leader, and returns its name. */
@@ -55,7 +58,7 @@ export class Fleet {
     await expect(async () => {
       name = (await this.json<{ leader: { name: string } }>("cluster status")).leader.name;
       expect(this.killed).not.toContain(name);
-    }).toPass({ timeout: 60_000 });
+    }).toPass({ timeout: 120_000 });
     return name;
   }
 
@@ -72,7 +75,7 @@ export class Fleet {
     for (const member of this.killed) await labScript("member.sh", "start", FLEET_NAME, member);
     for (const member of this.killed) {
       const endpoint = `https://10.77.0.1${member.slice(1)}:7411`;
-      await expect(() => this.cli(`--endpoint ${endpoint} host list`)).toPass({ timeout: 60_000 });
+      await expect(() => this.cli(`--endpoint ${endpoint} host list`)).toPass({ timeout: 120_000 });
     }
     this.killed.clear();
   }

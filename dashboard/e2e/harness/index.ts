@@ -22,6 +22,9 @@ interface Fixtures {
   projectUser: Page;
 }
 
+/** Each user's latest `device` value. With it a member allows 100 logins in a row instead of 20. */
+const devices = new Map<string, string>();
+
 /** Playwright's `test` with a real fleet. The built-in `page` is not logged in. */
 export const test = base.extend<Fixtures>({
   // biome-ignore lint/correctness/noEmptyPattern: Playwright reads dependencies from the pattern.
@@ -48,11 +51,12 @@ export const test = base.extend<Fixtures>({
       const context = await browser.newContext({ baseURL });
       contexts.push(context);
       await errors.watch(context);
-      await context.request.post("/api/v1/auth/login", {
-        data: { user, password: fleet.password, cookie: true },
+      const response = await context.request.post("/api/v1/auth/login", {
+        data: { user, password: fleet.password, cookie: true, device: devices.get(user) },
         headers: { origin: baseURL },
         failOnStatusCode: true,
       });
+      devices.set(user, (await response.json()).device);
       // The login page normally records this. An expiry of 0 makes the first page renew the tokens.
       const localStorage = [{ name: "novacron.login-expiry", value: "0" }];
       await context.setStorageState({
