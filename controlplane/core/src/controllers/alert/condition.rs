@@ -106,12 +106,14 @@ pub(super) fn check(
         let value_of = |query: usize| *tables.get(query)?.get(labels)?.last()?;
         let value = value_of(0)?;
         Some(match condition {
-            AlertCondition::Threshold { divide_by, above, below, .. } => {
+            AlertCondition::Threshold { query, divide_by, above, below, .. } => {
                 let value = if divide_by.is_some() { ratio(value, value_of(1)?)? } else { value };
                 let high = above.filter(|limit| value > *limit).map(|limit| ("above", limit));
                 let low = below.filter(|limit| value < *limit).map(|limit| ("below", limit));
+                let is_share = divide_by.as_ref().is_some_and(|it| unit(it) == unit(query));
+                let text = if is_share { percent } else { short };
                 high.or(low)
-                    .map(|(side, limit)| format!("{} is {side} {}", short(value), short(limit)))
+                    .map(|(side, limit)| format!("{} is {side} {}", text(value), text(limit)))
             }
             AlertCondition::Absence { query } => {
                 let window = Millis(query.window_ms.unwrap_or(QUERY_WINDOW_MS_DEFAULT));
@@ -215,6 +217,16 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     let len = values.len();
     (len >= 2).then(|| (values[(len - 1) / 2] + values[len / 2]) / 2.0)
+}
+
+/// Returns the unit with which the name of the queried metric ends, such as `bytes`.
+fn unit(query: &SeriesQuery) -> Option<&str> {
+    query.metric.trim_end_matches("_total").rsplit('_').next()
+}
+
+/// Formats a fraction as a percentage with at most two decimals.
+fn percent(fraction: f64) -> String {
+    format!("{} %", short((fraction * 1e4).round() / 100.0))
 }
 
 /// Formats a number with at most four decimals.

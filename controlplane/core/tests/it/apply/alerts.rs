@@ -189,7 +189,7 @@ fn each_condition_fires_only_beyond_its_limit() {
         above: Some(10.0),
         below: Some(0.5),
     };
-    check(&ratio, &[&[1.0], &[4.0]], Some("0.25 is below 0.5"));
+    check(&ratio, &[&[1.0], &[4.0]], Some("25 % is below 50 %"));
     check(&ratio, &[&[2.0], &[4.0]], None);
     check(&ratio, &[&[20.0], &[0.0]], None);
 

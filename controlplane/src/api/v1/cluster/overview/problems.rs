@@ -9,6 +9,7 @@ use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
 use novacron_protocol::Name;
 use novacron_protocol::api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_protocol::api::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};
+use novacron_protocol::api::metrics::query::SeriesLabels;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
@@ -45,16 +46,27 @@ pub(super) fn list(
         let project = state.alert_vm(&alert.labels).map(|vm| &vm.meta.project);
         let is_listed = sees_hosts && alert.rule.as_str() == "host-unreachable";
         if !is_listed && project.map_or(sees_alerts, |it| projects.contains(it)) {
-            let message = match alert.subject().as_str() {
-                "" => alert.summary.clone(),
-                subject => format!("{subject}: {}", alert.summary),
-            };
+            let message = alert_message(&alert.labels, &alert.summary);
             let found = problem(alert.severity, ProblemSubject::Alert, &alert.rule, message);
             all.push(OverviewProblem { project: project.cloned(), ..found });
         }
     }
     all.sort_by_key(|it| (Reverse(it.severity), it.kind));
     all
+}
+
+/// Puts an alert's labels before its summary, except those that another label implies.
+fn alert_message(labels: &SeriesLabels, summary: &str) -> String {
+    let mut parts = Vec::new();
+    for (key, value) in labels {
+        match key.as_str() {
+            "vm_id" if labels.contains_key("vm") => {}
+            "site" if labels.contains_key("host") => {}
+            "vm" => parts.insert(0, format!("VM {value}")),
+            _ => parts.push(format!("{key} {value}")),
+        }
+    }
+    if parts.is_empty() { summary.to_owned() } else { format!("{}: {summary}", parts.join(", ")) }
 }
 
 fn of_vm(state: &State, vm: &Vm, sees_hosts: bool) -> Option<OverviewProblem> {
@@ -94,4 +106,21 @@ fn problem(
     message: String,
 ) -> OverviewProblem {
     OverviewProblem { severity, kind, name: name.clone(), project: None, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alert_message_omits_implied_labels() {
+        let message = |keys: &[&str]| {
+            let labels = keys.iter().map(|&key| (key.to_owned(), "a".to_owned())).collect();
+            alert_message(&labels, "Busy")
+        };
+        assert_eq!(message(&[]), "Busy");
+        assert_eq!(message(&["site"]), "site a: Busy");
+        assert_eq!(message(&["host", "site"]), "host a: Busy");
+        assert_eq!(message(&["project", "vm", "vm_id"]), "VM a, project a: Busy");
+    }
 }
