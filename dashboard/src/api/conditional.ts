@@ -1,5 +1,5 @@
-// Conditional requests. Browsers cache nothing from a server whose certificate they do not trust,
-// which is the case for a new cluster, so the dashboard keeps the validators itself.
+// Conditional requests. The API forbids the browser to store its responses, so the dashboard keeps
+// them and their ETags in memory.
 
 const ENTRIES_MAX = 128;
 

@@ -60,7 +60,8 @@ impl ClientCache {
         }
     }
 
-    /// Applies [`Self::fill`] to a complete JSON response.
+    /// Applies [`Self::fill`] to a complete JSON response. It stays `no-store`, so that it is not
+    /// left on the browser's disk after a logout. The dashboard keeps its copies in memory.
     ///
     /// Skips an object that has its version as ETag for `If-Match`. Its view can change while that
     /// version stays, as when a VM's host becomes unreachable.
@@ -80,7 +81,6 @@ impl ClientCache {
         };
         let hash = Digest::of(&content);
         self.fill(&mut response, content, hash, |it| gzip(it, Compression::fast()));
-        response.extensions_mut().insert(CachePolicy("private, no-cache"));
         response
     }
 }
