@@ -45,6 +45,10 @@ pub(super) async fn resolve(
         return Err(invalid("sealed_user_data", "cannot be set"));
     }
     let is_redacted = new.user_data.take_if(|text| text.trim() == REDACTED).is_some();
+    // Adding lines to the placeholder would replace the stored text instead of extending it.
+    if new.user_data.iter().flat_map(|text| text.lines()).any(|line| line.trim_end() == REDACTED) {
+        return Err(invalid("user_data", "must be either `<redacted>` or the complete new text"));
+    }
     let old_secret = old.and_then(|old| old.user_data_secret.as_ref());
     // An edit of other fields must not pick up a secret's new value, which would make the guest
     // repeat its first-boot steps.

@@ -128,6 +128,7 @@ fn placeholders_ciphertext_and_foreign_secrets_are_refused() {
     member.post("/secrets", secret("large", &"x".repeat(SECRET_BYTES_MAX + 1))).expect(422);
     for (field, cloud_init) in [
         ("user_data", json!({ "user_data": "<redacted>" })),
+        ("user_data", json!({ "user_data": "<redacted>\npackages: [git]" })),
         ("user_data", json!({ "user_data": TEXT, "user_data_secret": "init" })),
         ("user_data_secret", json!({ "user_data_secret": "foreign" })),
         ("sealed_user_data", json!({ "sealed_user_data": { "key": 1, "bytes": [1] } })),
