@@ -238,35 +238,36 @@ async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<CloseReason>
     let mut unanswered = 0;
     loop {
         tokio::select! {
-                    chunk = output.chunk() => match chunk {
-                        Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
-                        Ok(None) => return Some(GUEST_CLOSED),
-                        Err(_) => return Some(HOST_UNREACHABLE),
-                    },
-                    message = socket.recv() => {
-                        unanswered = 0;
-                        let bytes = match message?.ok()? {
-                            Message::Binary(bytes) => bytes,
-                            Message::Text(text) => text.into(),
-                            // Ignore pings here, because the WebSocket library answers them automatically.
-                            Message::Ping(_) | Message::Pong(_) => continue,
-                            Message::Close(_) => {
-        // The next read sends the reply that completes the closing handshake.
-        let _ = timeout(PING_INTERVAL, socket.recv()).await;
-        return None; }
-                        };
-                        if input.write(bytes).await.is_err() {
-                            return Some(HOST_UNREACHABLE);
-                        }
+            chunk = output.chunk() => match chunk {
+                Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
+                Ok(None) => return Some(GUEST_CLOSED),
+                Err(_) => return Some(HOST_UNREACHABLE),
+            },
+            message = socket.recv() => {
+                unanswered = 0;
+                let bytes = match message?.ok()? {
+                    Message::Binary(bytes) => bytes,
+                    Message::Text(text) => text.into(),
+                    // Ignore pings here, because the WebSocket library answers them automatically.
+                    Message::Ping(_) | Message::Pong(_) => continue,
+                    Message::Close(_) => {
+                        // The next read sends the reply that completes the closing handshake.
+                        let _ = timeout(PING_INTERVAL, socket.recv()).await;
+                        return None;
                     }
-                    _ = pings.tick() => {
-                        if unanswered == PINGS_UNANSWERED_MAX {
-                            return None;
-                        }
-                        unanswered += 1;
-                        send(socket, Message::Ping(Default::default())).await?;
-                    }
+                };
+                if input.write(bytes).await.is_err() {
+                    return Some(HOST_UNREACHABLE);
                 }
+            }
+            _ = pings.tick() => {
+                if unanswered == PINGS_UNANSWERED_MAX {
+                    return None;
+                }
+                unanswered += 1;
+                send(socket, Message::Ping(Default::default())).await?;
+            }
+        }
     }
 }
 
