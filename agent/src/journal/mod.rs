@@ -21,6 +21,7 @@
 //! [`Ballast`] reserves disk space, so that the journal stays writable on a full disk.
 
 pub mod ballast;
+mod chunks;
 pub mod signature;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ use uuid::Uuid;
 
 use crate::files;
 use crate::journal::ballast::Ballast;
+use crate::journal::chunks::RecordBatch;
 
 /// The journal on disk.
 #[derive(Debug)]
@@ -112,7 +114,7 @@ const KEY_FILE: &str = "journal.key";
 /// sled's page cache is small because the journal is read only at startup.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Segment size of the journal's sled database. sled keeps a few buffers of this size in memory,
-/// and stores larger records in separate files.
+/// and stores large pages in separate files.
 const SEGMENT_BYTES: usize = 64 << 10;
 /// Time to wait for another process to release the journal's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -191,7 +193,7 @@ impl JournalStore {
         let mut next = self.persisted.clone();
         next.apply(change);
         let batch = self.batch(&next, &signed).map_err(|error| self.unwritable(&error))?;
-        self.db.apply_batch(batch).map_err(|error| store_error(&self.dir, error))?;
+        batch.apply(&self.db).map_err(|error| store_error(&self.dir, error))?;
         self.db.flush().map_err(|error| store_error(&self.dir, error))?;
         self.sync().map_err(|error| io_error(&self.dir, &error))?;
         self.persisted = next;
@@ -222,8 +224,8 @@ impl JournalStore {
         &self,
         next: &JournalState,
         signed: &SignedDesiredSet,
-    ) -> Result<sled::Batch, CodecError> {
-        let mut batch = sled::Batch::default();
+    ) -> Result<RecordBatch, CodecError> {
+        let mut batch = RecordBatch::default();
         let persisted = &self.persisted;
         if signed.header != self.signed.header {
             batch.insert(SET_HEADER, record::encode(FORMAT, &signed.header)?);
@@ -250,7 +252,7 @@ impl JournalStore {
 
 /// Adds the records of one `kind` that differ between `persisted` and `next` to `batch`.
 fn put_changes<T: Encode + PartialEq>(
-    batch: &mut sled::Batch,
+    batch: &mut RecordBatch,
     kind: u8,
     persisted: &BTreeMap<VmId, T>,
     next: &BTreeMap<VmId, T>,
@@ -260,7 +262,7 @@ fn put_changes<T: Encode + PartialEq>(
 
 /// Like [`put_changes`], but calls `encode` to build each record.
 fn put_encoded_changes<T: PartialEq>(
-    batch: &mut sled::Batch,
+    batch: &mut RecordBatch,
     kind: u8,
     persisted: &BTreeMap<VmId, T>,
     next: &BTreeMap<VmId, T>,
@@ -307,8 +309,7 @@ fn load(
 
     let (mut journal, mut signed) = (JournalState::default(), SignedDesiredSet::default());
     let mut header: Option<JournalHeader> = None;
-    for entry in db.iter() {
-        let (key, value) = entry.map_err(|error| store_error(dir, error))?;
+    for (key, value) in chunks::read_records(db).map_err(|error| store_error(dir, error))? {
         let vm = key.get(1..).and_then(|id| Uuid::from_slice(id).ok()).map(VmId::from_uuid);
         match (&*key, vm) {
             (HEADER, _) => header = Some(decode(dir, &value)?),
@@ -492,6 +493,19 @@ mod tests {
         assert!(open(dir.path()).unwrap_err().to_string().contains("does not decrypt"));
         fs::remove_file(dir.path().join(KEY_FILE)).unwrap();
         assert!(open(dir.path()).unwrap_err().to_string().contains("journal.key is missing"));
+    }
+
+    #[test]
+    fn large_records_are_resized_and_removed_without_blob_files() {
+        let dir = tempfile::tempdir().unwrap();
+        for (generation, id, bytes) in [(1, 1, 20_000), (2, 1, 2_000), (3, 1, 9_000), (4, 2, 1)] {
+            let mut change = set(generation, &[id]);
+            let desired = Arc::make_mut(change.desired.as_mut().unwrap());
+            desired.vms[0].spec.cloud_init.user_data = Some("x".repeat(bytes));
+            persist(&mut open(dir.path()).unwrap().0, &change, SIGNATURE);
+            assert_eq!(fs::read_dir(dir.path().join("store/blobs")).unwrap().count(), 0);
+            assert_eq!(open(dir.path()).unwrap().1.desired, *change.desired.unwrap());
+        }
     }
 
     #[test]
