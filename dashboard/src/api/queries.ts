@@ -4,9 +4,11 @@ import { keepPreviousData, queryOptions, useInfiniteQuery, useQuery } from "@tan
 import { useCallback, useEffect, useMemo } from "react";
 import { api, unwrap } from "./client";
 import { isTransient } from "./error";
+import { hasEndingMigration } from "./live/migrations";
 import type { ListItem, ListPath, ReadParams, ReadPath, ReadQuery, ReadResult } from "./types";
 
 const ERROR_POLL_MS = 10_000;
+const MIGRATION_POLL_MS = 3000;
 const PAGE_SIZE_MAX = 1000;
 
 /** Options of `useApi` and `useList`. */
@@ -34,8 +36,10 @@ function refreshOptions({ enabled, pollMs, live }: ReadOptions) {
   return {
     enabled,
     meta: { live },
-    refetchInterval: (query: { state: { error: Error | null } }) =>
-      isTransient(query.state.error) ? ERROR_POLL_MS : (pollMs ?? false),
+    refetchInterval: ({ state }: { state: { data: unknown; error: Error | null } }) => {
+      if (isTransient(state.error)) return ERROR_POLL_MS;
+      return !state.error && hasEndingMigration(state.data) ? MIGRATION_POLL_MS : (pollMs ?? false);
+    },
   };
 }
 

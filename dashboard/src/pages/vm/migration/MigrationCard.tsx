@@ -34,7 +34,7 @@ export function MigrationCard({
     live: [],
   });
   // Cached figures can belong to an earlier migration.
-  const { progress, forecast } = (isFetchedAfterMount && data) || {};
+  const { progress, forecast } = (transferring && isFetchedAfterMount && data) || {};
   const cancel = useAction((operation: string) =>
     unwrap(
       api.POST("/api/v1/operations/{operation}/cancel", {
