@@ -43,15 +43,6 @@ fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
     run_scenario("at 14; kill -STOP $fencer; at 30", MachineRun::expect_reset)
 }
 
-#[test]
-fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
-    // Simulate an unkillable guest with a QEMU PID file that names PID 1, which ignores SIGKILL.
-    run_scenario(
-        "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $fencer; at 30",
-        MachineRun::expect_reset,
-    )
-}
-
 fn run_scenario(scenario: &str, check: fn(&MachineRun) -> Result<()>) -> Result<()> {
     testing::as_root(CpuLoad::Low, || check(&MachineRun::of(scenario)?))
 }
@@ -138,5 +129,14 @@ mod long {
         let scenario =
             "at 14; kill $fencer; at 20; test ! -e /proc/$guest/exe; wait $fencer; at 30";
         run_scenario(scenario, MachineRun::expect_survival)
+    }
+
+    #[test]
+    fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
+        // Simulate an unkillable guest with a QEMU PID file that names PID 1, which ignores SIGKILL.
+        run_scenario(
+            "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $fencer; at 30",
+            MachineRun::expect_reset,
+        )
     }
 }

@@ -69,34 +69,6 @@ fn devices_keep_their_addresses_and_odd_sizes_start() -> Result<()> {
 }
 
 #[test]
-fn rescue_cd_boots_before_the_disk_and_media_change_live() -> Result<()> {
-    TWO_HOSTS.run(|lab| {
-        // A boot sector that only halts, so the firmware never falls back to the CD.
-        let mut disk = vec![0; 1 << 20];
-        disk[..3].copy_from_slice(&[0xf4, 0xeb, 0xfd]);
-        disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-        import(lab, "blank", &disk)?;
-        import(lab, "rescue", &guest::boot_cd())?;
-        import(lab, "drivers", &vec![7; 20_480])?;
-        lab.create_vm(&format!("{BASE}cdroms = [{{ image = 'rescue' }}, {{}}]"))?;
-        run(lab, "vm boot-order box cdrom disk")?;
-        run(lab, "vm restart box --force")?;
-        wait::for_true("a boot from the CD", BOOT_TIMEOUT, || {
-            Ok(lab.fleet().console("box")?.contains(guest::DISK_READY))
-        })?;
-
-        run(lab, "vm cdrom insert box drivers")?;
-        run(lab, "vm cdrom insert box rescue --drive 1")?;
-        assert!(inspect(lab, "domblkinfo", &["sda"])?.contains("20480"));
-        assert!(!monitor(lab, "info block")?.contains("not inserted"));
-        run(lab, "vm cdrom eject box")?;
-        assert!(monitor(lab, "info block")?.contains("not inserted"));
-        assert!(!lab.fleet().vm("box")?.needs_restart);
-        Ok(())
-    })
-}
-
-#[test]
 fn qemu_provides_the_hardware_of_each_profile() -> Result<()> {
     let legacy = "os = 'generic'\nmachine = 'pc'\nvideo = 'vmvga'\nsound = true\n\
                   scsi_controller = 'vmpvscsi'\nnetworks = [{ model = 'vmxnet3' }]\n\
@@ -123,4 +95,36 @@ fn qemu_provides_the_hardware_of_each_profile() -> Result<()> {
         }
         Ok(())
     })
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn rescue_cd_boots_before_the_disk_and_media_change_live() -> Result<()> {
+        TWO_HOSTS.run(|lab| {
+            // A boot sector that only halts, so the firmware never falls back to the CD.
+            let mut disk = vec![0; 1 << 20];
+            disk[..3].copy_from_slice(&[0xf4, 0xeb, 0xfd]);
+            disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+            import(lab, "blank", &disk)?;
+            import(lab, "rescue", &guest::boot_cd())?;
+            import(lab, "drivers", &vec![7; 20_480])?;
+            lab.create_vm(&format!("{BASE}cdroms = [{{ image = 'rescue' }}, {{}}]"))?;
+            run(lab, "vm boot-order box cdrom disk")?;
+            run(lab, "vm restart box --force")?;
+            wait::for_true("a boot from the CD", BOOT_TIMEOUT, || {
+                Ok(lab.fleet().console("box")?.contains(guest::DISK_READY))
+            })?;
+
+            run(lab, "vm cdrom insert box drivers")?;
+            run(lab, "vm cdrom insert box rescue --drive 1")?;
+            assert!(inspect(lab, "domblkinfo", &["sda"])?.contains("20480"));
+            assert!(!monitor(lab, "info block")?.contains("not inserted"));
+            run(lab, "vm cdrom eject box")?;
+            assert!(monitor(lab, "info block")?.contains("not inserted"));
+            assert!(!lab.fleet().vm("box")?.needs_restart);
+            Ok(())
+        })
+    }
 }

@@ -15,9 +15,58 @@ use super::import::{folder, sh, wait_booted};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
+/// Returns the whole MiB of image data that the member has sent to hosts.
+fn sent_mib(lab: &Lab) -> Result<u64> {
+    let status: DwcpStatus = lab.fleet().cli.json(&["dwcp", "status"])?;
+    let classes = status.sessions.iter().flat_map(|session| &session.classes);
+    Ok(classes.filter(|it| it.class == "bulk").map(|it| it.sent_bytes).sum::<u64>() >> 20)
+}
+
 #[test]
-fn running_vm_is_exported_and_published_with_all_disks() -> Result<()> {
-    TWO_HOSTS.run(|lab| {
+fn image_crosses_the_site_link_once_and_a_damaged_peer_is_skipped() -> Result<()> {
+    let plan = Plan { name: "site".to_owned(), members: 1, hosts: 3, driver: Driver::Qemu };
+    with_lab(plan, CpuLoad::Low, |lab| {
+        let root = lab.dir().to_owned();
+        for host in &mut lab.hosts {
+            let config = root.join(host.name()).join("agent.toml");
+            fs::write(
+                &config,
+                fs::read_to_string(&config)?.replace("rack =", "site = 'shop', rack ="),
+            )?;
+            // A slow link makes the downloads overlap.
+            host.configure("link_caps = '20Mbit/s'")?;
+        }
+        let (fleet, dir) = (lab.fleet(), folder(lab)?);
+        wait::for_true("site labels", LIMIT, || {
+            Ok(fleet.hosts()?.iter().all(|host| host.meta.labels.value("site").is_some()))
+        })?;
+        sh(
+            &dir,
+            "head -c 8M /dev/urandom >big; ./novacron image import big --disk $PWD/big --raw",
+        )?;
+        let digest = fleet.images()?[0].files[0].digest.to_string();
+        let cached = |at: usize| lab.hosts[at].data().join("images").join(&digest);
+        let create =
+            |n| format!("./novacron vm create vm{n} --image big --stopped --host-label rack=r{n}");
+
+        sh(&dir, &format!("{} & {}; wait $!", create(1), create(2)))?;
+        assert_eq!(sent_mib(lab)?, 8);
+
+        for at in [0, 1] {
+            fs::File::options().write(true).open(cached(at))?.write_all_at(b"bit rot", 7 << 20)?;
+        }
+        sh(&dir, &format!("{}; cmp big {}", create(3), cached(2).display()))?;
+        assert_eq!(sent_mib(lab)?, 9, "only the damaged chunk comes from the member");
+        Ok(())
+    })
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn running_vm_is_exported_and_published_with_all_disks() -> Result<()> {
+        TWO_HOSTS.run(|lab| {
         let (fleet, dir, host) = (lab.fleet(), folder(lab)?, &lab.hosts[0]);
         fleet.import_disk("base", &lab.guest)?;
         let spec = "image = 'base'\nmemory = '64MiB'\ndisk = '64MiB'\nhost_labels = { rack = 'r1' }\n\
@@ -63,50 +112,5 @@ fn running_vm_is_exported_and_published_with_all_disks() -> Result<()> {
         assert_eq!(fs::read_dir(host.data().join("vms/exports"))?.count(), 0);
         Ok(())
     })
-}
-
-/// Returns the whole MiB of image data that the member has sent to hosts.
-fn sent_mib(lab: &Lab) -> Result<u64> {
-    let status: DwcpStatus = lab.fleet().cli.json(&["dwcp", "status"])?;
-    let classes = status.sessions.iter().flat_map(|session| &session.classes);
-    Ok(classes.filter(|it| it.class == "bulk").map(|it| it.sent_bytes).sum::<u64>() >> 20)
-}
-
-#[test]
-fn image_crosses_the_site_link_once_and_a_damaged_peer_is_skipped() -> Result<()> {
-    let plan = Plan { name: "site".to_owned(), members: 1, hosts: 3, driver: Driver::Qemu };
-    with_lab(plan, CpuLoad::Low, |lab| {
-        let root = lab.dir().to_owned();
-        for host in &mut lab.hosts {
-            let config = root.join(host.name()).join("agent.toml");
-            fs::write(
-                &config,
-                fs::read_to_string(&config)?.replace("rack =", "site = 'shop', rack ="),
-            )?;
-            // A slow link makes the downloads overlap.
-            host.configure("link_caps = '20Mbit/s'")?;
-        }
-        let (fleet, dir) = (lab.fleet(), folder(lab)?);
-        wait::for_true("site labels", LIMIT, || {
-            Ok(fleet.hosts()?.iter().all(|host| host.meta.labels.value("site").is_some()))
-        })?;
-        sh(
-            &dir,
-            "head -c 8M /dev/urandom >big; ./novacron image import big --disk $PWD/big --raw",
-        )?;
-        let digest = fleet.images()?[0].files[0].digest.to_string();
-        let cached = |at: usize| lab.hosts[at].data().join("images").join(&digest);
-        let create =
-            |n| format!("./novacron vm create vm{n} --image big --stopped --host-label rack=r{n}");
-
-        sh(&dir, &format!("{} & {}; wait $!", create(1), create(2)))?;
-        assert_eq!(sent_mib(lab)?, 8);
-
-        for at in [0, 1] {
-            fs::File::options().write(true).open(cached(at))?.write_all_at(b"bit rot", 7 << 20)?;
-        }
-        sh(&dir, &format!("{}; cmp big {}", create(3), cached(2).display()))?;
-        assert_eq!(sent_mib(lab)?, 9, "only the damaged chunk comes from the member");
-        Ok(())
-    })
+    }
 }
