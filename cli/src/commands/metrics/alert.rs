@@ -15,8 +15,8 @@ use uuid::Uuid;
 use crate::client::ApiRequest;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::output::age;
 use crate::output::table::{Cell, Table, Tone};
+use crate::output::{self, age};
 
 /// How long a member may wait for a receiver.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(crate) enum AlertCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct SilenceArgs {
     /// Conditions that an alert must all satisfy, such as alertname=host-cpu or site!=oslo
-    #[arg(required = true)]
+    #[arg(required = true, value_delimiter = ',')]
     matchers: Vec<LabelMatcher>,
     /// End the silence after this duration
     #[arg(long = "for", default_value = "2h")]
@@ -90,6 +90,12 @@ fn silence(invocation: &Invocation, args: SilenceArgs) -> CliResult {
     };
     let starts_at = start.unwrap_or(UtcTime(invocation.now));
     let (ends_at, comment) = (UtcTime(starts_at.0 + duration), comment.unwrap_or_default());
+    if repeat_days.is_none() && ends_at < UtcTime(invocation.now) {
+        output::warn(["the silence ends in the past, so it has no effect"]);
+    }
+    if matchers.iter().any(|matcher| matcher.label == "rule") {
+        output::warn(["to silence the alerts of a rule, match `alertname` instead of `rule`"]);
+    }
     let spec = SilenceSpec { matchers, starts_at, ends_at, repeat_days, comment };
     let body = json!({ "name": name, "spec": spec });
     let created = invocation.client()?.post::<SilenceView>("/silences", &body)?;

@@ -140,6 +140,11 @@ fn list(invocation: &Invocation) -> CliResult {
 }
 
 fn query(invocation: &Invocation, args: QueryArgs) -> CliResult {
+    let uses_percentile = matches!(args.function, WindowFunction::Percentile)
+        || matches!(args.aggregate, Some(Aggregation::Percentile));
+    if args.percentile.is_some() && !uses_percentile {
+        output::warn(["--percentile is ignored unless --function or --aggregate is `percentile`"]);
+    }
     let mut reader = HistoryReader {
         until: args.until,
         step: args.step,
@@ -158,7 +163,7 @@ fn query(invocation: &Invocation, args: QueryArgs) -> CliResult {
     })?;
     reader.print_warnings();
     invocation.output.show(&result.value, || {
-        let when_empty = "no samples match; `novacron metrics list` shows the metric names";
+        let when_empty = "no samples match; check --match, --since and `novacron metrics list`";
         Ok(invocation.output.table_or(&table(&result.view), when_empty))
     })
 }
