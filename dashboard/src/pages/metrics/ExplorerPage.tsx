@@ -82,7 +82,7 @@ function QueryForm({ query: { match = "", group_by = "", ...rest } }: { query: M
   }
   return (
     <Form submitLabel="Run query" onSubmit={run}>
-      <QueryFields label="Query" value={draft} onChange={setDraft} />
+      <QueryFields label="Query" showTop value={draft} onChange={setDraft} />
     </Form>
   );
 }

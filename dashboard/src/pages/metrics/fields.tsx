@@ -65,13 +65,19 @@ export function MinutesField({ label, value, onChange, ...field }: Props<number>
   );
 }
 
+type QueryFieldsProps = Props<Query> & {
+  /** Offers `top`, which alert rules ignore. */
+  showTop?: boolean;
+};
+
 /** The fields of a query. `name` is the query's JSON pointer in the request. */
-export function QueryFields({ label, name = "", value, onChange }: Props<Query>) {
+export function QueryFields({ label, name = "", value, onChange, showTop }: QueryFieldsProps) {
   const listId = useId();
   const metrics = useApi("/api/v1/metrics/names").data?.items ?? [];
   const query: Query = value ?? { metric: "" };
   const set = (change: Partial<Query>) => onChange({ ...query, ...change });
   const find = (metric: string) => metrics.find((it) => it.name === metric);
+  const isUnknown = query.metric !== "" && metrics.length > 0 && !find(query.metric);
   function setMetric(metric: string) {
     const kind = find(metric)?.kind;
     set(kind ? { metric, function: kind === "counter" ? "rate" : "mean" } : { metric });
@@ -84,7 +90,7 @@ export function QueryFields({ label, name = "", value, onChange }: Props<Query>)
         name={`${name}/metric`}
         required
         list={listId}
-        hint={find(query.metric)?.help}
+        hint={isUnknown ? "No stored series has this name" : find(query.metric)?.help}
         value={query.metric}
         onChange={setMetric}
       />
@@ -127,13 +133,15 @@ export function QueryFields({ label, name = "", value, onChange }: Props<Query>)
         value={query.aggregate ?? ""}
         onChange={(text) => set({ aggregate: AGGREGATIONS.find((it) => it === text) })}
       />
-      <NumberField
-        label="Highest series only"
-        name={`${name}/top`}
-        min={1}
-        value={query.top}
-        onChange={(top) => set({ top })}
-      />
+      {showTop && (
+        <NumberField
+          label="Highest series only"
+          name={`${name}/top`}
+          min={1}
+          value={query.top}
+          onChange={(top) => set({ top })}
+        />
+      )}
       {[query.function, query.aggregate].includes("percentile") && (
         <NumberField
           label="Percentile"
