@@ -18,6 +18,7 @@ test("durations have at most two adjacent units", () => {
 
 test("relative times work in both directions", () => {
   expect([formatAgo(0, 90_000), formatAgo(90_000, 0)]).toEqual(["1 min ago", "in 1 min"]);
+  expect(formatAgo(119 * 60_000, 0)).toBe("in 1 h 59 min");
 });
 
 test("quoting stops shell expansion", () => {

@@ -73,7 +73,8 @@ export function formatDateTime(at: string | number): string {
 export function formatAgo(at: string | number, nowMs = Date.now()): string {
   const ageMs = nowMs - new Date(at).getTime();
   if (Math.abs(ageMs) < 10_000) return "just now";
-  const span = durationParts(Math.abs(ageMs), 1);
+  // With one unit, a deadline in 119 minutes would read "in 1 h".
+  const span = durationParts(Math.abs(ageMs), ageMs < -3_600_000 ? 2 : 1);
   return ageMs > 0 ? `${span} ago` : `in ${span}`;
 }
 

@@ -146,13 +146,13 @@ export function SilencesTab() {
           },
           {
             header: "Start",
-            width: 110,
+            width: 130,
             secondary: true,
             cell: (it) => <Time at={it.spec.starts_at} />,
           },
           {
             header: "End",
-            width: 110,
+            width: 130,
             secondary: true,
             cell: (it) => <Time at={it.spec.ends_at} />,
           },
