@@ -18,6 +18,7 @@ RULES = {
     "compares two values": [
         r"/(cpus_max|memory_max): must be \d",
         r"/topology: must divide",
+        r"/below: must not be greater than",
         r"/ends_at: must be after|/repeat_days: must be longer",
         r"start: must not be after the end|since_ms: cannot be combined with start",
         r"another (disk|NIC) |is used twice",
@@ -33,6 +34,10 @@ RULES = {
     "parses a URL or a mail address": [
         r"/source: (must be a catalogue name|cannot download)",
         r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
+    ],
+    "catches a mistake in a metric query": [
+        r"/metric: there is no metric ",
+        r"quotes and regular expressions are not supported",
     ],
     "parses a nested query string": [r"^\?query: "],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],

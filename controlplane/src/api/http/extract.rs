@@ -232,10 +232,25 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let mut json = serde_json::Deserializer::from_slice(body);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let pointer = pointer_of(error.path());
-        bad_json(&pointer, error.inner())
+        let nested = nested_unknown_field(body, &pointer, error.inner());
+        bad_json(&nested.unwrap_or(pointer), error.inner())
     })?;
     json.end().map_err(|error| bad_json("", &error))?;
     Ok(value)
+}
+
+/// Finds an unknown field one level below `pointer`. serde's path ends at an internally tagged
+/// enum, even if the error is in one of its members.
+fn nested_unknown_field(body: &[u8], pointer: &str, error: &serde_json::Error) -> Option<String> {
+    let message = error.to_string();
+    let (field, _) = message.strip_prefix("unknown field `")?.split_once('`')?;
+    let root: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let object = root.pointer(pointer)?.as_object()?;
+    if !object.contains_key("type") || object.contains_key(field) {
+        return None;
+    }
+    let (key, _) = object.iter().find(|(_, member)| member.get(field).is_some())?;
+    Some(format!("{pointer}/{}/{}", escape(key), escape(field)))
 }
 
 fn bad_json(pointer: &str, error: &serde_json::Error) -> ApiError {

@@ -96,7 +96,11 @@ async fn batch(mut ctx: RequestContext) -> ApiResult {
         return Err(bad_param("query", format!("given more than {BATCH_QUERIES_MAX} times")));
     }
     let queries: Result<Vec<_>, _> = texts.iter().map(|text| parse_query(text, now)).collect();
-    let queries = queries.map_err(|error| bad_param("query", &error.problem.detail))?;
+    let queries = queries.map_err(|error| {
+        // The detail already names the parameter within the nested query.
+        let detail = &error.problem.detail;
+        ApiError::new(ProblemCode::InvalidParameter, detail.clone()).on("?query", detail.clone())
+    })?;
     let all_projects = ctx.params.flag("all_projects")?;
     let read = ctx.read().await?;
     let scope = scope_of(&ctx, &read.state, all_projects);
@@ -104,7 +108,8 @@ async fn batch(mut ctx: RequestContext) -> ApiResult {
     for (query, range) in &queries {
         admit(&ctx, &read.state, &query.metric, all_projects)?;
         let origin = origin_of(&ctx, &read.state);
-        let result = ctx.api.queries.run_from(origin, query, range, &scope).await.map_err(problem)?;
+        let result =
+            ctx.api.queries.run_from(origin, query, range, &scope).await.map_err(problem)?;
         points += result.times_ms.len() * result.series.len();
         if points > BATCH_POINTS_MAX {
             let detail = format!("the results have more than {BATCH_POINTS_MAX} points");

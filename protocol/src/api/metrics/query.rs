@@ -84,9 +84,15 @@ impl LabelMatcher {
     /// Checks the matcher's bounds.
     ///
     /// # Errors
-    /// If the label name is invalid, or the values are missing, too many or too long.
+    /// If the label name is invalid, or the values are missing, too many or too long, or start
+    /// with a quote or the `~` of a regular expression.
     pub fn check(&self) -> Result<(), InvalidQuery> {
         check_name("matchers", &self.label)?;
+        ensure(
+            !self.values.iter().any(|value| value.starts_with(['"', '\'', '~'])),
+            "matchers",
+            "quotes and regular expressions are not supported; write label=value or label=a|b",
+        )?;
         ensure(
             (1..=MATCHER_VALUES_MAX).contains(&self.values.len())
                 && self.values.iter().all(|value| value.chars().count() <= QUERY_TEXT_LEN_MAX),
@@ -333,6 +339,14 @@ pub struct MetricInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn promql_matchers_are_refused_with_the_right_syntax() {
+        for text in ["host=\"h1\"", "host!='h1'", "host=~h.*", "host!~h.*"] {
+            let error = text.parse::<LabelMatcher>().unwrap_err();
+            assert!(error.message.contains("label=a|b"), "{text}");
+        }
+    }
 
     #[test]
     fn matchers_round_trip_and_treat_a_missing_label_as_empty() {

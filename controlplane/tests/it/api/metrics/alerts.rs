@@ -72,14 +72,15 @@ fn failing_webhook_gets_its_alerts_later_and_delays_no_other() {
     let [good, flaky, _] = [("good", 200), ("flaky", 503), ("refusing", 400)]
         .map(|(name, status)| Webhook::start(&member, name, status));
     let (host, now) = (Peer::Host(member.host("h1")), member.clock.timestamp().0);
+    let metric = "novacron_host_power_watts";
     let sample = |age_ms: u64, value: i64| {
         let key =
-            SeriesKey { metric: Metric::new("heat", &[], MetricKind::Gauge, 0).unwrap(), vm: None };
+            SeriesKey { metric: Metric::new(metric, &[], MetricKind::Gauge, 0).unwrap(), vm: None };
         let [after, at] = [age_ms + 1, age_ms].map(|ms| Timestamp(now - ms));
         let batch = Batch::new([key].into(), after, vec![at], vec![value]).unwrap();
         member.telemetry.store.append(host, Tier::Raw, &batch).unwrap();
     };
-    let query = json!({ "metric": "heat", "window_ms": 3_600_000 });
+    let query = json!({ "metric": metric, "window_ms": 3_600_000 });
     let condition = json!({ "type": "threshold", "query": query, "above": 80 });
     create(&member, "alert-rules", "hot", &json!({ "condition": condition, "summary": "Hot" }))
         .expect(201);
@@ -144,6 +145,11 @@ fn invalid_specs_name_their_field() {
         let condition = json!({ "type": "threshold", "query": { "metric": metric } });
         json!({ "summary": "Bad", "condition": condition })
     };
+    let mut unknown = rule("novacron_host_load1");
+    unknown["condition"]["query"]["window"] = json!(1);
+    let mut inverted = rule("novacron_host_load1");
+    inverted["condition"]["above"] = json!(1);
+    inverted["condition"]["below"] = json!(5);
     let silence = |day: u8| {
         json!({
             "matchers": [{ "label": "host", "values": ["h1"] }], "repeat_days": 1,
@@ -153,7 +159,10 @@ fn invalid_specs_name_their_field() {
     let receiver =
         |url: &str| json!({ "target": { "type": "webhook", "url": url }, "secret": "no" });
     for (plural, spec, pointer) in [
-        ("alert-rules", rule("load"), "/spec/condition"),
+        ("alert-rules", rule("novacron_host_load1"), "/spec/condition"),
+        ("alert-rules", rule("novacron_host_laod1"), "/spec/condition/query/metric"),
+        ("alert-rules", unknown, "/spec/condition/query/window"),
+        ("alert-rules", inverted, "/spec/condition/below"),
         ("alert-rules", rule("a b"), "/spec/condition/query/metric"),
         ("alert-rules", rule(&"a".repeat(9_000)), "/spec"),
         ("silences", silence(1), "/spec/ends_at"),

@@ -115,6 +115,8 @@ fn batch_answers_in_order_and_checks_each_query() {
     assert_eq!(found["results"][1]["series"], json!([]));
     batch("metric%3Dnovacron_host_cpus").expect(403);
     batch("metric%3Dother%26project%3Ddefault").expect(400);
+    let problem = batch("metric%3Dother%26top%3Dx").expect(400).problem();
+    assert!(problem.detail.starts_with("query parameter top: "), "{}", problem.detail);
 }
 
 #[test]

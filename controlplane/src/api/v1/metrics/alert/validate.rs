@@ -7,6 +7,7 @@ use novacron_protocol::api::metrics::alert::{
 };
 use novacron_protocol::api::metrics::query::{LabelMatcher, SeriesQuery};
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::wire::telemetry::catalog;
 use serde::Serialize;
 
 use crate::api::http::ApiError;
@@ -23,6 +24,11 @@ pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
             check_query("query", query)?;
             divide_by.iter().try_for_each(|query| check_query("divide_by", query))?;
             ensure(above.is_some() || below.is_some(), "condition", "needs `above` or `below`")?;
+            ensure(
+                above.zip(*below).is_none_or(|(high, low)| low <= high),
+                "condition/below",
+                "must not be greater than `above`, or the rule would always fire",
+            )?;
         }
         AlertCondition::Absence { query } | AlertCondition::Forecast { query, .. } => {
             check_query("query", query)?;
@@ -104,5 +110,12 @@ fn check_matchers(matchers: &[LabelMatcher]) -> Result<(), ApiError> {
 fn check_query(field: &str, query: &SeriesQuery) -> Result<(), ApiError> {
     query.check().map_err(|error| {
         ApiError::invalid(&format!("/spec/condition/{field}/{}", error.field), error.message)
-    })
+    })?;
+    let name = &query.metric;
+    // The catalog lists only the metrics of agents.
+    ensure(
+        catalog::find(name).is_some() || name.starts_with("novacron_member_"),
+        &format!("condition/{field}/metric"),
+        format!("there is no metric {name}; see `novacron metrics list`"),
+    )
 }
