@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::api::metrics::alert::AlertCondition;
 use novacron_protocol::api::metrics::query::{
-    QUERY_WINDOW_MS_DEFAULT, QueryRange, QueryResult, SeriesLabels, SeriesQuery, WindowFunction,
+    Aggregation, QUERY_WINDOW_MS_DEFAULT, QueryRange, QueryResult, SeriesLabels, SeriesQuery,
+    WindowFunction,
 };
 use novacron_protocol::vm::VmState;
 use novacron_protocol::{Millis, Timestamp};
@@ -111,7 +112,11 @@ pub(super) fn check(
                 let high = above.filter(|limit| value > *limit).map(|limit| ("above", limit));
                 let low = below.filter(|limit| value < *limit).map(|limit| ("below", limit));
                 let is_share = divide_by.as_ref().is_some_and(|it| unit(it) == unit(query));
-                let text = if is_share { percent } else { short };
+                let text = |number: f64| match divide_by {
+                    Some(_) if is_share => percent(number),
+                    Some(_) => short(number),
+                    None => with_unit(query, number),
+                };
                 high.or(low)
                     .map(|(side, limit)| format!("{} is {side} {}", text(value), text(limit)))
             }
@@ -127,12 +132,14 @@ pub(super) fn check(
                 let left_s = left_s.filter(|s| (0.0..=*zero_within_ms as f64 / 1e3).contains(s));
                 left_s.map(|s| format!("nothing left in {:.1} h", s / 3600.0))
             }
-            AlertCondition::Deviation { factor, change_min, .. } => {
+            AlertCondition::Deviation { query, factor, change_min } => {
                 let earlier: Vec<f64> = points.split_last()?.1.iter().flatten().copied().collect();
                 let usual = median(earlier.clone())?;
                 let spread = median(earlier.iter().map(|it| (it - usual).abs()).collect())?;
-                ((value - usual).abs() > change_min.max(factor * MAD_SCALE * spread))
-                    .then(|| format!("{} instead of the usual {}", short(value), short(usual)))
+                ((value - usual).abs() > change_min.max(factor * MAD_SCALE * spread)).then(|| {
+                    let [value, usual] = [value, usual].map(|it| with_unit(query, it));
+                    format!("{value} instead of the usual {usual}")
+                })
             }
             AlertCondition::BurnRate { errors, objective, factor, .. } => {
                 let window_s = errors.window_ms.unwrap_or(HOUR_MS) as f64 / 1e3;
@@ -222,6 +229,27 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
 /// Returns the unit with which the name of the queried metric ends, such as `bytes`.
 fn unit(query: &SeriesQuery) -> Option<&str> {
     query.metric.trim_end_matches("_total").rsplit('_').next()
+}
+
+/// Formats a result of `query`, with a binary unit if it is in bytes or bytes per second.
+fn with_unit(query: &SeriesQuery, mut value: f64) -> String {
+    let is_bandwidth = query.metric.ends_with("_bytes_per_second");
+    let is_bytes = is_bandwidth || unit(query) == Some("bytes");
+    let is_count = matches!(query.function, WindowFunction::Count)
+        || matches!(query.aggregate, Some(Aggregation::Count));
+    if is_count || !is_bytes {
+        return short(value);
+    }
+    let mut symbol = "B";
+    for larger in ["KiB", "MiB", "GiB", "TiB"] {
+        if value.abs() >= 1024.0 {
+            value /= 1024.0;
+            symbol = larger;
+        }
+    }
+    let is_rate = matches!(query.function, WindowFunction::Rate | WindowFunction::Slope);
+    let per_second = "/s".repeat(usize::from(is_bandwidth) + usize::from(is_rate));
+    format!("{} {symbol}{per_second}", short((value * 100.0).round() / 100.0))
 }
 
 /// Formats a fraction as a percentage with at most two decimals.

@@ -193,6 +193,17 @@ fn each_condition_fires_only_beyond_its_limit() {
     check(&ratio, &[&[2.0], &[4.0]], None);
     check(&ratio, &[&[20.0], &[0.0]], None);
 
+    for (function, detail) in [
+        (WindowFunction::Last, "26.81 MiB is above 1 B"),
+        (WindowFunction::Rate, "26.81 MiB/s is above 1 B/s"),
+        (WindowFunction::Count, "28110848 is above 1"),
+    ] {
+        let query = SeriesQuery::new("sent_bytes_total", function);
+        let bytes =
+            AlertCondition::Threshold { query, divide_by: None, above: Some(1.0), below: None };
+        check(&bytes, &[&[28_110_848.0]], Some(detail));
+    }
+
     let absence = AlertCondition::Absence { query: query() };
     check(&absence, &[&[1.0], &[]], Some("no samples for 5m"));
     check(&absence, &[&[1.0], &[0.0]], None);
