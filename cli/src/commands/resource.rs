@@ -9,6 +9,7 @@ use novacron_protocol::Labels;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 use serde::de::DeserializeOwned;
 
+use super::metrics::alert;
 use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -58,11 +59,18 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
     let query = query(args.label.iter().map(|label| ("label", label.as_str())));
-    print_list(
-        invocation,
-        args.scope,
-        &format!("/{}{query}", kind.plural),
-        |resources: &[AnyResource]| {
+    let (scope, target) = (args.scope, format!("/{}{query}", kind.plural));
+    match kind.plural.as_str() {
+        "alert-rules" => {
+            print_list(invocation, scope, &target, |all| alert::rule_table(invocation, all))
+        }
+        "silences" => {
+            print_list(invocation, scope, &target, |all| alert::silence_table(invocation, all))
+        }
+        "receivers" => {
+            print_list(invocation, scope, &target, |all| alert::receiver_table(invocation, all))
+        }
+        _ => print_list(invocation, scope, &target, |resources: &[AnyResource]| {
             let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
             for (resource, id) in resolve::with_short_ids(resources, AnyResource::id) {
                 table.row(vec![
@@ -73,8 +81,8 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
                 ]);
             }
             invocation.output.table_or(&table, &format!("no {}", kind.plural))
-        },
-    )
+        }),
+    }
 }
 
 pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResult {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::Subcommand;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::api::metrics::alert::{
-    AlertList, AlertSeverity, AlertView, ReceiverTestResult, SilenceSpec, SilenceView,
+    AlertList, AlertRuleView, AlertSeverity, AlertView, ReceiverTarget, ReceiverTestResult,
+    ReceiverView, SilenceSpec, SilenceView,
 };
 use novacron_protocol::api::metrics::query::LabelMatcher;
 use novacron_protocol::{Millis, Name};
@@ -124,10 +125,113 @@ fn list(invocation: &Invocation, alerts: &[AlertView]) -> String {
     invocation.output.table_or(&table, "no alerts")
 }
 
+/// Renders `get alert-rules`, sorted by name.
+pub(crate) fn rule_table(invocation: &Invocation, rules: &[AlertRuleView]) -> String {
+    let mut sorted: Vec<&AlertRuleView> = rules.iter().collect();
+    sorted.sort_by_key(|&rule| rule.meta.name.as_str());
+    let mut table = Table::new(&["NAME", "STATE", "SEVERITY", "ORIGIN", "SUMMARY"]);
+    for AlertRuleView { meta, spec, built_in } in sorted {
+        table.row(vec![
+            Cell::new(&meta.name),
+            if spec.disabled { Cell::dim("disabled") } else { Cell::new("enabled") },
+            Cell::new(spec.severity),
+            Cell::new(if *built_in { "built-in" } else { "custom" }),
+            Cell::new(&spec.summary),
+        ]);
+    }
+    invocation.output.table_or(&table, "no alert-rules")
+}
+
+/// Renders `get silences`.
+pub(crate) fn silence_table(invocation: &Invocation, silences: &[SilenceView]) -> String {
+    let mut table = Table::new(&["NAME", "STATE", "MATCHERS", "END", "REPEAT", "COMMENT"]);
+    for SilenceView { meta, spec, active } in silences {
+        let state = if *active {
+            Cell::new("active")
+        } else if spec.repeat_days.is_some() || spec.ends_at > UtcTime(invocation.now) {
+            Cell::new("scheduled")
+        } else {
+            Cell::dim("expired")
+        };
+        table.row(vec![
+            Cell::new(&meta.name),
+            state,
+            matcher_cell(&spec.matchers),
+            Cell::new(spec.ends_at),
+            Cell::or_dash(spec.repeat_days.map(|days| format!("{days}d"))),
+            Cell::or_dash(Some(&spec.comment)),
+        ]);
+    }
+    invocation.output.table_or(&table, "no silences")
+}
+
+/// Renders `get receivers`.
+pub(crate) fn receiver_table(invocation: &Invocation, receivers: &[ReceiverView]) -> String {
+    let mut table = Table::new(&["NAME", "TYPE", "MATCHERS", ">PENDING", ">DROPPED", "ERROR"]);
+    for receiver in receivers {
+        let kind = match receiver.spec.target {
+            ReceiverTarget::Webhook { .. } => "webhook",
+            ReceiverTarget::Alertmanager { .. } => "alertmanager",
+            ReceiverTarget::Smtp { .. } => "smtp",
+        };
+        table.row(vec![
+            Cell::new(&receiver.meta.name),
+            Cell::new(kind),
+            matcher_cell(&receiver.spec.matchers),
+            Cell::new(receiver.pending),
+            Cell::new(receiver.dropped),
+            Cell::or_dash(receiver.error.as_ref()),
+        ]);
+    }
+    invocation.output.table_or(&table, "no receivers")
+}
+
+fn matcher_cell(matchers: &[LabelMatcher]) -> Cell {
+    let texts: Vec<String> = matchers.iter().map(ToString::to_string).collect();
+    Cell::or_dash(Some(texts.join(",")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
+
+    fn view<T: serde::de::DeserializeOwned>(name: &str, spec: &serde_json::Value) -> T {
+        let value = json!({
+            "id": Uuid::new_v4().to_string(), "project": "default", "name": name, "labels": {},
+            "created_at": "2020-01-01T00:00:00Z", "etag": 1, "spec": spec,
+            "built_in": false, "active": false, "pending": 2, "dropped": 0, "error": "refused",
+        });
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn first_row(text: &str) -> Vec<&str> {
+        text.lines().nth(1).unwrap().split_whitespace().collect()
+    }
+
+    #[test]
+    fn rules_are_sorted_by_name() {
+        let spec = json!({ "condition": { "type": "host-unreachable" }, "summary": "Gone" });
+        let text = rule_table(&invocation(), &[view("r2", &spec), view("r1", &spec)]);
+        assert_eq!(first_row(&text), ["r1", "enabled", "warning", "custom", "Gone"]);
+    }
+
+    #[test]
+    fn silences_show_their_state_and_matchers() {
+        let spec = json!({
+            "matchers": [{ "label": "host", "values": ["h1"] }],
+            "starts_at": "2020-01-01T00:00:00Z", "ends_at": "2020-01-02T00:00:00Z",
+        });
+        let text = silence_table(&invocation(), &[view("work", &spec)]);
+        assert_eq!(first_row(&text)[..3], ["work", "expired", "host=h1"]);
+    }
+
+    #[test]
+    fn receivers_show_their_failure() {
+        let spec = json!({ "target": { "type": "webhook", "url": "https://example.org" } });
+        let text = receiver_table(&invocation(), &[view("chat", &spec)]);
+        assert_eq!(first_row(&text), ["chat", "webhook", "-", "2", "0", "refused"]);
+    }
 
     #[test]
     fn list_marks_silenced_alerts_and_names_the_vm() {

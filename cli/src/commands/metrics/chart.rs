@@ -89,7 +89,7 @@ fn show(
     reader.print_warnings();
     invocation.output.show(&Value::Object(results), || {
         has_samples.then_some(text).ok_or_else(|| {
-            CliError::new(format!("{name} has no metrics in the {period}"))
+            CliError::new(format!("{name} has no metrics for the period of {period}"))
                 .hint("only running VMs and agents are sampled; try a longer --since")
         })
     })

@@ -10,7 +10,7 @@ use novacron_protocol::api::metrics::{
 };
 
 use crate::client::{self, Client, JsonResponse};
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output;
 use crate::output::sparkline::sparkline;
@@ -94,6 +94,9 @@ impl<'a> HistoryReader<'a> {
     }
 
     pub(super) fn read(&mut self, query: &SeriesQuery) -> CliResult<JsonResponse<QueryResult>> {
+        if self.since.0 == 0 {
+            return Err(CliError::new("cannot query metrics: --since must be longer than 0s"));
+        }
         let mut parameters = query.parameters();
         parameters.push(("since_ms", self.since.0.to_string()));
         parameters.extend(self.until.map(|until| ("end", until.to_string())));

@@ -81,3 +81,12 @@ fn a_chart_starts_at_zero_and_leaves_gaps_blank() {
     assert_eq!(chart(vec![Some(0.0); 3]).unwrap().lines().count(), 2);
     assert_eq!(chart(vec![None; 3]), None);
 }
+
+#[test]
+fn an_empty_range_is_refused_without_a_request() {
+    let authority = FakeAuthority::new();
+    let member = authority.member(|_, _| FakeResponse::json(200, &json!({})));
+    let (_, outcome) = fixture::run(&authority, &[&member], "metrics query load --since 0s");
+    assert!(format!("{outcome:?}").contains("--since"));
+    assert!(member.requests().is_empty());
+}
