@@ -19,6 +19,7 @@ function FiringTab() {
         {({ items }) => (
           <Table
             fill
+            wrapOnPhone
             label="Firing alerts"
             rows={items}
             rowKey={(it) => it.rule + JSON.stringify(it.labels)}

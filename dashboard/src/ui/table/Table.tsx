@@ -52,6 +52,8 @@ interface TableProps<Row> {
   empty?: ReactNode;
   /** Lets the table grow to the bottom of the window. */
   fill?: boolean;
+  /** Wraps long cells on phones. Rows then differ in height, so all of them are rendered. */
+  wrapOnPhone?: boolean;
   /** Reports the rendered rows when they change, for example to load their metrics. */
   onVisibleRows?: (rows: Row[]) => void;
 }
@@ -128,7 +130,10 @@ export function Table<Row>(props: TableProps<Row>) {
     () => lines.filter((line) => "row" in line).map((line) => line.key),
     [lines],
   );
-  const { ref, start, end, abovePx, belowPx } = useViewport(lines);
+  const wrap = phone && props.wrapOnPhone;
+  const { ref, ...viewport } = useViewport(lines);
+  const allLines = { start: 0, end: lines.length, abovePx: 0, belowPx: 0 };
+  const { start, end, abovePx, belowPx } = wrap ? allLines : viewport;
   const visible = lines.slice(start, end);
 
   const loadMore = list?.hasMore && end >= lines.length ? list.loadMore : undefined;
@@ -211,6 +216,7 @@ export function Table<Row>(props: TableProps<Row>) {
       <div ref={ref} className="table-scroll" tabIndex={0}>
         <table
           className="table"
+          data-wrap={wrap || undefined}
           aria-label={label}
           aria-rowcount={list?.hasMore ? -1 : lines.length + 1}
           style={{ minWidth }}
