@@ -50,8 +50,7 @@ BUILD := $(CARGO) build --locked --workspace --test tidy \
 # One build serves both simulator programs. Only novacron-sim-bugs activates the injected bugs.
 BUILD_SIMULATOR := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
 	--features novacron-simulator/planted --bin novacron-sim --bin novacron-sim-bugs
-# Unoptimised sled would add 20 MiB to the agent's memory test (findings/sled-histogram-memory.sh).
-LONG_TESTS := --locked --workspace --tests --config profile.dev.package.sled.opt-level=2
+LONG_TESTS := --locked --workspace --tests
 BUILD_RELEASE := $(CARGO) build --release --features novacron-controlplane/jemalloc \
 	--package novacron-controlplane --package novacron-agent --package novacron-cli --package novacron-bench
 
