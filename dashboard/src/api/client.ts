@@ -7,6 +7,7 @@ import { connection } from "./live/connection";
 import { watchOperation } from "./live/operations";
 import { refreshQueries } from "./live/refresh";
 import { ensureFreshLogin, loggedIn, refreshLogin } from "./login";
+import { takePreloaded } from "./preloaded";
 import type { paths } from "./schema";
 
 const PUBLIC_PATH = /^\/api\/v1\/auth\/(login|methods|oidc|codes\/redeem)/;
@@ -39,7 +40,7 @@ async function read(request: Request): Promise<Response> {
     apiFetch(new Request(url, { headers: request.headers, signal: request.signal }));
   if (PUBLIC_PATH.test(url.pathname)) return apiFetch(request);
   if (connection.get() === "no-leader") return readLocal();
-  const response = await apiFetch(request);
+  const response = (await takePreloaded(request.url)) ?? (await apiFetch(request));
   if (response.status !== 503 || (await ApiError.from(response)).code !== "unavailable")
     return response;
   const local = await readLocal();
