@@ -31,7 +31,7 @@ FAILOVERS ?= 20
 TRACES ?=
 # VM usage trace for bench-telemetry: a CSV file, or a directory with usage/bitbrains.csv.zst.
 DATA ?=
-# `make bench-telemetry CASES=gauges,agent` runs only those cases.
+# `make bench-telemetry CASES=counters,paced,replicated` replaces the default cases, gauges and agent.
 CASES ?=
 # Directory of prebuilt programs for test-dashboard, screenshots and bench-dashboard.
 NOVACRON_BIN_DIR ?=

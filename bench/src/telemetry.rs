@@ -44,10 +44,10 @@ pub(crate) struct TelemetryArguments {
     /// Read the trace from this CSV file, or from usage/bitbrains.csv.zst in this directory
     #[arg(long)]
     data: Option<PathBuf>,
-    /// Replay two days instead of 14, and measure the agent for one minute instead of five
+    /// Replay two days instead of 14
     #[arg(long)]
     quick: bool,
-    /// Run only the given cases
+    /// Run the given cases [default: gauges,agent]
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<TelemetryCase>,
     /// Write results to this file [default: bench/telemetry.jsonl in the target directory]
@@ -74,14 +74,14 @@ pub(crate) fn run(arguments: &TelemetryArguments) -> Result<()> {
 }
 
 fn run_cases(bench: &mut ClusterBench, arguments: &TelemetryArguments, out: &Path) -> Result<()> {
-    let (days, agent_seconds) = if arguments.quick { (2, 60) } else { (RETENTION_DAYS - 1, 300) };
+    let days = if arguments.quick { 2 } else { RETENTION_DAYS - 1 };
     let cases = match arguments.only.as_slice() {
-        [] => TelemetryCase::value_variants(),
+        [] => &[TelemetryCase::Gauges, TelemetryCase::Agent],
         only => only,
     };
     for &case in cases {
         if case == TelemetryCase::Agent {
-            agent::run(bench, Duration::from_secs(agent_seconds))?;
+            agent::run(bench, Duration::from_secs(60))?;
         } else {
             let path = arguments.data.as_deref();
             let path = path.context("no trace to replay: run `make bench-telemetry DATA=PATH`")?;
