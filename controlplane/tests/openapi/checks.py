@@ -39,6 +39,7 @@ RULES = {
         r"/metric: there is no metric ",
         r"quotes and regular expressions are not supported",
     ],
+    "has a pattern that schemathesis drops": [r"^\?match: expected label=value"],
     "parses a nested query string": [r"^\?query: "],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
@@ -53,6 +54,12 @@ EXISTING = {"vm": "web", "host": "h1", "image": "base"} | dict.fromkeys(
 REQUESTS = itertools.count()
 
 
+def truncate(text):
+    """Converts a JSON float to an integer, unless it needs more than 64 bits."""
+    number = float(text)
+    return int(number) if abs(number) < 2**64 else number
+
+
 @schemathesis.hook
 def before_call(ctx, case, kwargs):
     """Points three of four requests at existing objects, so that a 404 does not hide a refusal."""
@@ -64,7 +71,7 @@ def before_call(ctx, case, kwargs):
         case.headers.pop(name, None)
     body = {}
     if isinstance(case.body, dict):
-        body = case.body = json.loads(json.dumps(case.body), parse_float=lambda it: int(float(it)))
+        body = case.body = json.loads(json.dumps(case.body), parse_float=truncate)
     for name in EXISTING.keys() & case.path_parameters.keys():
         case.path_parameters[name] = EXISTING[name]
         if "name" in body and not case.path.endswith("/clone"):
