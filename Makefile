@@ -31,7 +31,7 @@ FAILOVERS ?= 20
 TRACES ?=
 # VM usage trace for bench-telemetry: a CSV file, or a directory with usage/bitbrains.csv.zst.
 DATA ?=
-# `make bench-telemetry CASES=counters,paced,replicated` replaces the default cases, gauges and agent.
+# `make bench-telemetry CASES=agent` selects cases: gauges (the default), counters, paced, replicated, agent.
 CASES ?=
 # Directory of prebuilt programs for test-dashboard, screenshots and bench-dashboard.
 NOVACRON_BIN_DIR ?=

@@ -47,7 +47,7 @@ pub(crate) struct TelemetryArguments {
     /// Replay two days instead of 14
     #[arg(long)]
     quick: bool,
-    /// Run the given cases [default: gauges,agent]
+    /// Run the given cases [default: gauges]
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<TelemetryCase>,
     /// Write results to this file [default: bench/telemetry.jsonl in the target directory]
@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: &TelemetryArguments) -> Result<()> {
 fn run_cases(bench: &mut ClusterBench, arguments: &TelemetryArguments, out: &Path) -> Result<()> {
     let days = if arguments.quick { 2 } else { RETENTION_DAYS - 1 };
     let cases = match arguments.only.as_slice() {
-        [] => &[TelemetryCase::Gauges, TelemetryCase::Agent],
+        [] => &[TelemetryCase::Gauges],
         only => only,
     };
     for &case in cases {
