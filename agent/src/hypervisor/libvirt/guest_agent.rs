@@ -38,6 +38,7 @@ const THAW_PAUSE_MAX: Duration = Duration::from_secs(60);
 const OS_NAME: &str = "os.pretty-name";
 /// Fragment of the live XML that shows that the guest agent is connected.
 const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
+const AGENT_DISCONNECTED: &str = "name='org.qemu.guest_agent.0' state='disconnected'";
 /// Stack size of the shutdown, clock and thaw threads, which only wait for libvirt.
 const STACK_BYTES: usize = 256 << 10;
 /// Minimum lag, in seconds, at which a guest's clock is corrected, so that a short pause does not
@@ -76,10 +77,16 @@ impl Connection {
     pub(super) fn sync_clock(&self, vm: VmId) {
         let Ok(domain) = self.domain(vm) else { return };
         let sync = move || {
-            for _ in (0..CLOCK_ATTEMPTS).take_while(|_| is_agent_connected(&domain)) {
-                match with_agent_timeout(&domain, QUERY_TIMEOUT_S, advance_clock) {
-                    Ok(()) => return,
-                    Err(error) => tracing::debug!(%vm, %error, "cannot set the guest's clock"),
+            for _ in 0..CLOCK_ATTEMPTS {
+                let xml = domain.xml_desc(0).unwrap_or_default();
+                // After a migration, the channel may become connected only once the guest runs.
+                if xml.contains(AGENT_CONNECTED) {
+                    match with_agent_timeout(&domain, QUERY_TIMEOUT_S, advance_clock) {
+                        Ok(()) => return,
+                        Err(error) => tracing::debug!(%vm, %error, "cannot set the guest's clock"),
+                    }
+                } else if !xml.contains(AGENT_DISCONNECTED) {
+                    return;
                 }
                 thread::sleep(CLOCK_RETRY_DELAY);
             }
