@@ -37,6 +37,10 @@ test("consoles are shared, follow a migration and control the guest", async ({ a
   await paste(popup, "echo Moved$((6*7)) >/dev/ttyS0");
   await expect(consoleOf(admin)).toContainText("Moved42");
 
+  // The source host cleans up after the guest has moved.
+  const migration = async () =>
+    (await fleet.json<{ migration?: object }>(`vm show ${VM}`)).migration;
+  await expect.poll(migration).toBeFalsy();
   await button(popup, "Change CD").click();
   await popup.getByLabel("CD drive 1").selectOption({ label: "shell" });
   await button(popup, "Save").click();

@@ -9,21 +9,24 @@ export function CdDialog({ vm, onClose }: { vm: Schema<"VmView">; onClose: () =>
   const query = { project: vm.project };
   const images = useList("/api/v1/images", query, { all: true });
   const [chosen, setChosen] = useState<Record<number, string>>({});
-  const drives: Schema<"CdDrive">[] = vm.spec.cdroms?.length ? vm.spec.cdroms : [{}];
-  const cdroms = drives.map((drive, at) => ({
-    ...drive,
-    image: (chosen[at] ?? drive.image) || null,
-  }));
+  const withChoices = ({ spec }: Schema<"VmView">) => {
+    const drives: Schema<"CdDrive">[] = spec.cdroms?.length ? spec.cdroms : [{}];
+    return drives.map((drive, at) => ({ ...drive, image: (chosen[at] ?? drive.image) || null }));
+  };
   const discs = images.items
     .filter((image) => image.files.some((file) => file.role === "raw-disk"))
     .map((image) => ({ value: image.id, label: image.name }));
-  const save = () =>
-    unwrap(
+  const save = async () => {
+    const params = { path: { vm: vm.id }, query };
+    // The page's copy can have an old ETag, for example just after a migration.
+    const current = await unwrap(api.GET("/api/v1/vms/{vm}", { params }));
+    return unwrap(
       api.PUT("/api/v1/vms/{vm}/spec", {
-        params: { path: { vm: vm.id }, query, header: { "If-Match": `"${vm.etag}"` } },
-        body: { ...vm.spec, cdroms },
+        params: { ...params, header: { "If-Match": `"${current.etag}"` } },
+        body: { ...current.spec, cdroms: withChoices(current) },
       }),
     );
+  };
   return (
     <FormDialog title="Change CD" submitLabel="Save" onSubmit={save} onClose={onClose}>
       {!vm.spec.cdroms?.length && (
@@ -32,7 +35,7 @@ export function CdDialog({ vm, onClose }: { vm: Schema<"VmView">; onClose: () =>
         </Notice>
       )}
       {images.error && <ErrorNotice error={images.error} />}
-      {cdroms.map((drive, at) => (
+      {withChoices(vm).map((drive, at) => (
         <SelectField
           key={drive.slot ?? at}
           label={`CD drive ${at + 1}`}
