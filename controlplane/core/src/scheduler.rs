@@ -6,118 +6,24 @@
 
 pub mod drain;
 pub mod failover;
+pub mod filter;
 pub mod platform;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
-use novacron_protocol::host::{Connectivity, HostNetworks, PoolCapacity};
-use novacron_protocol::limits::{
-    DESIRED_BYTES_MAX, DESIRED_VM_OVERHEAD_BYTES, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX,
-};
-use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
-use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
+use novacron_protocol::HostId;
 
-use self::platform::PlatformMismatch;
+pub(crate) use self::filter::describe;
+pub use self::filter::{
+    FilterReason, reasons_against, reasons_against_move, reasons_against_replica,
+    reasons_against_resize,
+};
+use self::filter::{common_reasons, reasons_against_start};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::state::State;
-use crate::store::DEFAULT_PROJECT;
-
-/// A reason why a host cannot take a VM.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FilterReason {
-    #[error("its agent is {0}")]
-    NotConnected(Connectivity),
-    #[error("it is cordoned: {0}")]
-    Cordoned(String),
-    #[error("its agent has not reported an inventory")]
-    NoInventory,
-    #[error("it lacks the label {key}={value}")]
-    LabelMissing { key: String, value: String },
-    #[error("{wanted} CPUs wanted, {free} free")]
-    Cpus { wanted: VcpuCount, free: VcpuCount },
-    #[error("{wanted} memory wanted, {free} free")]
-    Memory { wanted: ByteCount, free: ByteCount },
-    /// The host lacks disk space in storage pool `pool`, or in its default disk directory if
-    /// `None`.
-    #[error("{wanted} disk wanted{}, {free} free", in_pool(.pool))]
-    Disk { pool: Option<Name>, wanted: ByteCount, free: ByteCount },
-    #[error("it has reached the limit of {VMS_PER_HOST_MAX} VMs")]
-    VmLimit,
-    /// Adding the VM would make the host's desired-state message too large for one protocol frame.
-    #[error("its desired-state message is full: the VM needs {wanted}, {free} free")]
-    DesiredSetFull { wanted: ByteCount, free: ByteCount },
-    #[error("it has no pool {0}")]
-    PoolMissing(Name),
-    /// The host lacks a bridge that one of the VM's NICs needs.
-    #[error("it has no bridge {0}")]
-    BridgeMissing(LocalName),
-    #[error("its libvirt has no network {0}")]
-    NetworkMissing(LocalName),
-    /// The host lacks a volume that the VM attaches.
-    #[error("it does not have volume {0}")]
-    VolumeMissing(VolumeId),
-    /// The VM is already on this host.
-    #[error("the VM is already on this host")]
-    CurrentHost,
-    /// The host's agent has no address for connections from other hosts.
-    #[error("other hosts cannot reach its agent")]
-    NoAddress,
-    /// The host has not reported its VMs since the control plane was restored.
-    #[error("it has not reported its VMs since the cluster was restored")]
-    ResyncPending,
-    /// The control plane was restored from a backup, and some hosts have not reported their VMs
-    /// since. The VM may already be running on one of them.
-    #[error("the VM may be running on a host that has not reported its VMs since the restore")]
-    MayRunAlready,
-    /// The VM failed over from this host earlier, and the host has not yet removed its outdated
-    /// copy of the VM.
-    #[error("its agent has yet to remove the VM's old copy")]
-    Leftover,
-    /// The VM must start from its replica, which is on another host.
-    #[error("the VM must start from its replica on another host")]
-    ReplicaElsewhere,
-    /// The VM must restart from a replica of its disks, but no host has a fully synced replica.
-    #[error(
-        "the VM's replica is lost; remove `replicate` from its spec to start it with \
-         fresh disks"
-    )]
-    ReplicaLost,
-    /// The host has reached its limit on the number of disk replicas.
-    #[error("it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")]
-    ReplicaLimit,
-    #[error(transparent)]
-    Platform(PlatformMismatch),
-}
-
-impl FilterReason {
-    /// Describes the reason without the host's free capacity or an operator's notes, which can
-    /// reveal what other projects run.
-    pub fn without_host_details(&self) -> String {
-        match self {
-            Self::Cordoned(_) => "it is cordoned".to_owned(),
-            Self::Cpus { .. } => "it has too few free CPUs".to_owned(),
-            Self::Memory { .. } => "it has too little free memory".to_owned(),
-            Self::Disk { pool, .. } => format!("it has too little free disk{}", in_pool(pool)),
-            Self::VmLimit | Self::ReplicaLimit | Self::DesiredSetFull { .. } => {
-                "it is full".to_owned()
-            }
-            other => other.to_string(),
-        }
-    }
-}
-
-/// Joins `reasons` for a message that all users of the project of `vm` can read. Only the default
-/// project gets details of the host.
-pub(crate) fn describe(vm: &Vm, reasons: &[FilterReason]) -> String {
-    let text = |reason: &FilterReason| match vm.meta.project.as_str() {
-        DEFAULT_PROJECT => reason.to_string(),
-        _ => reason.without_host_details(),
-    };
-    reasons.iter().map(text).collect::<Vec<_>>().join("; ")
-}
 
 /// One component of a host's placement score: a rating from 0 to 1000 (`permille`) and its
 /// `weight`. `Display` describes it for users.
@@ -177,36 +83,6 @@ const WEIGHT_DISK: u32 = 1;
 /// service.
 const WEIGHT_SPREAD: u32 = 4;
 
-/// Every reason why `host` cannot take `vm` now.
-pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
-    if state.may_run_already(vm) {
-        reasons.push(FilterReason::MayRunAlready);
-    }
-    reasons
-}
-
-/// Returns every reason why the resized `vm` does not fit on its `host`. `before` is the VM's
-/// resource usage before the resize. A disconnected or cordoned host does not prevent a resize.
-pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> Vec<FilterReason> {
-    let mut reasons = common_reasons(vm, host, &host.status.allocated.minus(before));
-    let has_grown = |pool: &Option<Name>| {
-        let capacity = host.disk_capacity(pool.as_ref());
-        let on = |usage| capacity.map(|capacity| host.disk_on(capacity.file_system, usage));
-        on(&vm.usage()) > on(before)
-    };
-    reasons.retain(|reason| match reason {
-        FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
-        // A VM that is already on the host may stay, also with a CPU model that is unusable there.
-        FilterReason::Platform(_) => false,
-        // A full file system blocks a spec edit only if the edit increases the VM's disk space on
-        // that file system.
-        FilterReason::Disk { pool, .. } => has_grown(pool),
-        _ => true,
-    });
-    reasons
-}
-
 /// The best host for `vm`, or `None` when no host can take it. Ties go to the lowest id.
 pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
     choose_except(state, vm, &BTreeSet::new())
@@ -229,49 +105,9 @@ pub fn is_possible(state: &State, vm: &Vm) -> bool {
     !state.may_run_already(vm) && state.hosts().any(takes)
 }
 
-/// Every reason why `vm`, which runs on another host, cannot go to `host` now.
-pub fn reasons_against_move(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    if vm.status.host == Some(host.meta.id) {
-        return vec![FilterReason::CurrentHost];
-    }
-    let mut reasons = common_reasons(vm, host, &host.status.allocated);
-    if !reasons.iter().any(|reason| matches!(reason, FilterReason::Platform(_))) {
-        reasons.extend(platform::migration_mismatch(state, vm, host).map(FilterReason::Platform));
-    }
-    if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        reasons.push(FilterReason::NoAddress);
-    }
-    reasons
-}
-
 /// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     best(state, vm, |host| reasons_against_move(state, vm, host).is_empty())
-}
-
-/// Returns every reason why `host` cannot store a replica of `vm`. The host must meet the VM's
-/// requirements, such as labels and networks, but needs no free CPUs or memory.
-pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    let known = vm.status.replicas.on(host.meta.id);
-    let used = known.map(|known| host.status.allocated.minus(&known.usage()));
-    let is_busy = |reason: &FilterReason| {
-        matches!(
-            reason,
-            FilterReason::Cpus { .. } | FilterReason::Memory { .. } | FilterReason::VmLimit
-        )
-    };
-    let mut reasons = common_reasons(vm, host, used.as_ref().unwrap_or(&host.status.allocated));
-    reasons.retain(|reason| !is_busy(reason));
-    if vm.hosts().any(|its| its == host.meta.id) {
-        reasons.insert(0, FilterReason::CurrentHost);
-    }
-    if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        reasons.push(FilterReason::NoAddress);
-    }
-    if known.is_none() && state.replicas_on(host.meta.id).count() >= REPLICAS_PER_HOST_MAX {
-        reasons.push(FilterReason::ReplicaLimit);
-    }
-    reasons
 }
 
 /// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
@@ -395,115 +231,6 @@ fn ranked(
     PlacementExplanation { placed_on: vm.status.host, hosts }
 }
 
-/// Returns every reason why `vm` cannot start on `host`. If the VM needs an existing disk replica
-/// or existing volumes, they must be on `host`, because starting a VM does not copy them between
-/// hosts.
-fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
-    let replicas = &vm.status.replicas;
-    // If this host stores a replica of the VM's disks, the VM will run from that replica. Count the
-    // replica's space as free, or the same disks would be counted twice.
-    let without = replicas.on(host.meta.id).map(|replica| used.minus(&replica.usage()));
-    let mut reasons = common_reasons(vm, host, without.as_ref().unwrap_or(used));
-    if without.is_some() {
-        // The VM will run from its disk replica, which is already on this host. A lack of free
-        // space in the host's storage pools therefore does not matter.
-        reasons.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
-    }
-    match replicas.complete() {
-        Some(complete) if complete.host == host.meta.id => {}
-        Some(_) => reasons.push(FilterReason::ReplicaElsewhere),
-        None if vm.status.origin == DiskOrigin::Replica => reasons.push(FilterReason::ReplicaLost),
-        None => {
-            let missing = vm.volumes().filter(|id| host.volume(*id).is_none());
-            reasons.extend(missing.map(FilterReason::VolumeMissing));
-        }
-    }
-    reasons
-}
-
-fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
-    let mut reasons = Vec::new();
-    if !host.is_connected() {
-        reasons.push(FilterReason::NotConnected(host.status.connectivity));
-    }
-    if let Some(reason) = &host.spec.cordon {
-        reasons.push(FilterReason::Cordoned(reason.clone()));
-    }
-    if host.status.needs_resync {
-        reasons.push(FilterReason::ResyncPending);
-    }
-    let Some(inventory) = &host.status.inventory else {
-        reasons.push(FilterReason::NoInventory);
-        return reasons;
-    };
-    if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&inventory.labels) {
-        reasons.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
-    }
-    reasons
-        .extend(platform::spec_mismatches(&vm.spec, host).into_iter().map(FilterReason::Platform));
-    let nics = vm.spec.networks.iter();
-    reasons.extend(nics.filter_map(|nic| missing_for(nic, inventory.networks.as_ref()?)));
-    let (capacity, wanted) = (inventory.capacity, vm.usage());
-    let free = VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0));
-    if wanted.cpus > free {
-        reasons.push(FilterReason::Cpus { wanted: wanted.cpus, free });
-    }
-    let free = capacity.memory.saturating_sub(used.memory);
-    if wanted.memory > free {
-        reasons.push(FilterReason::Memory { wanted: wanted.memory, free });
-    }
-    reasons.extend(disk_reasons(vm, host, &wanted, used));
-    if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
-        reasons.push(FilterReason::VmLimit);
-    }
-    // The host's desired state must fit in one protocol frame. It still lists VMs that failed over
-    // from this host, until their old copies are deleted. Their specs are not counted here, because
-    // `DESIRED_BYTES_MAX` leaves spare room in the frame for them.
-    let leftovers = ByteCount((host.status.leftovers.len() * DESIRED_VM_OVERHEAD_BYTES) as u64);
-    let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes + leftovers);
-    if wanted.desired_set_bytes > free {
-        reasons.push(FilterReason::DesiredSetFull { wanted: wanted.desired_set_bytes, free });
-    }
-    if host.has_leftover(vm.meta.id) {
-        reasons.push(FilterReason::Leftover);
-    }
-    reasons
-}
-
-/// Reports each missing pool, and each file system of `host` that lacks space for the disks of
-/// `vm`.
-fn disk_reasons(
-    vm: &Vm,
-    host: &Host,
-    wanted: &ResourceUsage,
-    used: &ResourceUsage,
-) -> Vec<FilterReason> {
-    let mut full = BTreeMap::new();
-    let pools = wanted.pools.keys().map(Some).chain([None]);
-    let mut reasons = Vec::new();
-    for pool in pools {
-        let Some(PoolCapacity { file_system, .. }) = host.disk_capacity(pool) else {
-            reasons.extend(pool.cloned().map(FilterReason::PoolMissing));
-            continue;
-        };
-        let (wanted, free) =
-            (host.disk_on(file_system, wanted), host.free_disk(pool, used, Some(&vm.spec)));
-        if wanted > free {
-            full.insert(file_system, FilterReason::Disk { pool: pool.cloned(), wanted, free });
-        }
-    }
-    reasons.extend(full.into_values());
-    reasons
-}
-
-/// Reports the bridge or libvirt network that a NIC needs and the host lacks.
-fn missing_for(nic: &Nic, available: &HostNetworks) -> Option<FilterReason> {
-    let bridge = nic.bridge.as_ref().filter(|name| !available.bridges.contains(name));
-    let network = nic.network.as_ref().filter(|name| !available.networks.contains(name));
-    let reason = bridge.cloned().map(FilterReason::BridgeMissing);
-    reason.or_else(|| network.cloned().map(FilterReason::NetworkMissing))
-}
-
 fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore {
     let (capacity, after) = (host.capacity(), used.plus(&vm.usage()));
     let left = |after: u64, capacity: u64| {
@@ -540,8 +267,4 @@ impl fmt::Display for ScorePart {
             }
         }
     }
-}
-
-fn in_pool(pool: &Option<Name>) -> String {
-    pool.as_ref().map(|pool| format!(" in pool {pool}")).unwrap_or_default()
 }
