@@ -18,8 +18,10 @@ mod creation;
 pub(crate) mod dashboard;
 pub(crate) mod failover;
 mod footprint;
+pub(crate) mod import;
 pub(crate) mod peer;
 pub(crate) mod quorum;
+pub(crate) mod start;
 mod switch;
 
 /// One part of the `fleet` benchmark. The user can select the parts to run on the command line.
