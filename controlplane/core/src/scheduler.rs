@@ -1,60 +1,45 @@
 //! The scheduler: chooses hosts for VMs and replicas, and explains its choices.
 //!
 //! Filtering collects every reason that excludes a host. Scoring then ranks the remaining hosts, in
-//! integer permille so that all members agree. [`choose`] and [`explain`] share both steps, so an
-//! explanation always matches the decision.
+//! integers so that all members agree. [`explain`] does both for every host. [`choose`] and the
+//! leader's [`HostIndex`] reach the same choice with less work.
 
+pub(crate) mod preemption;
+pub mod reserve;
+pub mod dedicated;
 pub mod drain;
 pub mod failover;
 pub mod filter;
+mod fit;
+mod index;
 pub mod platform;
+mod score;
+mod search;
+pub mod rebalance;
+pub mod rules;
+pub(crate) mod colocation;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::fmt;
 
 use novacron_protocol::HostId;
+use novacron_protocol::scheduling::policy::Strategy;
 
 pub(crate) use self::filter::describe;
 pub use self::filter::{
     FilterReason, reasons_against, reasons_against_move, reasons_against_replica,
     reasons_against_resize,
 };
-use self::filter::{common_reasons, reasons_against_start};
-use crate::resources::host::{Host, ResourceUsage};
+use self::filter::{common_reasons, reasons_against_move_with, reasons_against_with};
+pub use self::index::HostIndex;
+use self::rules::RuleSet;
+pub use self::rules::violations;
+use self::score::HostScorer;
+pub use self::score::{HostScore, ScoreAspect, ScorePart};
+use crate::forecast::Forecasts;
+use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 use crate::state::State;
-
-/// One component of a host's placement score: a rating from 0 to 1000 (`permille`) and its
-/// `weight`. `Display` describes it for users.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScorePart {
-    pub aspect: ScoreAspect,
-    pub permille: u32,
-    pub weight: u32,
-}
-
-/// A criterion by which the scheduler ranks hosts for a VM, such as free memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
-#[strum(serialize_all = "kebab-case")]
-pub enum ScoreAspect {
-    /// Fraction of the host's memory that would remain free after placing the VM.
-    Memory,
-    /// Fraction of the host's CPUs that would remain free after placing the VM.
-    Cpus,
-    /// Fraction of the host's disk space that would remain free after placing the VM.
-    Disk,
-    /// Anti-affinity between sibling VMs, whose names differ only in a trailing number.
-    Spread { siblings: u32 },
-}
-
-/// The scheduler's rating of a host for a VM. Higher is better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HostScore {
-    /// The host's overall placement score from 0 to 1000: the weighted mean of `parts`.
-    pub permille: u32,
-    pub parts: [ScorePart; 4],
-}
 
 /// The result of filtering and scoring one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,15 +60,8 @@ pub struct PlacementExplanation {
 /// hosts.
 const HOSTS_NAMED_MAX: usize = 5;
 
-const WEIGHT_MEMORY: u32 = 3;
-const WEIGHT_CPUS: u32 = 2;
-const WEIGHT_DISK: u32 = 1;
-/// Placement score weight for keeping similarly named VMs, such as `web-1` and `web-2`, on
-/// different hosts. It is the highest weight, so that one host failure does not take down a whole
-/// service.
-const WEIGHT_SPREAD: u32 = 4;
-
-/// The best host for `vm`, or `None` when no host can take it. Ties go to the lowest id.
+/// The best host for `vm` by reservations, or `None` when no host can take it. Ties go to the
+/// lowest id.
 pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
     choose_except(state, vm, &BTreeSet::new())
 }
@@ -93,21 +71,22 @@ pub(crate) fn choose_except(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>)
     if state.may_run_already(vm) {
         return None;
     }
-    best(state, vm, |host| {
-        !excluded.contains(&host.meta.id)
-            && reasons_against_start(vm, host, &host.status.allocated).is_empty()
-    })
+    search::best_start(state, &HostScorer::new(state, &Forecasts::default(), vm), excluded)
 }
 
 /// Whether some host can take `vm` now.
 pub fn is_possible(state: &State, vm: &Vm) -> bool {
-    let takes = |host: &Host| reasons_against_start(vm, host, &host.status.allocated).is_empty();
+    let rules = RuleSet::new(state, vm);
+    let takes = |host| rules.allows(host) && reasons_against_with(state, vm, host, &rules).is_empty();
     !state.may_run_already(vm) && state.hosts().any(takes)
 }
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
-    best(state, vm, |host| reasons_against_move(state, vm, host).is_empty())
+    let forecasts = Forecasts::default();
+    let scorer = HostScorer::new(state, &forecasts, vm);
+    let takes = |host: &Host| reasons_against_move_with(state, vm, host, &scorer.rules).is_empty();
+    search::best(state, &scorer, takes)
 }
 
 /// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
@@ -118,12 +97,14 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     if let Some(host) = current.filter(is_feasible) {
         return Some(host.meta.id);
     }
-    let siblings = state.siblings(vm);
+    let forecasts = Forecasts::default();
+    let mut scorer = HostScorer::new(state, &forecasts, vm);
+    // The emptiest host is the most likely to have room when the VM fails over.
+    scorer.policy.strategy = Strategy::Spread;
     let scored = state.hosts().filter(is_feasible).map(|host| {
-        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
         let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
-        let score = score(vm, host, &host.status.allocated, siblings);
-        (could_run, platform::keeps_pin(vm, host), score.permille, Reverse(host.meta.id))
+        let score = Reverse(scorer.penalty_min(host));
+        (could_run, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }
@@ -134,30 +115,19 @@ pub fn why_no_replica(state: &State, vm: &Vm) -> String {
     rejections(state, vm, |host| reasons_against_replica(state, vm, host))
 }
 
-/// Returns the highest-scoring feasible host for `vm`. Hosts that offer the VM's pinned hardware
-/// come first.
-fn best(state: &State, vm: &Vm, is_feasible: impl Fn(&Host) -> bool) -> Option<HostId> {
-    let siblings = state.siblings(vm);
-    let feasible = state.hosts().filter(|host| is_feasible(host));
-    let scored = feasible.map(|host| {
-        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
-        let score = score(vm, host, &host.status.allocated, siblings);
-        (platform::keeps_pin(vm, host), score.permille, Reverse(host.meta.id))
-    });
-    scored.max().map(|(.., Reverse(id))| id)
-}
-
 /// Builds a message that explains why `vm` has no migration destination, listing the reasons of up
 /// to five hosts.
 pub fn why_no_destination(state: &State, vm: &Vm) -> String {
-    rejections(state, vm, |host| reasons_against_move(state, vm, host))
+    let rules = RuleSet::new(state, vm);
+    rejections(state, vm, |host| reasons_against_move_with(state, vm, host, &rules))
 }
 
 /// Builds a message that explains why `vm` cannot be placed, listing the reasons of up to five
 /// hosts.
 pub fn why_unplaced(state: &State, vm: &Vm) -> String {
+    let rules = RuleSet::new(state, vm);
     match state.hosts().next() {
-        Some(_) => rejections(state, vm, |host| reasons_against(state, vm, host)),
+        Some(_) => rejections(state, vm, |host| reasons_against_with(state, vm, host, &rules)),
         None => "the cluster has no hosts".to_owned(),
     }
 }
@@ -176,23 +146,24 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
 /// Evaluates how well each host suits `vm`. If the VM already has a host, the resources that it
 /// uses there count as free.
 pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
-    let (may_run_already, siblings) = (state.may_run_already(vm), state.siblings(vm));
+    explain_with(state, vm, &Forecasts::default())
+}
+
+/// Like [`explain`], but also scores the load that `forecasts` predict.
+pub fn explain_with(state: &State, vm: &Vm, forecasts: &Forecasts) -> PlacementExplanation {
+    let scorer = HostScorer::new(state, forecasts, vm);
     let evaluation = |host: &Host| {
         let is_there = vm.status.host == Some(host.meta.id);
         let without = is_there.then(|| host.status.allocated.minus(&vm.usage()));
         let used = without.as_ref().unwrap_or(&host.status.allocated);
-        let mut reasons = match is_there {
-            true => common_reasons(vm, host, used),
-            false => reasons_against_start(vm, host, used),
+        let reasons = if is_there {
+            let broken = scorer.rules.reasons(host).map(FilterReason::Rule);
+            common_reasons(vm, host, used).into_iter().chain(broken).collect()
+        } else {
+            reasons_against_with(state, vm, host, &scorer.rules)
         };
-        if may_run_already {
-            reasons.push(FilterReason::MayRunAlready);
-        }
         match reasons.is_empty() {
-            true => {
-                let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
-                HostEvaluation::Feasible(score(vm, host, used, siblings))
-            }
+            true => HostEvaluation::Feasible(scorer.score(host, used)),
             false => HostEvaluation::Infeasible(reasons),
         }
     };
@@ -201,14 +172,14 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
 
 /// Evaluates every other host as a migration destination for `vm`, as [`choose_move`] does.
 pub fn explain_move(state: &State, vm: &Vm) -> PlacementExplanation {
-    let siblings = state.siblings(vm);
+    let forecasts = Forecasts::default();
+    let scorer = HostScorer::new(state, &forecasts, vm);
     let evaluation = |host: &Host| {
-        let reasons = reasons_against_move(state, vm, host);
+        let reasons = reasons_against_move_with(state, vm, host, &scorer.rules);
         if !reasons.is_empty() {
             return HostEvaluation::Infeasible(reasons);
         }
-        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
-        HostEvaluation::Feasible(score(vm, host, &host.status.allocated, siblings))
+        HostEvaluation::Feasible(scorer.score(host, &host.status.allocated))
     };
     let others = state.hosts().filter(|host| vm.status.host != Some(host.meta.id));
     ranked(state, vm, others.map(|host| (host.meta.id, evaluation(host))).collect())
@@ -220,51 +191,13 @@ fn ranked(
     vm: &Vm,
     mut hosts: Vec<(HostId, HostEvaluation)>,
 ) -> PlacementExplanation {
-    hosts.sort_by_key(|(id, evaluation)| {
+    hosts.sort_by_cached_key(|(id, evaluation)| {
         let keeps_pin = state.host(*id).is_some_and(|host| platform::keeps_pin(vm, host));
         let rank = match evaluation {
-            HostEvaluation::Feasible(score) => Some((keeps_pin, score.permille)),
+            HostEvaluation::Feasible(score) => Some((keeps_pin, Reverse(score.penalty))),
             HostEvaluation::Infeasible(_) => None,
         };
         (Reverse(rank), *id)
     });
     PlacementExplanation { placed_on: vm.status.host, hosts }
-}
-
-fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore {
-    let (capacity, after) = (host.capacity(), used.plus(&vm.usage()));
-    let left = |after: u64, capacity: u64| {
-        let left = u128::from(capacity.saturating_sub(after)) * 1000;
-        u32::try_from(left.checked_div(u128::from(capacity)).unwrap_or(0)).unwrap_or(1000)
-    };
-    let part = |aspect, weight, permille| ScorePart { aspect, permille, weight };
-    let parts = [
-        part(ScoreAspect::Memory, WEIGHT_MEMORY, left(after.memory.0, capacity.memory.0)),
-        part(ScoreAspect::Cpus, WEIGHT_CPUS, left(after.cpus.0.into(), capacity.cpus.0.into())),
-        part(ScoreAspect::Disk, WEIGHT_DISK, left(after.disk.0, capacity.disk.0)),
-        part(ScoreAspect::Spread { siblings }, WEIGHT_SPREAD, 1000 / (1 + siblings)),
-    ];
-    let weight: u32 = parts.iter().map(|part| part.weight).sum();
-    let total: u32 = parts.iter().map(|part| part.weight * part.permille).sum();
-    HostScore { permille: total / weight, parts }
-}
-
-impl fmt::Display for ScorePart {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.aspect {
-            ScoreAspect::Spread { siblings: 0 } => {
-                f.write_str("no similarly named VM is on this host")
-            }
-            ScoreAspect::Spread { siblings: 1 } => {
-                f.write_str("1 similarly named VM is on this host")
-            }
-            ScoreAspect::Spread { siblings } => {
-                write!(f, "{siblings} similarly named VMs are on this host")
-            }
-            aspect => {
-                let (percent, tenth) = (self.permille / 10, self.permille % 10);
-                write!(f, "{percent}.{tenth} % of its {aspect} stays free")
-            }
-        }
-    }
 }

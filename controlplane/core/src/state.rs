@@ -2,6 +2,8 @@
 //!
 //! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
+pub mod group;
+mod cost;
 mod access;
 mod alert;
 pub mod credentials;
@@ -11,8 +13,10 @@ pub mod sealed;
 pub mod selection;
 mod site;
 pub mod snapshot;
+mod policy;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use novacron_protocol::storage::replica::{
@@ -35,7 +39,7 @@ use crate::outcome::ApplyResult;
 use crate::resources::alert::AlertState;
 use crate::resources::cluster::Disarmed;
 use crate::resources::event::EventLog;
-use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::host::{Host, HostKey, ResourceUsage};
 use crate::resources::identity::login::AccessTokenKeys;
 use crate::resources::identity::pki::PkiState;
 use crate::resources::identity::secret::DataKey;
@@ -43,6 +47,9 @@ use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::operation::{Operation, OperationKey, OperationSubject};
 use crate::resources::restore::RestoreInfo;
+use crate::resources::scheduling::reserve::FailoverReserve;
+use crate::resources::scheduling::usage::UsageLedger;
+use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::token::Token;
 use crate::resources::user::User;
 use crate::resources::vm::migration::{Migration, Phase};
@@ -75,6 +82,9 @@ pub struct State {
     pub(crate) access_token_keys: AccessTokenKeys,
     pub(crate) data_keys: OrdMap<u32, DataKey>,
     pub(crate) alerts: AlertState,
+    pub(crate) rebalancer: Arc<RebalancerState>,
+    pub(crate) failover_reserve: FailoverReserve,
+    pub(crate) usage_ledger: UsageLedger,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -141,6 +151,11 @@ impl State {
 
     pub fn hosts(&self) -> impl DoubleEndedIterator<Item = &Host> {
         self.resources.hosts.iter()
+    }
+
+    /// The hosts indexed under `key`, in id order.
+    pub fn hosts_with<'a>(&'a self, key: &HostKey) -> impl Iterator<Item = &'a Host> + use<'a> {
+        self.resources.hosts.with_key(key)
     }
 
     pub fn host(&self, id: HostId) -> Option<&Host> {
@@ -280,6 +295,12 @@ impl State {
         self.resources.operations.with_key(&OperationKey::Open)
     }
 
+    /// The open operations whose deadline is at or before `at`.
+    pub(crate) fn late_operations(&self, at: Timestamp) -> impl Iterator<Item = &Operation> {
+        let keys = OperationKey::due(Timestamp::ZERO)..=OperationKey::due(at);
+        self.resources.operations.with_keys(keys).filter(move |it| it.spec.deadline <= at)
+    }
+
     /// Returns the unfinished operation on a VM. A VM has at most one.
     pub fn open_operation_of(&self, vm: VmId) -> Option<&Operation> {
         self.open_operation_on(OperationSubject::Vm(vm))
@@ -298,6 +319,10 @@ impl State {
     /// The reason why automatic failover is suspended, if it is.
     pub fn disarmed(&self) -> Option<&Disarmed> {
         self.disarmed.as_ref()
+    }
+
+    pub fn rebalancer(&self) -> &RebalancerState {
+        &self.rebalancer
     }
 
     /// The state of CA rotation.
@@ -346,7 +371,7 @@ impl State {
     pub fn may_run_already(&self, vm: &Vm) -> bool {
         self.last_restore.is_some_and(|last_restore| vm.meta.created_at < last_restore.at)
             && vm.status.host.is_none()
-            && self.hosts().any(|host| host.status.needs_resync)
+            && self.hosts_with(&HostKey::NeedsResync).next().is_some()
     }
 
     /// Builds the desired state for `host`'s agent: its VMs and disk replicas. Returns `None` if
@@ -397,18 +422,6 @@ impl State {
         holding > all / 2
     }
 
-    /// Counts, per host, the other VMs whose names differ from `vm`'s only in a trailing number. A
-    /// migrating VM counts at its destination.
-    pub(crate) fn siblings(&self, vm: &Vm) -> BTreeMap<HostId, u32> {
-        let siblings = self.resources.vms.with_key(&vm.sibling_key());
-        let others = siblings.filter(|other| other.meta.id != vm.meta.id);
-        let mut counts = BTreeMap::new();
-        for host in others.filter_map(Vm::destination) {
-            *counts.entry(host).or_default() += 1;
-        }
-        counts
-    }
-
     /// Whether `vm` is assigned to `host` and has no migration that prevents a failover.
     ///
     /// A migrating VM must not fail over, because it may be running on the migration's other host.
@@ -452,6 +465,7 @@ impl State {
             status.replicas.remove(host_id);
         });
         self.release(host_id, &freed);
+        self.assign_dedicated(id, host_id);
         self.reserve(host_id, &usage);
     }
 

@@ -2,28 +2,32 @@
 //!
 //! [`FleetController::reconcile`] is level-triggered and idempotent, so lost commands are proposed
 //! again and duplicates are harmless. The caller proposes the returned commands, waits until they
-//! are applied or fail, and calls again.
+//! are applied or fail, and calls again. A call visits only the hosts that changed, reported,
+//! are unreachable or are being drained.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, lease};
+use novacron_protocol::vm::{ObservedVm, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
+use crate::controllers::preemption::PreemptionController;
 use crate::command::{Command, HostCommand, OperationCommand, VmCommand};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
+use crate::controllers::placement::VmPlacer;
 use crate::controllers::replica::ReplicaPlacer;
-use crate::resources::host::Host;
-use crate::resources::vm::{Vm, VmReport};
+use crate::forecast::Forecasts;
+use crate::resources::host::{Host, HostKey, HostSpec};
+use crate::resources::vm::VmReport;
 use crate::scheduler::drain::{self, DrainStep};
-use crate::scheduler::{self, failover};
+use crate::scheduler::{failover};
 use crate::state::State;
+use crate::store::Store;
 
 /// Maximum number of VM reports in one `Observe` command. A report has up to three strings of 1,024
 /// bytes, so a command takes about 200 kB, below the command size limit.
@@ -31,9 +35,6 @@ const OBSERVATIONS_PER_COMMAND: usize = 64;
 /// Maximum number of replica reports in one `ObserveReplicas` command. Bounds the command's size,
 /// because each report may include a 512-byte error message.
 const REPLICAS_PER_COMMAND: usize = 256;
-/// Maximum number of VMs placed per call to `reconcile`, so that a burst of new VMs does not delay
-/// the handling of host reports.
-const PLACEMENTS_PER_ROUND: usize = 256;
 /// Maximum number of timed-out operations listed in one `Expire` command.
 const EXPIRIES_PER_COMMAND: usize = 1_000;
 
@@ -52,7 +53,13 @@ pub struct FleetController {
     /// Monotonic time of the latest call to [`Self::reconcile`].
     reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
+    /// Hosts whose latest inventory may differ from the recorded one.
+    new_inventories: BTreeSet<HostId>,
+    /// The host records at the latest call to [`Self::reconcile`].
+    hosts: Store<HostSpec>,
     reports: BTreeMap<HostId, HostReport>,
+    /// Hosts whose latest report may list local overrides.
+    overriding: BTreeSet<HostId>,
     /// VM start and stop requests made on a host (`--local`) that this leader has already proposed
     /// to Raft. Each is identified by the VM and the version of its desired state at the time.
     adopted: BTreeSet<(VmId, Generation)>,
@@ -62,7 +69,9 @@ pub struct FleetController {
     replicas: BTreeMap<HostId, Vec<ObservedReplica>>,
     /// Hosts that have reported on their disk replicas since the last call to `reconcile`.
     new_replica_reports: BTreeSet<HostId>,
+    vm_placer: VmPlacer,
     replica_placer: ReplicaPlacer,
+    preemption: PreemptionController,
     locked_keys: LockedKeys,
 }
 
@@ -107,10 +116,15 @@ impl FleetController {
     pub fn handle_inventory(&mut self, now: Duration, host: HostId, inventory: HostInventory) {
         self.handle_contact(now, host);
         self.inventories.insert(host, inventory);
+        self.new_inventories.insert(host);
     }
 
     pub fn handle_report(&mut self, now: Duration, host: HostId, report: HostReport) {
         self.handle_contact(now, host);
+        match report.overrides.is_empty() {
+            true => self.overriding.remove(&host),
+            false => self.overriding.insert(host),
+        };
         #[cfg(feature = "planted")]
         if novacron_protocol::planted::is_injected(
             novacron_protocol::planted::InjectedBug::LoseOperation,
@@ -126,8 +140,16 @@ impl FleetController {
     /// Records a host's report on its outgoing and incoming disk replication.
     pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
         self.handle_contact(now, host);
-        self.replicas.insert(host, replicas);
+        match replicas.is_empty() {
+            true => self.replicas.remove(&host),
+            false => self.replicas.insert(host, replicas),
+        };
         self.new_replica_reports.insert(host);
+    }
+
+    /// Sets the load forecasts for the placement of new VMs. Cheap if they have not changed.
+    pub fn handle_forecasts(&mut self, forecasts: Forecasts) {
+        self.vm_placer.set_forecasts(forecasts);
     }
 
     /// Records which data keys the leader lacks. No VM moves to or from a host that needs one.
@@ -139,10 +161,10 @@ impl FleetController {
     /// deadlines.
     pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
         self.reconciled_at = now;
-        self.forget_removed(state);
+        self.follow_hosts(state);
         // Inventories precede observations, so that a released disk always counts towards a quota.
         let mut commands = self.new_inventories(state);
-        let changes = self.liveness.poll_changes(now, state);
+        let changes = self.liveness.poll_changes(now);
         if !changes.is_empty() {
             commands.push(HostCommand::SetConnectivity { hosts: changes }.into());
         }
@@ -152,7 +174,8 @@ impl FleetController {
         let mut plan = state.clone();
         let withheld = self.locked_keys.withheld_hosts(state);
         commands.extend(self.failovers(now, &mut plan, &withheld));
-        commands.extend(placements(state, &mut plan, &self.locked_keys, &withheld));
+        commands.extend(self.vm_placer.placements(now, &mut plan, &self.locked_keys, &withheld));
+        commands.extend(self.preemption.reconcile(now, &plan, &self.locked_keys, &withheld));
         commands.extend(self.replica_placer.placements(now, &mut plan));
         commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
@@ -162,12 +185,12 @@ impl FleetController {
     /// The time at which `reconcile` must run even without new messages or state changes.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
         let disconnected =
-            state.hosts().filter(|host| host.status.connectivity == Connectivity::Disconnected);
+            state.hosts_with(&HostKey::Unreachable).filter(|host| host.status.connectivity == Connectivity::Disconnected);
         let lost = disconnected
             .map(|host| self.lost_at(host.meta.id))
             .filter(|at| *at > self.reconciled_at)
             .min();
-        [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
+        [self.liveness.poll_timeout(), self.preemption.poll_timeout(), lost].into_iter().flatten().min()
     }
 
     /// Returns the earliest time at which the VMs of `host` may fail over. By then the host's
@@ -201,12 +224,13 @@ impl FleetController {
         };
         let known = plan.clone();
         let lost: Vec<&Host> = known
-            .hosts()
+            .hosts_with(&HostKey::Unreachable)
             .filter(|host| is_lost(host) && !withheld.contains(&host.meta.id))
             .collect();
         let mut moves = failover::moves(plan, &lost, withheld);
         let mut commands = Vec::new();
-        for host in known.hosts() {
+        let failing: BTreeSet<_> = moves.keys().copied().chain(self.leases.suspended()).collect();
+        for host in failing.into_iter().filter_map(|id| known.host(id)) {
             let moves = moves.remove(&host.meta.id).unwrap_or_default();
             if !moves.is_empty() || self.leases.is_suspended(host.meta.id) {
                 let (host, generation) = (host.meta.id, host.status.generation);
@@ -217,13 +241,22 @@ impl FleetController {
         commands
     }
 
-    fn forget_removed(&mut self, state: &State) {
-        let known = |id: &HostId| state.host(*id).is_some();
-        self.liveness.retain_known(state);
-        self.inventories.retain(|id, _| known(id));
-        self.reports.retain(|id, _| known(id));
-        self.unsettled.retain(known);
-        self.replicas.retain(|id, _| known(id));
+    /// Takes note of the hosts that changed, and forgets those that do not exist.
+    fn follow_hosts(&mut self, state: &State) {
+        let earlier = std::mem::replace(&mut self.hosts, state.store().clone());
+        let changed = self.hosts.changes_since(&earlier).map(|change| change.id);
+        for id in changed.chain(self.liveness.returning()).collect::<Vec<_>>() {
+            let host = state.host(id);
+            self.liveness.handle_host(id, host);
+            self.new_inventories.insert(id);
+            if host.is_none() {
+                self.inventories.remove(&id);
+                self.reports.remove(&id);
+                self.overriding.remove(&id);
+                self.unsettled.remove(&id);
+                self.replicas.remove(&id);
+            }
+        }
     }
 
     /// Returns commands that record the disk replica status that hosts have reported.
@@ -248,19 +281,23 @@ impl FleetController {
         commands
     }
 
-    fn new_inventories(&self, state: &State) -> Vec<Command> {
-        let changed = self.inventories.iter().filter_map(|(&host, inventory)| {
-            let differs = state.host(host)?.status.inventory.as_ref() != Some(inventory);
-            differs.then(|| HostCommand::SetInventory { host, inventory: inventory.clone() }.into())
+    fn new_inventories(&mut self, state: &State) -> Vec<Command> {
+        let mut commands = Vec::new();
+        self.new_inventories.retain(|&host| {
+            let recorded = state.host(host).and_then(|host| host.status.inventory.as_ref());
+            let changed = self.inventories.get(&host).filter(|it| Some(*it) != recorded);
+            let Some(inventory) = changed.cloned() else { return false };
+            commands.push(HostCommand::SetInventory { host, inventory }.into());
+            true
         });
-        changed.collect()
+        commands
     }
 
     /// Returns commands that record the VM starts and stops that operators requested on hosts with
     /// `--local`.
     fn new_overrides(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
-        for (&host, report) in &self.reports {
+        for (&host, report) in self.overriding.iter().filter_map(|id| self.reports.get_key_value(id)) {
             for &(id, request) in &report.overrides {
                 let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;
@@ -322,68 +359,11 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     })
 }
 
-/// Chooses hosts for the VMs that have none: highest priority first, then oldest first. Reserves
-/// capacity for them in `plan`, a scratch copy of the cluster state.
-fn placements<'a>(
-    state: &'a State,
-    plan: &mut State,
-    locked_keys: &LockedKeys,
-    withheld: &BTreeSet<HostId>,
-) -> Vec<Command> {
-    // VMs that did not fit on any host. Placement is skipped for later VMs that have the same
-    // constraints and need at least as many resources.
-    let mut unplaceable: Vec<&Vm> = Vec::new();
-    let place = |vm: &'a Vm| {
-        // Always try to place a VM that has a fully synced disk replica. The VM reuses the
-        // replica's disk space, so it may fit even though a smaller VM did not.
-        let has_no_replica = vm.status.replicas.complete().is_none();
-        if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
-            return None;
-        }
-        let Some(host) = scheduler::choose_except(plan, vm, withheld) else {
-            if !has_specific_constraints(plan, vm) {
-                unplaceable.push(vm);
-            }
-            return None;
-        };
-        plan.assume_placed(vm.meta.id, host);
-        Some(VmCommand::Place { vm: vm.meta.id, host }.into())
-    };
-    // A VM that needs a locked key would block all changes to its new host.
-    let mut waiting: Vec<&Vm> =
-        state.unplaced().filter(|vm| !locked_keys.are_needed_by(&vm.spec)).collect();
-    waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
-    waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
-}
-
-/// Whether `vm` has the same placement constraints as the VM `known` and needs at least as much of
-/// every resource. If so, a host that cannot run `known` cannot run `vm` either.
-fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
-    fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
-        vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
-    }
-    let (more, less) = (vm.usage(), known.usage());
-    vm.spec.host_labels == known.spec.host_labels
-        && more.pools == less.pools
-        && attachments(vm).eq(attachments(known))
-        && (more.cpus >= less.cpus && more.memory >= less.memory)
-        && (more.disk >= less.disk && more.desired_set_bytes >= less.desired_set_bytes)
-}
-
-/// Whether `vm` has placement constraints of its own, such as volumes that exist on only one host.
-/// If such a VM fits on no host, another VM of the same size may still fit.
-fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
-    state.may_run_already(vm)
-        || vm.status.origin == DiskOrigin::Replica
-        || vm.volumes().next().is_some()
-        || state.hosts().any(|host| host.has_leftover(vm.meta.id))
-}
-
 /// Returns commands that start the next migrations of each host drain, or end a drain that is
 /// complete or blocked. A migration waits while the desired state of either host is `withheld`.
 fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Command> {
     let mut commands = Vec::new();
-    for host in state.hosts() {
+    for host in state.hosts_with(&HostKey::Draining) {
         let Some(drain) = &host.status.drain else { continue };
         match drain::next(state, host, drain) {
             DrainStep::Wait => {}
@@ -404,7 +384,7 @@ fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Comm
 }
 
 fn expiries(state: &State, at: Timestamp) -> Option<Command> {
-    let late = state.open_operations().filter(|operation| operation.spec.deadline <= at);
+    let late = state.late_operations(at);
     let operations: Vec<OperationId> =
         late.map(|operation| operation.meta.id).take(EXPIRIES_PER_COMMAND).collect();
     (!operations.is_empty()).then_some(OperationCommand::Expire { operations }.into())

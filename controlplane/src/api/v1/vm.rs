@@ -1,7 +1,7 @@
 //! Handlers for `/vms`.
 
 pub(super) mod action;
-mod cloud_init;
+pub(super) mod cloud_init;
 mod console;
 mod explain;
 mod export;
@@ -11,7 +11,7 @@ mod platform;
 mod search;
 mod side_effects;
 mod snapshot;
-mod user_data;
+pub(super) mod user_data;
 
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::ResourceId;
@@ -148,14 +148,18 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
         return accepted_with(&change, warnings);
     }
     let vm = change.state.store().require(id)?;
+    let forecasts = ctx.api.queries.leader_forecasts().await;
     let explanation = explain::explain(
         &change.state,
         vm,
+        &forecasts,
         PAGE_LIMIT_DEFAULT as usize,
         ctx.sees_hosts(&change.state),
     );
     let best = explanation.hosts.first().filter(|best| best.filter_reasons.is_empty());
+    let price = best.and_then(|it| change.state.hourly_price(vm, change.state.host(it.host.id)?));
     Ok(ApiResponse::ok(&VmDryRun {
+        cost: price.map(Into::into),
         host: best.map(|best| best.host.clone()),
         explanation,
         warnings,
@@ -314,6 +318,8 @@ async fn explain(mut ctx: RequestContext) -> ApiResult {
     let limit = ctx.params.limit()?;
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
-    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, limit, ctx.sees_hosts(&read.state)))
+    let forecasts = ctx.api.queries.leader_forecasts().await;
+    let sees_hosts = ctx.sees_hosts(&read.state);
+    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, &forecasts, limit, sees_hosts))
         .read_from(&read))
 }

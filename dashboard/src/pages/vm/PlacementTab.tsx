@@ -32,7 +32,7 @@ function HostCard({
       {parts.map((part) => (
         <div key={part.name}>
           <Meter
-            label={`${part.name === "cpus" ? "vCPUs" : sentenceCase(part.name)} (weight ${part.weight})`}
+            label={`${sentenceCase(part.name)} (weight ${part.weight})`}
             tone={current ? "info" : "neutral"}
             value={part.permille}
             max={1000}

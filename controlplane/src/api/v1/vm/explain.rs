@@ -1,8 +1,9 @@
 //! Renders the scheduler's evaluation of each host for `vm explain`.
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::forecast::Forecasts;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler::{self, FilterReason, HostScore};
+use novacron_controlplane_core::scheduler::{self, FilterReason};
 use novacron_protocol::HostId;
 use novacron_protocol::api::host::HostRef;
 use novacron_protocol::api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
@@ -15,10 +16,11 @@ use crate::api::v1::view;
 pub(crate) fn explain(
     state: &State,
     vm: &Vm,
+    forecasts: &Forecasts,
     limit: usize,
     sees_hosts: bool,
 ) -> PlacementExplanation {
-    describe(state, &scheduler::explain(state, vm), limit, sees_hosts)
+    describe(state, &scheduler::explain_with(state, vm, forecasts), limit, sees_hosts)
 }
 
 /// Like [`explain`], but evaluates the other hosts as migration destinations.
@@ -93,12 +95,7 @@ fn summary(
 fn host_evaluation(host: HostRef, evaluation: &scheduler::HostEvaluation) -> HostEvaluation {
     match evaluation {
         scheduler::HostEvaluation::Feasible(score) => HostEvaluation {
-            summary: format!(
-                "host {} scores {} of 1000: {}",
-                host.name,
-                score.permille,
-                texts(score).join(", ")
-            ),
+            summary: format!("host {} scores {} of 1000", host.name, score.permille),
             host,
             score: Some(score.permille),
             parts: score.parts.iter().map(part).collect(),
@@ -126,10 +123,6 @@ fn eligibility(host: HostRef, evaluation: &scheduler::HostEvaluation) -> HostEva
         false => format!("host {} is not eligible: {}", host.name, filter_reasons.join("; ")),
     };
     HostEvaluation { host, score: None, summary, parts: Vec::new(), filter_reasons }
-}
-
-fn texts(score: &HostScore) -> Vec<String> {
-    score.parts.iter().map(ToString::to_string).collect()
 }
 
 fn part(part: &scheduler::ScorePart) -> ScorePart {

@@ -1,0 +1,102 @@
+//! Scheduling policies, which determine how the scheduler ranks the hosts that can take a VM.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ObjectId;
+use crate::api::resource::ResourceMeta;
+use crate::limits::WEIGHT_MAX;
+
+/// Name of the policy of VMs that name none.
+pub const DEFAULT_POLICY: &str = "default";
+
+/// How the scheduler rates the free capacity of a host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Strategy {
+    /// Distributes VMs while keeping room for large ones.
+    #[default]
+    Balanced,
+    /// Fills as few hosts as possible.
+    Pack,
+    /// Prefers the emptiest host.
+    Spread,
+}
+
+/// Relative importance of the parts of a host's score, each from 0 to 100.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScoreWeights {
+    /// How well the VM fits the host's free capacity, according to the strategy.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
+    pub fit: u8,
+    /// The host's forecast load.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
+    pub load: u8,
+    /// Separation of VMs whose names differ only in a trailing number.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
+    pub siblings: u8,
+    /// Soft placement rules.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
+    pub rules: u8,
+    /// Whether the host already has the VM's image.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
+    pub image: u8,
+}
+
+impl Default for ScoreWeights {
+    fn default() -> Self {
+        Self { fit: 30, load: 30, siblings: 60, rules: 100, image: 1 }
+    }
+}
+
+impl ScoreWeights {
+    /// Lists the weights with their field names.
+    pub fn named(self) -> [(&'static str, u8); 5] {
+        let Self { fit, load, siblings, rules, image } = self;
+        [("fit", fit), ("load", load), ("siblings", siblings), ("rules", rules), ("image", image)]
+    }
+}
+
+/// The settings of a scheduling policy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SchedulingPolicySpec {
+    #[serde(default)]
+    pub strategy: Strategy,
+    #[serde(default)]
+    pub weights: ScoreWeights,
+    /// Whether to keep enough free capacity to restart the HA VMs of any one host. It applies to
+    /// all VMs, and only the policy `default` can set it.
+    #[serde(default)]
+    pub n_plus_one: bool,
+}
+
+impl SchedulingPolicySpec {
+    /// Returns the built-in policy with this name: `default`, `balanced`, `pack` or `spread`.
+    pub fn built_in(name: &str) -> Option<Self> {
+        match name {
+            DEFAULT_POLICY => Some(Self::default()),
+            _ => Some(Self { strategy: name.parse().ok()?, ..Self::default() }),
+        }
+    }
+
+    /// Returns the first invalid field and the reason.
+    pub fn error(&self) -> Option<(String, String)> {
+        let (name, weight) = self.weights.named().into_iter().find(|(_, it)| *it > WEIGHT_MAX)?;
+        Some((format!("weights/{name}"), format!("must be 0 to {WEIGHT_MAX}, not {weight}")))
+    }
+}
+
+/// A scheduling policy. It replaces a built-in policy of the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SchedulingPolicyView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: SchedulingPolicySpec,
+}
