@@ -30,6 +30,7 @@ FAILOVERS ?= 20
 # Directory of recorded link traces (CSV with `run,second,mbps`) for bench-dwcp and bench-predict.
 TRACES ?=
 # VM usage trace for bench-telemetry: a CSV file, or a directory with usage/bitbrains.csv.zst.
+# bench-scheduler takes the directory, and also reads placement/nodes.csv and placement/pods.csv.
 DATA ?=
 # `make bench-telemetry CASES=agent` selects cases: gauges (the default), counters, paced, replicated, agent.
 CASES ?=
@@ -180,7 +181,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
+bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-scheduler bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -196,10 +197,18 @@ bench-consensus: ## Compare writes, reads and failover with etcd; QUICK=1, FAILO
 		$(if $(QUICK),--quick)
 
 .PHONY: bench-scale
-bench-scale: ## Measure members with 5,000 hosts and 50,000 VMs
+bench-scale: ## Measure members with 5,000 connected hosts and 50,000 VMs; QUICK=1
 	@packaging/setup.sh build
 	$(BUILD_RELEASE)
-	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale \
+		$(if $(QUICK),--hosts 500 --seconds 10 --busy-seconds 20)
+
+.PHONY: bench-scheduler
+bench-scheduler: ## Compare placement and rebalancing with simple schedulers; DATA=DIR, QUICK=1
+	@packaging/setup.sh build
+	$(CARGO) build --release --package novacron-bench
+	target/release/novacron-bench scheduler $(if $(DATA),--data "$(DATA)") $(if $(CASES),--only $(CASES)) \
+		$(if $(QUICK),--quick)
 
 .PHONY: bench-dashboard
 bench-dashboard: $(NODE_MODULES) $(if $(NOVACRON_BIN_DIR),,dashboard) ## Measure the dashboard with 10 and 10,000 VMs

@@ -12,11 +12,10 @@ mod dwcp;
 mod fleet;
 mod harness;
 mod hde;
-mod import;
 mod migration;
 mod predict;
 mod scale;
-mod start;
+mod scheduler;
 mod telemetry;
 
 /// Benchmark NovaCron against baseline systems
@@ -36,6 +35,8 @@ enum Benchmark {
     /// Measure control-plane memory, request latency, listing time and restart time with thousands
     /// of hosts
     Scale(scale::ScaleArguments),
+    /// Compare placement and rebalancing with simple schedulers
+    Scheduler(scheduler::SchedulerArguments),
     /// Measure the load time, size and idle traffic of the dashboard in Chromium
     Dashboard,
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
@@ -43,11 +44,11 @@ enum Benchmark {
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
     /// Compare `novacron image import` of a VMDK with `qemu-img convert`
-    Import(import::ImportArguments),
+    Import(fleet::import::ImportArguments),
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
     /// Compare `novacron vm start` with `virsh start`
-    Start(start::StartArguments),
+    Start(fleet::start::StartArguments),
     /// Compare metrics with Prometheus, VictoriaMetrics and node_exporter
     Telemetry(telemetry::TelemetryArguments),
     /// Compare bandwidth prediction with simple predictors on recorded traces
@@ -71,12 +72,13 @@ fn main() -> ExitCode {
         Benchmark::Fleet(arguments) => fleet::run(arguments),
         Benchmark::Consensus(arguments) => consensus::run(arguments),
         Benchmark::Scale(arguments) => scale::run(arguments),
+        Benchmark::Scheduler(arguments) => scheduler::run(&arguments),
         Benchmark::Dashboard => fleet::dashboard::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Hde(arguments) => hde::run(arguments),
-        Benchmark::Import(arguments) => import::run(arguments),
+        Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Migration(arguments) => migration::run(arguments),
-        Benchmark::Start(arguments) => start::run(arguments),
+        Benchmark::Start(arguments) => fleet::start::run(arguments),
         Benchmark::Telemetry(arguments) => telemetry::run(&arguments),
         Benchmark::Predict(arguments) => predict::run(arguments),
         Benchmark::DwcpPeer { end } => dwcp::novacron::run(&end),
