@@ -12,6 +12,7 @@ pub mod limits;
 pub mod migration;
 #[cfg(feature = "planted")]
 pub mod planted;
+pub mod scheduling;
 pub mod storage;
 pub mod types;
 pub mod version;

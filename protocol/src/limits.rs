@@ -12,7 +12,25 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 864;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 876;
+/// Maximum number of a VM's placement rules of each kind: affinity, anti-affinity and spread.
+pub const RULES_MAX: usize = 8;
+/// Maximum number of taints of a host, and of tolerations of a VM.
+pub const TAINTS_MAX: usize = 16;
+/// Maximum weight of a soft placement rule, or of a part of a host's score.
+pub const WEIGHT_MAX: u8 = 100;
+/// Maximum `max_skew` of a spread rule.
+pub const SKEW_MAX: u32 = 1_000;
+/// Maximum number of host groups.
+pub const HOST_GROUPS_MAX: usize = 256;
+/// Maximum number of scheduling policies.
+pub const SCHEDULING_POLICIES_MAX: usize = 64;
+/// Minimum CPU or memory overcommit of a host group, in percent.
+pub const OVERCOMMIT_PERCENT_MIN: u32 = 50;
+/// Maximum CPU overcommit of a host group, in percent.
+pub const CPU_OVERCOMMIT_PERCENT_MAX: u32 = 6_400;
+/// Maximum memory overcommit of a host group, in percent.
+pub const MEMORY_OVERCOMMIT_PERCENT_MAX: u32 = 400;
 /// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
 pub const TAGGED_DEPTH_MAX: usize = 32;
 /// Maximum frame size before a peer is authenticated.
@@ -33,6 +51,16 @@ pub const MEMBERS_MAX: usize = 7;
 pub const HOSTS_MAX: usize = 10_000;
 /// Maximum number of VMs in a cluster.
 pub const VMS_MAX: usize = 50_000;
+/// Maximum number of instance groups in a cluster.
+pub const GROUPS_MAX: usize = 2_000;
+/// Maximum size of an instance group.
+pub const GROUP_SIZE_MAX: u32 = 1_000;
+/// Longest name of an instance group, which leaves room for the number of an instance.
+pub const GROUP_NAME_LEN_MAX: usize = 52;
+/// Maximum of an instance group's timeouts and stabilisation windows, in seconds.
+pub const GROUP_DELAY_S_MAX: u32 = 86_400;
+/// Maximum number of words in a health check command: the program and its arguments.
+pub const HEALTH_COMMAND_WORDS_MAX: usize = 32;
 /// Maximum number of VMs on one host. At the limit, placement treats the host as full.
 pub const VMS_PER_HOST_MAX: usize = 1_000;
 /// Maximum number of projects in a cluster.
@@ -122,6 +150,20 @@ pub const CDROMS_MAX: usize = 4;
 /// Highest `pci_slot` of a device. Slots start at 1. There are enough for the maximum number of
 /// NICs and disks.
 pub const PCI_SLOT_MAX: u8 = 25;
+/// Maximum number of PCI devices that are passed through to one VM.
+pub const DEVICES_PER_VM_MAX: u32 = 16;
+/// Maximum number of PCI functions in all device pools of a host.
+pub const DEVICES_PER_HOST_MAX: usize = 256;
+/// Maximum number of functions of one passed-through PCI device.
+pub const PCI_FUNCTIONS_MAX: usize = 8;
+/// Maximum number of NUMA nodes of a VM.
+pub const NUMA_NODES_PER_VM_MAX: u8 = 8;
+/// Maximum number of NUMA nodes of a host.
+pub const NUMA_NODES_PER_HOST_MAX: usize = 64;
+/// Maximum number of hardware threads of a host that binds VMs to CPUs or NUMA nodes.
+pub const CPUS_PER_HOST_MAX: usize = 2_048;
+/// Maximum number of VMs that one preemption stops.
+pub const PREEMPTION_VICTIMS_MAX: usize = 32;
 /// Four SATA controllers have six ports each. Other buses share the limit for simplicity.
 pub const DRIVE_SLOT_MAX: u8 = 23;
 /// Lowest throughput limit of a disk, per second.

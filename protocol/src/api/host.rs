@@ -2,9 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::scheduling::dedicated::DedicatedPoolView;
 use crate::api::common::time::UtcTime;
 use crate::api::resource::ResourceMeta;
 use crate::host::{Connectivity, HostCpu, HostNetworks, HostPlatform};
+use crate::scheduling::rules::Taint;
 use crate::vm::VmState;
 use crate::vm::unmanaged::UnmanagedDisk;
 use crate::{ByteCount, HostId, Name, OperationId, VcpuCount, VmId};
@@ -24,6 +26,10 @@ pub struct HostRef {
 pub struct HostSpec {
     /// Why the host is cordoned; `null` if it accepts new VMs.
     pub cordon: Option<String>,
+    /// Taints that a VM must tolerate to be placed on the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 16))]
+    pub taints: Vec<Taint>,
 }
 
 /// Request body of `POST /hosts/{host}/cordon`.
@@ -132,6 +138,9 @@ pub struct HostView {
     /// The host's named storage pools.
     #[serde(default)]
     pub pools: Vec<PoolView>,
+    /// CPUs for pinning, hugepages and device pools. They are not part of `capacity`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dedicated: Vec<DedicatedPoolView>,
     /// The host's bridges and libvirt networks; `null` if the agent cannot list them.
     pub networks: Option<HostNetworks>,
     /// The host's physical CPUs; `null` until the agent first connects.

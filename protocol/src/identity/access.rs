@@ -50,6 +50,8 @@ pub enum AccessKind {
     Members,
     Cluster,
     Ha,
+    /// Host groups, scheduling policies, the rebalancer and capacity planning.
+    Scheduling,
     Metrics,
     /// Alerts, alert rules and silences.
     Alerts,
@@ -64,7 +66,7 @@ pub enum AccessKind {
     HostBridges,
     /// Placing a disk in a named storage pool, which is a directory of the host.
     HostPaths,
-    /// Passing the host's CPU through to a guest.
+    /// Passing the host's CPU or PCI devices through to a guest, or dedicating resources to it.
     HostDevices,
     /// Adopting a host's unmanaged libvirt domains.
     Adoption,
@@ -86,6 +88,7 @@ impl AccessKind {
             | Self::Projects
             | Self::Hosts
             | Self::Members
+            | Self::Scheduling
             | Self::Alerts
             | Self::Receivers
             | Self::Users

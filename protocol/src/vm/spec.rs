@@ -11,12 +11,14 @@ use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
 use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
+use crate::scheduling::dedicated::DedicatedResources;
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
     NETWORKS_MAX, PRIORITY_MAX, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
     VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
+use crate::scheduling::rules::PlacementRules;
 use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, Millis, VcpuCount};
 
@@ -47,6 +49,12 @@ sparse_struct! {
         /// Labels that a host must carry to run this VM.
         #[serde(default)]
         pub host_labels: Labels,
+        /// Affinity, spread, tolerations and other rules for the choice of a host.
+        #[serde(default)]
+        pub placement: PlacementRules,
+        /// Pinned CPUs, hugepages, NUMA nodes and PCI devices. Changes need a stopped VM.
+        #[serde(default)]
+        pub dedicated: DedicatedResources,
         /// Maximum number of vCPUs for hotplug. Defaults to `cpus`.
         #[serde(default)]
         pub cpus_max: Option<VcpuCount>,
@@ -196,6 +204,8 @@ impl VmSpec {
             disk: None,
             labels: Labels::default(),
             host_labels: Labels::default(),
+            dedicated: DedicatedResources::default(),
+            placement: PlacementRules::default(),
             cpus_max: None,
             memory_max: None,
             cpu_model: None,
@@ -251,11 +261,15 @@ impl VmSpec {
             errors.push("start_delay_s", "needs a start_order");
         }
         self.platform_errors(&mut errors);
+        self.dedicated_errors(&mut errors);
         self.drive_errors(&mut errors);
         self.disk_errors(&mut errors);
         self.network_errors(&mut errors);
         if let Some((field, message)) = self.cloud_init.error() {
             errors.push(&format!("cloud_init/{field}"), message);
+        }
+        if let Some((field, message)) = self.placement.error(&self.labels) {
+            errors.push(&format!("placement/{field}"), message);
         }
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
@@ -340,6 +354,21 @@ impl VmSpec {
         let order = &self.boot_order;
         if order.is_empty() || (1..order.len()).any(|at| order[..at].contains(&order[at])) {
             errors.push("boot_order", "must list at least one device, and none twice");
+        }
+    }
+
+    fn dedicated_errors(&self, errors: &mut SpecErrors) {
+        if let Some((field, message)) = self.dedicated.error(self.cpus, self.memory) {
+            errors.push(&format!("dedicated/{field}"), message);
+        }
+        if self.dedicated.node_count() > 0 && self.cpus_max.is_some() {
+            errors.push("cpus_max", "cannot be combined with pinned CPUs, hugepages or NUMA nodes");
+        }
+        if !self.dedicated.is_empty() && self.memory_max.is_some() {
+            errors.push("memory_max", "cannot be combined with dedicated resources");
+        }
+        if !self.dedicated.devices.is_empty() && Chipset::of(self.machine.as_ref()) == Chipset::I440fx {
+            errors.push("dedicated/devices", "needs a PCIe machine, such as `q35`");
         }
     }
 
@@ -437,7 +466,7 @@ impl VmSpec {
             | "replicate" | "delete_protection" | "stop_timeout" | "description" => {
                 ChangeEffect::Now
             }
-            "start_order" | "start_delay_s" => ChangeEffect::Now,
+            "start_order" | "start_delay_s" | "placement" => ChangeEffect::Now,
             _ if matches!(
                 field.rsplit('/').next(),
                 Some("bus" | "cache" | "slot" | "pci_slot")
@@ -455,6 +484,12 @@ impl VmSpec {
     /// Returns whether this spec exceeds the hotplug limits of a guest started with `before`.
     pub fn exceeds_hotplug_limits(&self, before: &Self) -> bool {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
+    }
+
+    /// Returns whether this spec needs other dedicated resources than `before`.
+    pub fn needs_reassignment(&self, before: &Self) -> bool {
+        let is_resized = (self.cpus, self.memory) != (before.cpus, before.memory);
+        self.dedicated != before.dedicated || (is_resized && self.dedicated.node_count() > 0)
     }
 
     /// Returns whether a drive differs from `before` in a way that a running guest cannot follow.
@@ -549,6 +584,12 @@ mod tests {
                 r#""firmware": "uefi", "root": {"bus": "scsi"}, "scsi_controller": "vmpvscsi""#,
                 "scsi_controller",
             ),
+            (r#""dedicated": {"numa_nodes": 3}"#, "dedicated/numa_nodes"),
+            (r#""dedicated": {"numa_nodes": 0, "cpus": true}"#, "dedicated/numa_nodes"),
+            (r#""dedicated": {"numa_nodes": 2, "hugepages": "1GiB"}"#, "dedicated/hugepages"),
+            (r#""dedicated": {"devices": {"a": 4294967295, "b": 2}}"#, "dedicated/devices"),
+            (r#""dedicated": {"devices": {"a": 1}}, "machine": "pc""#, "dedicated/devices"),
+            (r#""dedicated": {"cpus": true}, "cpus_max": 8"#, "cpus_max"),
             (r#""root": {"bus": "ide"}"#, "root/bus"),
             (r#""root": {"limits": {"iops": 0}}"#, "root/limits/iops"),
         ] {
