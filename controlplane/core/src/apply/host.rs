@@ -6,15 +6,17 @@ mod ha;
 mod resync;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::limits::TAINTS_MAX;
+use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::ResourceId;
+use crate::resources::{ResourceId, ResourceKind};
 use crate::resources::event::EventKind;
-use crate::resources::host::{Host, HostSpec};
+use crate::resources::host::{Host, HostLocation, HostSpec};
 use crate::store::Manifest;
 
 impl Lifecycle for HostSpec {
@@ -22,9 +24,10 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
-    /// Cordons or uncordons a host. Labels in the update are ignored, because a host's labels come
-    /// from its agent.
+    /// Sets a host's cordon and taints. Labels in the update are ignored, because a host's labels
+    /// come from its agent.
     fn update(tx: &mut Transaction<'_>, _: &Host, new: &Manifest<Self>) -> ApplyResult {
+        tx.set_taints(new.id, &new.spec.taints)?;
         tx.set_cordon(new.id, new.spec.cordon.as_deref())?;
         Ok(Outcome::Stored(ResourceId::Host(new.id)))
     }
@@ -40,6 +43,8 @@ impl Transaction<'_> {
         if host.status.inventory.as_ref() != Some(inventory) {
             let mut host = host.clone();
             host.meta.labels = inventory.labels.clone();
+            host.status.location = HostLocation::of(&inventory.labels);
+            host.status.group = self.resources.host_groups.grouping_for(&inventory.labels);
             host.status.inventory = Some(inventory.clone());
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
@@ -93,6 +98,26 @@ impl Transaction<'_> {
         Ok(Outcome::Host(id))
     }
 
+    /// Replaces the taints of a host. The VMs that are on the host stay there.
+    fn set_taints(&mut self, id: HostId, taints: &[Taint]) -> Result<(), Rejection> {
+        let host = self.require_host(id)?;
+        if host.spec.taints == taints {
+            return Ok(());
+        }
+        if taints.len() > TAINTS_MAX {
+            let message = format!("a host can have at most {TAINTS_MAX} taints");
+            return Err(Rejection::invalid("taints", message));
+        }
+        let names: Vec<String> = taints.iter().map(Taint::to_string).collect();
+        let message = match names.is_empty() {
+            true => format!("taints of {host} removed"),
+            false => format!("taints of {host} set to {}", names.join(", ")),
+        };
+        self.modify::<HostSpec, _>(id, |spec, _| spec.taints = taints.to_vec());
+        self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
+        Ok(())
+    }
+
     pub(crate) fn remove_host(&mut self, id: HostId) -> ApplyResult {
         let placed = self.vms_on(id).count();
         let only_here = self.replicas_on(id).find(|vm| self.is_only_in_replica(vm, id));
@@ -129,6 +154,7 @@ impl Transaction<'_> {
         self.cancel_drain(id, "the host was removed".to_owned());
         self.remove_replicas_on(id);
         let Some(host) = self.resources.hosts.remove(id) else { return };
+        self.changed.push(ResourceId::Host(id));
         let name = &host.meta.name;
         self.revoke(Peer::Host(id));
         self.rejoined.remove(&id);

@@ -1,16 +1,18 @@
 //! Hypervisor hosts and their resource accounting.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use novacron_protocol::host::{
     Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
 };
 use novacron_protocol::limits::HOSTS_MAX;
+use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmSpec, VmState};
 use novacron_protocol::{
-    ByteCount, Digest, Generation, HostId, Name, OperationId, Timestamp, VcpuCount, VmId, VolumeId,
+    ByteCount, Digest, Generation, HostId, Labels, Name, ObjectId, OperationId, Timestamp, VcpuCount, VmId, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -24,15 +26,91 @@ pub type Host = Object<HostSpec>;
 pub struct HostSpec {
     /// Why the host is cordoned (closed to new VMs), or `None` if it is not.
     pub cordon: Option<String>,
+    /// Taints that a VM must tolerate to be placed on the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub taints: Vec<Taint>,
 }
 
 impl Spec for HostSpec {
     type Id = HostId;
     type Status = HostStatus;
-    type Key = ();
+    type Key = HostKey;
     const NOUN: &str = "host";
     const LIMIT: usize = HOSTS_MAX;
     const SINCE: Version = Version::FIRST;
+
+    fn keys(host: &Host) -> Vec<HostKey> {
+        let keys = [
+            (!host.is_connected()).then_some(HostKey::Unreachable),
+            host.spec.cordon.is_some().then_some(HostKey::Cordoned),
+            host.status.drain.is_some().then_some(HostKey::Draining),
+            host.status.needs_resync.then_some(HostKey::NeedsResync),
+            host.domain(FailureDomain::Rack).map(|id| HostKey::Domain(FailureDomain::Rack, id)),
+            host.domain(FailureDomain::Site).map(|id| HostKey::Domain(FailureDomain::Site, id)),
+            host.status.group.map(|group| HostKey::Group(group.id)),
+            host.status.inventory.as_ref().and_then(|it| it.platform.clone()).map(HostKey::Platform),
+        ];
+        let leftovers = host.status.leftovers.iter().map(|vm| HostKey::Leftover(vm.id));
+        keys.into_iter().flatten().chain(leftovers).collect()
+    }
+}
+
+/// The secondary indexes of hosts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HostKey {
+    Platform(Arc<HostPlatform>),
+    /// Indexes the hosts that are joining, disconnected or down.
+    Unreachable,
+    Cordoned,
+    Draining,
+    NeedsResync,
+    /// Indexes hosts by the VMs of which they still have an old copy.
+    Leftover(VmId),
+    /// Indexes hosts by rack and by site.
+    Domain(FailureDomain, DomainId),
+    Group(ObjectId),
+}
+
+/// Identifies one host, rack or site among the failure domains of its kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DomainId(pub(crate) u128);
+
+impl DomainId {
+    pub(crate) const MAX: Self = Self(u128::MAX);
+}
+
+impl From<HostId> for DomainId {
+    fn from(host: HostId) -> Self {
+        Self(u128::from_be_bytes(*host.as_bytes()))
+    }
+}
+
+/// Hashes of the names of a host's site and rack, which the scheduler compares instead of labels.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostLocation {
+    site: Option<u64>,
+    rack: Option<u64>,
+}
+
+impl HostLocation {
+    /// Reads the labels `site` and `rack`. Racks of the same name in two sites are distinct.
+    pub(crate) fn of(labels: &Labels) -> Self {
+        let hash = |name: &str| {
+            let digest = Digest::of(name.as_bytes());
+            u64::from_le_bytes(*digest.0.first_chunk().expect("a digest has 32 bytes"))
+        };
+        let site = labels.value("site");
+        let rack = labels.value("rack").map(|rack| format!("{} {rack}", site.unwrap_or_default()));
+        Self { site: site.map(hash), rack: rack.as_deref().map(hash) }
+    }
+}
+
+/// A host's group, with a copy of its overcommit so that the capacity needs no lookup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostGrouping {
+    pub id: ObjectId,
+    pub cpu_percent: Option<u32>,
+    pub memory_percent: Option<u32>,
 }
 
 /// The control plane's record of a host.
@@ -41,6 +119,8 @@ impl Spec for HostSpec {
 pub struct HostStatus {
     /// The agent's latest inventory. `None` until the agent first connects.
     pub inventory: Option<HostInventory>,
+    pub location: HostLocation,
+    pub group: Option<HostGrouping>,
     pub connectivity: Connectivity,
     pub connectivity_since: Timestamp,
     /// Version number of the desired state sent to this host's agent. It increases with every
@@ -79,6 +159,8 @@ impl Default for HostStatus {
     fn default() -> Self {
         Self {
             inventory: None,
+            location: HostLocation::default(),
+            group: None,
             connectivity: Connectivity::Joining,
             connectivity_since: Timestamp(0),
             generation: Generation(0),
@@ -113,6 +195,8 @@ pub struct ResourceUsage {
     pub vms: u32,
     pub cpus: VcpuCount,
     pub memory: ByteCount,
+    /// Number of PCI devices from all device pools.
+    pub devices: u32,
     /// Disk space outside of named storage pools.
     pub disk: ByteCount,
     /// Disk space by storage pool.
@@ -137,8 +221,35 @@ impl Host {
         self.status.inventory.as_ref()?.platform.as_deref()
     }
 
+    /// The host's failure domain of one kind, or `None` if it lacks the label `rack` or `site`.
+    pub fn domain(&self, topology: FailureDomain) -> Option<DomainId> {
+        match topology {
+            FailureDomain::Host => Some(self.meta.id.into()),
+            FailureDomain::Rack => Some(DomainId(self.status.location.rack?.into())),
+            FailureDomain::Site => Some(DomainId(self.status.location.site?.into())),
+        }
+    }
+
+    /// The resources that the scheduler may allocate, including the overcommit of the host's group.
     pub fn capacity(&self) -> HostCapacity {
-        self.status.inventory.as_ref().map(|inventory| inventory.capacity).unwrap_or_default()
+        self.capacity_in(self.status.group)
+    }
+
+    /// The capacity that the host has as a member of `group`.
+    pub(crate) fn capacity_in(&self, group: Option<HostGrouping>) -> HostCapacity {
+        let Some(inventory) = &self.status.inventory else { return HostCapacity::default() };
+        let mut capacity = inventory.capacity;
+        if let Some(percent) = group.and_then(|group| group.cpu_percent) {
+            let threads = match inventory.cpu.threads {
+                0 => capacity.cpus.0,
+                threads => threads.saturating_sub(inventory.dedicated.cpu_count()),
+            };
+            capacity.cpus = VcpuCount(threads.saturating_mul(percent) / 100);
+        }
+        if let Some(percent) = group.and_then(|group| group.memory_percent) {
+            capacity.memory = ByteCount(capacity.memory.0.saturating_mul(percent.into()) / 100);
+        }
+        capacity
     }
 
     /// Capacity of the file system of `pool`, or of the default disk directory. `None` if the host
@@ -225,6 +336,7 @@ impl ResourceUsage {
             vms: self.vms.saturating_add(other.vms),
             cpus: VcpuCount(self.cpus.0.saturating_add(other.cpus.0)),
             memory: self.memory + other.memory,
+            devices: self.devices.saturating_add(other.devices),
             disk: self.disk + other.disk,
             pools,
             desired_set_bytes: self.desired_set_bytes + other.desired_set_bytes,
@@ -244,6 +356,7 @@ impl ResourceUsage {
             vms: self.vms.saturating_sub(other.vms),
             cpus: VcpuCount(self.cpus.0.saturating_sub(other.cpus.0)),
             memory: self.memory.saturating_sub(other.memory),
+            devices: self.devices.saturating_sub(other.devices),
             disk: self.disk.saturating_sub(other.disk),
             pools,
             desired_set_bytes: self.desired_set_bytes.saturating_sub(other.desired_set_bytes),

@@ -9,7 +9,10 @@ use novacron_protocol::limits::{
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, Name, VcpuCount, VolumeId};
 
+use super::dedicated::{self, DedicatedShortage};
 use super::platform::{self, PlatformMismatch};
+use super::reserve::{self, ReserveConflict};
+use super::rules::{self, RuleConflict, RuleSet};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::state::State;
@@ -80,6 +83,12 @@ pub enum FilterReason {
     ReplicaLimit,
     #[error(transparent)]
     Platform(PlatformMismatch),
+    #[error(transparent)]
+    Reserve(ReserveConflict),
+    #[error(transparent)]
+    Rule(RuleConflict),
+    #[error(transparent)]
+    Dedicated(DedicatedShortage),
 }
 
 impl FilterReason {
@@ -111,11 +120,23 @@ pub(crate) fn describe(vm: &Vm, reasons: &[FilterReason]) -> String {
 
 /// Every reason why `host` cannot take `vm` now.
 pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
+    reasons_against_with(state, vm, host, &RuleSet::new(state, vm))
+}
+
+/// Like [`reasons_against`], with the `rules` of `vm` prepared once for many hosts.
+pub fn reasons_against_with(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    rules: &RuleSet<'_>,
+) -> Vec<FilterReason> {
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
+    reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
+    reasons.extend(rules.reasons(host).map(FilterReason::Rule));
     if state.may_run_already(vm) {
         reasons.push(FilterReason::MayRunAlready);
     }
-    reasons
+    or_reserve_conflict(reasons, || reserve::arrival_conflict(state, vm, host, can_restart))
 }
 
 /// Returns every reason why the resized `vm` does not fit on its `host`. `before` is the VM's
@@ -129,8 +150,8 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
     };
     reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
-        // A VM that is already on the host may stay, also with a CPU model that is unusable there.
-        FilterReason::Platform(_) => false,
+        // A VM that is already on the host may stay, despite a taint or an unusable CPU model.
+        FilterReason::Platform(_) | FilterReason::Rule(_) => false,
         // A full file system blocks a spec edit only if the edit increases the VM's disk space on
         // that file system.
         FilterReason::Disk { pool, .. } => has_grown(pool),
@@ -141,17 +162,29 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
 
 /// Every reason why `vm`, which runs on another host, cannot go to `host` now.
 pub fn reasons_against_move(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
+    reasons_against_move_with(state, vm, host, &RuleSet::new(state, vm))
+}
+
+/// Like [`reasons_against_move`], with the `rules` of `vm` prepared once for many hosts.
+pub fn reasons_against_move_with(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    rules: &RuleSet<'_>,
+) -> Vec<FilterReason> {
     if vm.status.host == Some(host.meta.id) {
         return vec![FilterReason::CurrentHost];
     }
     let mut reasons = common_reasons(vm, host, &host.status.allocated);
+    reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
+    reasons.extend(rules.reasons(host).map(FilterReason::Rule));
     if !reasons.iter().any(|reason| matches!(reason, FilterReason::Platform(_))) {
         reasons.extend(platform::migration_mismatch(state, vm, host).map(FilterReason::Platform));
     }
     if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
         reasons.push(FilterReason::NoAddress);
     }
-    reasons
+    or_reserve_conflict(reasons, || reserve::arrival_conflict(state, vm, host, can_restart))
 }
 
 /// Returns every reason why `host` cannot store a replica of `vm`. The host must meet the VM's
@@ -167,6 +200,7 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     };
     let mut reasons = common_reasons(vm, host, used.as_ref().unwrap_or(&host.status.allocated));
     reasons.retain(|reason| !is_busy(reason));
+    reasons.extend(dedicated::shortage_if_empty(&vm.spec, host).map(FilterReason::Dedicated));
     if vm.hosts().any(|its| its == host.meta.id) {
         reasons.insert(0, FilterReason::CurrentHost);
     }
@@ -176,13 +210,51 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     if known.is_none() && state.replicas_on(host.meta.id).count() >= REPLICAS_PER_HOST_MAX {
         reasons.push(FilterReason::ReplicaLimit);
     }
+    let growth = || vm.disk_usage().minus(&known.map(|it| it.usage()).unwrap_or_default());
+    or_reserve_conflict(reasons, || {
+        reserve::takes_reserve(state, vm, host, growth).then_some(ReserveConflict::Reserved)
+    })
+}
+
+/// Like [`reasons_against_resize`], and also keeps N+1 capacity.
+pub(crate) fn reasons_against_growth(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    before: &ResourceUsage,
+) -> Vec<FilterReason> {
+    let reasons = reasons_against_resize(vm, host, before);
+    or_reserve_conflict(reasons, || reserve::conflict(state, vm, host, before, can_restart))
+}
+
+/// Checks N+1 capacity only if nothing else excludes a host, because it examines other hosts too.
+fn or_reserve_conflict(
+    mut reasons: Vec<FilterReason>,
+    conflict: impl FnOnce() -> Option<ReserveConflict>,
+) -> Vec<FilterReason> {
+    if reasons.is_empty() {
+        reasons.extend(conflict().map(FilterReason::Reserve));
+    }
     reasons
+}
+
+/// Whether `vm` could fail over to `host`, once a replicated VM has its replica there.
+pub(crate) fn can_restart(vm: &Vm, host: &Host, used: &ResourceUsage) -> bool {
+    reasons_against_start(vm, host, used).iter().all(|reason| {
+        vm.spec.replicate.is_some()
+            && matches!(
+                reason,
+                FilterReason::ReplicaElsewhere
+                    | FilterReason::ReplicaLost
+                    | FilterReason::VolumeMissing(_)
+            )
+    })
 }
 
 /// Returns every reason why `vm` cannot start on `host`. If the VM needs an existing disk replica
 /// or existing volumes, they must be on `host`, because starting a VM does not copy them between
 /// hosts.
-pub(crate) fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
+pub fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
     let replicas = &vm.status.replicas;
     // If this host stores a replica of the VM's disks, the VM will run from that replica. Count the
     // replica's space as free, or the same disks would be counted twice.
@@ -214,6 +286,7 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
     if let Some(reason) = &host.spec.cordon {
         reasons.push(FilterReason::Cordoned(reason.clone()));
     }
+    reasons.extend(rules::taint_conflicts(vm, host).map(FilterReason::Rule));
     if host.status.needs_resync {
         reasons.push(FilterReason::ResyncPending);
     }
@@ -228,7 +301,7 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
         .extend(platform::spec_mismatches(&vm.spec, host).into_iter().map(FilterReason::Platform));
     let nics = vm.spec.networks.iter();
     reasons.extend(nics.filter_map(|nic| missing_for(nic, inventory.networks.as_ref()?)));
-    let (capacity, wanted) = (inventory.capacity, vm.usage());
+    let (capacity, wanted) = (host.capacity(), vm.usage());
     let free = VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0));
     if wanted.cpus > free {
         reasons.push(FilterReason::Cpus { wanted: wanted.cpus, free });

@@ -35,4 +35,9 @@ impl Host {
     pub fn site(&self) -> Option<&str> {
         self.meta.labels.value("site")
     }
+
+    /// Returns the host's rack within its site, which is its label `rack`.
+    pub fn rack(&self) -> Option<&str> {
+        self.meta.labels.value("rack")
+    }
 }

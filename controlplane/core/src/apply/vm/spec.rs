@@ -3,7 +3,7 @@
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::storage::image::{FileRole, ImageBoot};
 use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, OneShotKind, VmSpec};
-use novacron_protocol::{ByteCount, ImageId, LogIndex, Name, OperationId, VmId};
+use novacron_protocol::{ByteCount, HostId, ImageId, LogIndex, Name, OperationId, VmId};
 
 use super::{BootMedia, check_feasible, normalize};
 use crate::apply::transaction::Transaction;
@@ -109,11 +109,14 @@ impl Transaction<'_> {
         changed.status.action = self.live_update(vm, spec, effect);
         changed.status.actions += u32::from(changed.status.action.is_some());
         check_no_data_loss(vm, &changed)?;
+        self.check_rule_changes(vm, &changed)?;
         self.pin_for_edit(vm, &mut changed)?;
+        let reassign_on = self.check_dedicated_edit(vm, &changed)?;
         let before = vm.usage();
         let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
         if let Some(host) = self.host_of(vm) {
-            check_feasible(vm, host, &scheduler::reasons_against_resize(&changed, host, &before))?;
+            let reasons = scheduler::filter::reasons_against_growth(self, &changed, host, &before);
+            check_feasible(vm, host, &reasons)?;
             if changed.spec.memory_limit() < before.memory {
                 changed.status.held_memory = before.memory;
             }
@@ -134,6 +137,9 @@ impl Transaction<'_> {
             self.reserve(host, &changed.usage());
         }
         self.put(changed);
+        if let Some(host) = reassign_on {
+            self.assign_dedicated(id, host);
+        }
         self.touch(id);
         self.update_vm(id, |status| {
             if effect >= Some(ChangeEffect::Live) {
@@ -150,6 +156,20 @@ impl Transaction<'_> {
             self.stop_replicating(id);
         }
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Checks an edit of dedicated resources. Returns the host on which to choose them again.
+    fn check_dedicated_edit(&self, vm: &Vm, edited: &Vm) -> Result<Option<HostId>, Rejection> {
+        let host = self.host_of(vm).filter(|_| edited.spec.needs_reassignment(&vm.spec));
+        let Some(host) = host else { return Ok(None) };
+        // A running guest would keep using resources that could be given to another VM.
+        if !vm.is_confirmed_off() {
+            let rejection = conflict!("cannot change the dedicated resources of {vm}: stop it first");
+            return Err(rejection.on("dedicated"));
+        }
+        let shortage = scheduler::dedicated::shortage(self, edited, host);
+        check_feasible(vm, host, shortage.map(scheduler::FilterReason::Dedicated).as_slice())?;
+        Ok(Some(host.meta.id))
     }
 
     /// Decides whether the agent must update the VM's libvirt domain now to match `spec`, for

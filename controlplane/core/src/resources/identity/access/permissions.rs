@@ -143,7 +143,7 @@ impl BuiltInRole {
                 kind,
                 K::Users | K::Bindings | K::JoinTokens | K::Keys | K::Audit | K::Receivers
             ),
-            (Self::Operator, _) if kind == K::Alerts => true,
+            (Self::Operator, _) if matches!(kind, K::Alerts | K::Scheduling) => true,
             (Self::Operator, Verb::Write) => {
                 is_workload || kind.is_host_power() || matches!(kind, K::Hosts | K::Ha)
             }
