@@ -89,8 +89,8 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     search::best(state, &scorer, takes)
 }
 
-/// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
-/// VM now, then hosts that offer its pinned hardware.
+/// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that meet its hard
+/// rules, then hosts that could run the VM now, then hosts that offer its pinned hardware.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));
@@ -101,10 +101,11 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let mut scorer = HostScorer::new(state, &forecasts, vm);
     // The emptiest host is the most likely to have room when the VM fails over.
     scorer.policy.strategy = Strategy::Spread;
+    let meets_rules = colocation::suits_replica(state, vm);
     let scored = state.hosts().filter(is_feasible).map(|host| {
         let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
         let score = Reverse(scorer.penalty_min(host));
-        (could_run, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
+        (meets_rules(host), could_run, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }

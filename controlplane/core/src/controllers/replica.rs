@@ -1,6 +1,6 @@
 //! Chooses the hosts that store disk replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::host::Connectivity;
@@ -8,9 +8,9 @@ use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};
 
 use crate::command::{Command, VmCommand};
-use crate::resources::host::Host;
+use crate::resources::host::{Host, HostKey};
 use crate::resources::vm::Vm;
-use crate::scheduler;
+use crate::scheduler::{self, colocation};
 use crate::state::State;
 
 /// Chooses hosts for VM disk replicas. A replica moves off an unavailable host only after a grace
@@ -42,8 +42,7 @@ impl ReplicaPlacer {
             return Vec::new();
         }
         self.next_scan = now + SCAN_INTERVAL;
-        let unfit = |host: &&Host| !host.is_connected() || host.spec.cordon.is_some();
-        let since = plan.hosts().filter(unfit);
+        let since = plan.hosts_with(&HostKey::Unreachable).chain(plan.hosts_with(&HostKey::Cordoned));
         self.since = since
             .map(|host| (host.meta.id, self.since.get(&host.meta.id).copied().unwrap_or(now)))
             .collect();
@@ -55,8 +54,14 @@ impl ReplicaPlacer {
         // failed attempts too, because they take just as long.
         let due: Vec<Vm> = after.into_iter().chain(before).take(PER_ROUND).cloned().collect();
         self.tried = due.last().map(|vm| vm.meta.id);
+        // VMs that share a host by rule wait for the next scan, to follow the first one's replica.
+        let mut waiting = BTreeSet::new();
         let place = |vm: Vm| {
+            if waiting.contains(&vm.meta.id) {
+                return None;
+            }
             let host = scheduler::choose_replica(plan, &vm)?;
+            waiting.extend(colocation::colocated(plan, &vm).iter().map(|it| it.meta.id));
             plan.assume_replica(&vm, host);
             Some(VmCommand::PlaceReplica { vm: vm.meta.id, host }.into())
         };

@@ -15,10 +15,10 @@ use novacron_protocol::{HostId, VmId};
 
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
-use crate::scheduler;
+use crate::scheduler::{self, colocation};
 use crate::state::State;
 
-/// Maximum VMs per failover command, which keeps it far below the command size limit.
+/// Number of VMs at which a failover command is full, far below the command size limit.
 const MOVES_MAX: usize = 256;
 
 /// VMs to fail over, each with its destination host, or with `None` if the VM is being deleted.
@@ -44,9 +44,17 @@ pub fn moves(
     let mut off: Vec<(Vm, &Host)> = off.collect();
     off.sort_by_key(|(vm, _)| (Reverse(vm.spec.priority), vm.meta.id));
     let mut all: BTreeMap<HostId, FailoverMoves> = BTreeMap::new();
+    let mut handled = BTreeSet::new();
     for (vm, host) in off {
         let moves = all.entry(host.meta.id).or_default();
-        if moves.len() < MOVES_MAX {
+        if moves.len() >= MOVES_MAX || !handled.insert(vm.meta.id) {
+            continue;
+        }
+        let tied = colocation::colocated(plan, &vm);
+        if tied.len() > 1 && restarts(&vm, host) {
+            handled.extend(tied.iter().filter(|it| restarts(it, host)).map(|it| it.meta.id));
+            moves.extend(joint_moves(plan, &tied, host, excluded));
+        } else {
             moves.extend(move_of(plan, &vm, host, excluded));
         }
     }
@@ -63,16 +71,45 @@ fn move_of(
 ) -> Option<(VmId, Option<HostId>)> {
     match vm.status.target {
         TargetState::Absent => Some((vm.meta.id, None)),
-        TargetState::Running if vm.is_only_on(host) => None,
-        TargetState::Running if vm.spec.ha.fails_over() || host.status.given_up => {
-            let to = scheduler::choose_except(plan, vm, excluded)?;
+        _ if restarts(vm, host) => {
+            // On any other host, the VM could take capacity that is reserved for another VM.
+            let takes = |to: &Host| scheduler::reasons_against(plan, vm, to).is_empty();
+            let standby = plan.failover_reserve.standby_of(vm.meta.id);
+            let to = standby
+                .filter(|id| !excluded.contains(id) && plan.host(*id).is_some_and(takes))
+                .or_else(|| scheduler::choose_except(plan, vm, excluded))?;
             plan.assume_placed(vm.meta.id, to);
             Some((vm.meta.id, Some(to)))
         }
-        // Stopped, paused and non-HA VMs do not fail over. A paused VM cannot resume elsewhere,
-        // because its memory was lost with the host.
-        TargetState::Running | TargetState::Paused | TargetState::Stopped => None,
+        _ => None,
     }
+}
+
+/// Plans the failover of `vms` that must share a host: of all of them, or of none.
+fn joint_moves(
+    plan: &mut State,
+    vms: &[Vm],
+    host: &Host,
+    excluded: &BTreeSet<HostId>,
+) -> FailoverMoves {
+    let may_leave =
+        |vm: &Vm| restarts(vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm);
+    if !vms.iter().all(may_leave) {
+        return Vec::new();
+    }
+    let Some(to) = colocation::choose(plan, vms, excluded) else { return Vec::new() };
+    for vm in vms {
+        plan.assume_placed(vm.meta.id, to);
+    }
+    vms.iter().map(|vm| (vm.meta.id, Some(to))).collect()
+}
+
+/// Whether `vm` is to restart elsewhere. Stopped, paused and non-HA VMs are not. A paused VM cannot
+/// resume elsewhere, because its memory was lost with the `host`.
+fn restarts(vm: &Vm, host: &Host) -> bool {
+    vm.status.target == TargetState::Running
+        && !vm.is_only_on(host)
+        && (vm.spec.ha.fails_over() || host.status.given_up)
 }
 
 /// Whether `vm` has certainly stopped running on the failed `host`.

@@ -20,11 +20,12 @@ use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome};
+use crate::resources::host::HostKey;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
-use crate::scheduler;
+use crate::scheduler::colocation;
 
 impl Transaction<'_> {
     /// Reassigns VMs from the failed host `from` to other hosts. `moves` pairs each VM with its new
@@ -46,42 +47,47 @@ impl Transaction<'_> {
         self.touch_host(from);
         if !self.is_connected(from) {
             for (vm, to) in moves {
-                self.fail_over_vm(*vm, from, *to);
+                self.fail_over_vm(*vm, from, *to, moves);
             }
         }
         Ok(Outcome::Done)
     }
 
-    /// Reassigns one VM from the failed host `from` to the host `to`. Skips the VM if `to` cannot
-    /// run it, or if the VM needs disks that exist only on `from`. If the VM was being deleted,
-    /// removes its record instead.
-    fn fail_over_vm(&mut self, id: VmId, from: HostId, to: Option<HostId>) {
+    /// Reassigns a VM, and the VMs that must share its host, from the failed host `from` to the
+    /// host `to`. Skips them unless all are in `moves`, `to` can run all, and none needs disks that
+    /// exist only on `from`. If the VM was being deleted, removes its record instead.
+    fn fail_over_vm(
+        &mut self,
+        id: VmId,
+        from: HostId,
+        to: Option<HostId>,
+        moves: &[(VmId, Option<HostId>)],
+    ) {
         let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
-        let to = to.filter(|to| *to != from).and_then(|to| self.host(to));
-        // Do not fail over a VM whose data exists only on the failed host. The Raft leader checked
-        // this before proposing the failover, but the VM's disk replica may have been lost since
-        // then.
-        let is_only_there = self.host(from).is_some_and(|host| vm.is_only_on(host));
-        match (vm.status.target, to) {
-            (TargetState::Absent, _) => {
-                self.evict(id, from);
-                self.purge_vm(id);
-            }
-            (_, Some(to))
-                if !is_only_there && scheduler::reasons_against(self, vm, to).is_empty() =>
-            {
-                let (name, to) = (vm.meta.name.clone(), to.meta.id);
-                self.evict(id, from);
-                let disks = match self.assign_host(id, to) {
-                    Some(at) => format!("from its replica of {at}"),
-                    None => "with fresh disks".to_owned(),
-                };
-                let (from, to) = (self.host_name(Some(from)), self.host_name(Some(to)));
-                let message =
-                    format!("VM {name} failed over to host {to} {disks}: host {from} is lost");
-                self.emit(EventKind::VmFailedOver, ResourceId::Vm(id), message);
-            }
-            _ => {}
+        if vm.status.target == TargetState::Absent {
+            self.evict(id, from);
+            return self.purge_vm(id);
+        }
+        // The Raft leader checked this before proposing the failover, but a VM's disk replica may
+        // have been lost since then.
+        let may_leave = |vm: &Vm| {
+            moves.contains(&(vm.meta.id, to))
+                && vm.status.target != TargetState::Absent
+                && self.is_sole_owner(from, vm)
+                && !self.host(from).is_some_and(|host| vm.is_only_on(host))
+        };
+        let vms = colocation::colocated(self, vm);
+        let candidate = to.filter(|to| *to != from && vms.iter().all(may_leave));
+        let Some(to) = colocation::first_fit(self, &vms, candidate) else { return };
+        for vm in vms {
+            self.evict(vm.meta.id, from);
+            let disks = match self.assign_host(vm.meta.id, to) {
+                Some(at) => format!("from its replica of {at}"),
+                None => "with fresh disks".to_owned(),
+            };
+            let (from, to) = (self.host_name(Some(from)), self.host_name(Some(to)));
+            let message = format!("{vm} failed over to host {to} {disks}: host {from} is lost");
+            self.emit(EventKind::VmFailedOver, ResourceId::Vm(vm.meta.id), message);
         }
     }
 
@@ -118,6 +124,9 @@ impl Transaction<'_> {
         };
         self.put(vm);
         self.leave_host(from, usage);
+        if self.vm(id).is_some_and(|vm| vm.preemptor().is_some()) {
+            self.release_victim(id);
+        }
         // The failed host may not have finished an action on this VM, such as a snapshot. The
         // result is unknown, so report the action as failed. `LiveUpdate` (apply a spec change) and
         // `Resume` are exceptions, because restarting the VM on another host has the same effect.
@@ -181,8 +190,9 @@ impl Transaction<'_> {
     pub(crate) fn release_leftovers(&mut self, id: VmId) {
         let is_kept =
             |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
-        for host in self.resources.hosts.ids_where(|host| host.status.leftovers.iter().any(is_kept))
-        {
+        let hosts = self.hosts_with(&HostKey::Leftover(id));
+        let keeping = hosts.filter(|host| host.status.leftovers.iter().any(is_kept));
+        for host in keeping.map(|host| host.meta.id).collect::<Vec<_>>() {
             let revision = self.touch_host(host);
             self.update_host(host, |status| {
                 for leftover in status.leftovers.iter_mut().filter(|leftover| is_kept(leftover)) {
@@ -209,6 +219,7 @@ impl Transaction<'_> {
                 self.emit(EventKind::VmDisksKept, ResourceId::Vm(report.id), message);
             }
             self.update_host(id, |status| status.leftovers.retain(|it| it.id != report.id));
+            self.vacated.push(id);
             self.touch_host(id);
         }
         true
@@ -242,6 +253,7 @@ fn strip_for_removal(leftover: &mut DesiredVm) {
         ..VmSpec::new(leftover.spec.cpus, leftover.spec.memory, leftover.spec.image)
     };
     leftover.media = Vec::new();
+    leftover.dedicated = None;
     if let Some(boot) = &mut leftover.boot {
         (boot.files, boot.cmdline) = (Vec::new(), String::new());
     }

@@ -1,0 +1,91 @@
+//! Failover and replication of VMs with hard affinity and anti-affinity rules.
+//!
+//! No VM can leave a host on its own if a hard rule ties it to another VM there. Such VMs therefore
+//! fail over in one command, to one host, or not at all.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use novacron_protocol::HostId;
+use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind};
+
+use super::filter::reasons_against;
+use super::rules::related;
+use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::vm::Vm;
+use crate::state::State;
+
+/// Lists `vm` and the VMs on its host that must stay on one host with it, in id order.
+pub(crate) fn colocated(state: &State, vm: &Vm) -> Vec<Vm> {
+    let mut found = BTreeMap::from([(vm.meta.id, vm)]);
+    let mut unvisited = vec![vm];
+    while let Some(next) = unvisited.pop() {
+        for (other, rule) in related(state, next, RuleKind::Affinity) {
+            let is_tied =
+                rule.topology == FailureDomain::Host && other.status.host == vm.status.host;
+            if is_tied && found.insert(other.meta.id, other).is_none() {
+                unvisited.push(other);
+            }
+        }
+    }
+    found.into_values().cloned().collect()
+}
+
+/// Chooses the host with the most free memory that can take all `vms` and is not `excluded`.
+pub(crate) fn choose(state: &State, vms: &[Vm], excluded: &BTreeSet<HostId>) -> Option<HostId> {
+    let wanted = vms.iter().fold(ResourceUsage::default(), |sum, vm| sum.plus(&vm.usage()));
+    let free = |host: &Host| host.capacity().memory.saturating_sub(host.status.allocated.memory);
+    let mut hosts: Vec<_> = state
+        .hosts()
+        .filter(|host| free(host) >= wanted.memory && !excluded.contains(&host.meta.id))
+        .map(|host| (Reverse(free(host)), host.meta.id))
+        .collect();
+    hosts.sort_unstable();
+    first_fit(state, vms, hosts.into_iter().map(|(_, id)| id))
+}
+
+/// Returns the first of `hosts` that can take all `vms` once they have left their own host.
+pub(crate) fn first_fit(
+    state: &State,
+    vms: &[Vm],
+    hosts: impl IntoIterator<Item = HostId>,
+) -> Option<HostId> {
+    let mut vacated = state.clone();
+    for vm in vms {
+        vacated.resources.vms.modify(vm.meta.id, state.applied, |_, status| status.host = None);
+    }
+    hosts.into_iter().find(|&id| {
+        let mut trial = vacated.clone();
+        vms.iter().all(|vm| {
+            let fits = trial.host(id).is_some_and(|it| reasons_against(&trial, vm, it).is_empty());
+            if fits {
+                trial.assume_placed(vm.meta.id, id);
+            }
+            fits
+        })
+    })
+}
+
+/// Returns a test for the hosts on which the hard rules would let `vm` start from a replica.
+pub(crate) fn suits_replica<'a>(state: &'a State, vm: &'a Vm) -> impl Fn(&Host) -> bool + 'a {
+    let kinds = [RuleKind::Affinity, RuleKind::AntiAffinity];
+    let is_open = |id| state.host(id).is_some_and(|it| it.is_connected() && it.spec.cordon.is_none());
+    let others: BTreeSet<_> = kinds
+        .into_iter()
+        .flat_map(|kind| related(state, vm, kind))
+        .filter_map(|(other, rule)| {
+            let is_affinity = rule.kind == RuleKind::Affinity;
+            // A VM that is tied to the same host fails over too, to the host of its own replica.
+            let host = match is_affinity && rule.topology == FailureDomain::Host {
+                true => Some(other.status.replicas.current()?.host).filter(|it| is_open(*it))?,
+                false => other.status.host?,
+            };
+            Some((rule.topology, state.host(host)?.domain(rule.topology)?, is_affinity))
+        })
+        .collect();
+    move |host: &Host| {
+        others.iter().all(|&(topology, domain, is_affinity)| {
+            host.domain(topology).is_some_and(|here| (here == domain) == is_affinity)
+        })
+    }
+}
