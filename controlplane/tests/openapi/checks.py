@@ -18,6 +18,7 @@ RULES = {
     "compares two values": [
         r"/(cpus_max|memory_max): must be \d",
         r"/topology: must divide",
+        r"must select the VM|\) contradicts |max_watts must be from",
         r"/below: must not be greater than",
         r"/ends_at: must be after|/repeat_days: must be longer",
         r"start: must not be after the end|since_ms: cannot be combined with start",

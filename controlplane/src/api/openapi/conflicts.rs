@@ -23,6 +23,8 @@ pub(super) fn add(document: &mut Value) {
         ("VmSpec", [vm_policies(), vm_hardware(), drive_slots()].concat()),
         ("CreateVm", new_vm()),
         ("Nic", nic()),
+        ("AffinityRule", placement_rule()),
+        ("SpreadRule", placement_rule()),
         ("CloudInit", vec![("Both user-data and a secret", two_sources)]),
         ("StopVm", vec![("A forced stop with a grace period", forced)]),
         ("CreateToken", join_token()),
@@ -107,6 +109,10 @@ fn drive_slots() -> Conflicts {
 
 fn i440fx() -> (&'static str, Value) {
     ("machine", json!({ "type": "string", "not": { "pattern": "q35|^virt" } }))
+}
+
+fn placement_rule() -> Conflicts {
+    vec![("A selector without labels", has([("selector", json!({ "maxProperties": 0 }))]))]
 }
 
 fn nic() -> Conflicts {

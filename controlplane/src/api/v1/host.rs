@@ -35,8 +35,8 @@ impl ApiKind for HostSpec {
     const ACCESS: AccessKind = AccessKind::Hosts;
     type View = HostView;
 
-    fn view(_: &Api, _: &State, host: &Host) -> HostView {
-        view::host(host)
+    fn view(_: &Api, state: &State, host: &Host) -> HostView {
+        view::host(state, host)
     }
 }
 
@@ -45,11 +45,11 @@ impl Updatable for HostSpec {
     type Input = HostInput;
 
     fn to_input(&self) -> HostInput {
-        HostInput { cordon: self.cordon.clone() }
+        HostInput { cordon: self.cordon.clone(), taints: self.taints.clone() }
     }
 
     fn update(&mut self, input: HostInput) -> Result<(), ApiError> {
-        self.cordon = input.cordon;
+        (self.cordon, self.taints) = (input.cordon, input.taints);
         self.cordon.iter().try_for_each(|reason| check_reason("/spec/cordon", reason))
     }
 }

@@ -129,6 +129,10 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "matchers": [], "starts_at": at, "ends_at": at }))
         }
         "/receivers/{receiver}" => manifest(json!({ "target": { "type": "webhook" } })),
+        "/what-if" => json!({ "host": (targets.object)("host") }),
+        "/host-groups/{host-group}" | "/scheduling-policies/{scheduling-policy}" => {
+            manifest(json!({}))
+        }
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
         "/cluster/autopilot"

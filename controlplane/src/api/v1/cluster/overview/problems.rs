@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
+use novacron_controlplane_core::scheduler::rules::{RuleViolation, violations_of};
 use novacron_protocol::Name;
 use novacron_protocol::api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_protocol::api::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};
@@ -26,6 +27,8 @@ pub(super) fn list(
     let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
     let (sees_hosts, sees_alerts) = (may_read(AccessKind::Hosts), may_read(AccessKind::Alerts));
     let mut all: Vec<_> = vms.iter().filter_map(|vm| of_vm(state, vm, sees_hosts)).collect();
+    let violations = violations_of(state, vms.iter().copied());
+    all.extend(violations.iter().filter_map(|it| of_violation(state, it)));
     if sees_hosts {
         all.extend(state.hosts().filter_map(of_host));
     }
@@ -87,6 +90,13 @@ fn of_vm(state: &State, vm: &Vm, sees_hosts: bool) -> Option<OverviewProblem> {
         project,
         ..problem(severity, ProblemSubject::Vm, &vm.meta.name, message)
     })
+}
+
+fn of_violation(state: &State, violation: &RuleViolation) -> Option<OverviewProblem> {
+    let (vm, host) = (state.vm(violation.vm)?, state.host(violation.host)?);
+    let message = format!("{vm} breaks a placement rule on {host}: {}", violation.conflict);
+    let found = problem(Warning, ProblemSubject::Vm, &vm.meta.name, message);
+    Some(OverviewProblem { project: Some(vm.meta.project.clone()), ..found })
 }
 
 fn of_host(host: &Host) -> Option<OverviewProblem> {
