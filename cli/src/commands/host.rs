@@ -3,6 +3,7 @@
 mod drain;
 
 use clap::Subcommand;
+use novacron_protocol::Name;
 use novacron_protocol::api::host::{
     ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, ResourceAmounts,
 };
@@ -10,6 +11,7 @@ use novacron_protocol::host::{Connectivity, HostPlatform};
 
 use super::metrics;
 use super::resource;
+use super::scheduling::rules;
 use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
@@ -38,6 +40,15 @@ pub(crate) enum HostCommand {
     Uncordon {
         /// Name or ID of the host
         host: String,
+    },
+    /// Reserve a host for VMs that tolerate a taint; existing VMs keep running
+    Taint(rules::TaintArgs),
+    /// Remove a taint from a host
+    Untaint {
+        /// Name or ID of the host
+        host: String,
+        /// Key of the taint
+        key: Name,
     },
     /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
     ///
@@ -124,6 +135,8 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Uncordon { host } | HostCommand::Maintenance { host, end: true, .. } => {
             report(client.post_empty(&path(&host, "uncordon")?)?, "uncordoned")
         }
+        HostCommand::Taint(args) => rules::taint(invocation, args),
+        HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &host),
         HostCommand::Drain { host, reason, options, .. } => {
             drain::drain(invocation, &host, reason, &options)
@@ -241,8 +254,16 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         .push("free", Cell::new(amounts(&host.free)))
         .push("pools", Cell::or_dash(Some(pools.join(", "))))
         .push("joined", Cell::new(host.meta.created_at));
+    if let Some(taints) = rules::joined(&host.spec.taints) {
+        fields.push("taints", Cell::new(taints));
+    }
     if let Some(cpu) = &host.cpu {
         fields.push("CPU", Cell::new(format!("{}, {} threads", cpu.architecture, cpu.threads)));
+    }
+    for pool in &host.dedicated {
+        let node = pool.node.map(|node| format!(" on node {node}")).unwrap_or_default();
+        let text = format!("{}{node}: {} of {} free", pool.resource, pool.free, pool.total);
+        fields.push("dedicated", Cell::new(text));
     }
     if let Some(platform) = &host.platform {
         push_platform(&mut fields, platform);

@@ -10,6 +10,7 @@ use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 use serde::de::DeserializeOwned;
 
 use super::metrics::alert;
+use super::scheduling::policy;
 use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -66,6 +67,12 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
         }
         "silences" => {
             print_list(invocation, scope, &target, |all| alert::silence_table(invocation, all))
+        }
+        "host-groups" => {
+            print_list(invocation, scope, &target, |all| policy::host_group_table(invocation, all))
+        }
+        "scheduling-policies" => {
+            print_list(invocation, scope, &target, |all| policy::policy_table(invocation, all))
         }
         "receivers" => {
             print_list(invocation, scope, &target, |all| alert::receiver_table(invocation, all))

@@ -10,11 +10,13 @@ use novacron_protocol::vm::CloudInit;
 use novacron_protocol::{ByteCount, ImageId, Labels, Name};
 use serde_json::{Value, json};
 
+use super::dedicated::DedicatedArgs;
 use super::import::{NetworkTarget, parse_network};
 use super::spec_file::{SpecFile, complete_spec};
 use super::{batch, cloud_init, post, read_text, start_choice};
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage, WorkDir};
 use crate::commands::resource::parse_label;
+use crate::commands::scheduling::rules::PlacementArgs;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::wait::{self, Detach};
@@ -53,6 +55,8 @@ pub(crate) struct CreateVmArgs {
     /// Reserve memory so that the running VM can grow to this size [default: --memory]
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
+    #[command(flatten)]
+    dedicated: DedicatedArgs,
     /// Set the root disk size, at least that of the image [default: the image's size]
     #[arg(long, value_name = "SIZE")]
     disk: Option<ByteCount>,
@@ -62,6 +66,8 @@ pub(crate) struct CreateVmArgs {
     /// Place the VM only on a host with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
+    #[command(flatten)]
+    placement: PlacementArgs,
     /// Authorize the SSH public keys in this file (repeatable)
     #[arg(long = "ssh-key", value_name = "FILE")]
     ssh_keys: Vec<PathBuf>,
@@ -101,6 +107,7 @@ pub(super) fn run(invocation: &Invocation, args: &CreateVmArgs) -> CliResult {
     let client = invocation.client()?;
     let mut file = args.file.as_deref().map_or(Ok(SpecFile::default()), SpecFile::read)?;
     args.add_to(&mut file)?;
+    args.dedicated.add_to(&mut file.spec);
     let Some(name) = args.name.clone().or(file.name) else {
         return Err(CliError::new("the VM needs a name")
             .hint("pass the name as an argument, or set `name` in the file"));
@@ -230,6 +237,7 @@ impl CreateVmArgs {
         if let Some(policy) = &self.ha {
             spec.insert("ha".to_owned(), json!(policy));
         }
+        self.placement.add_to(spec)?;
         if self.protect {
             spec.insert("delete_protection".to_owned(), true.into());
         }

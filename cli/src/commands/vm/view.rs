@@ -11,6 +11,7 @@ use novacron_protocol::api::vm::{
 use novacron_protocol::vm::{ChangeEffect, GuestIdentity, Nic, OsProfile};
 use novacron_protocol::{ByteCount, Name};
 
+use crate::commands::scheduling::rules;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -130,6 +131,16 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.meta.created_at));
+    if !vm.spec.dedicated.is_empty() {
+        fields.push("dedicated", Cell::new(&vm.spec.dedicated));
+        fields.push("assigned", Cell::or_dash(vm.dedicated.as_ref()));
+    }
+    if vm.preempted {
+        fields.push("preempted", Cell::new("yes, by a VM of higher priority; its disks are kept"));
+    }
+    if let Some(placement) = rules::describe(&vm.spec.placement) {
+        fields.push("placement", Cell::new(placement));
+    }
     if let Some(pin) = &vm.pin {
         fields.push("pinned to", Cell::new(pin));
     }
@@ -214,7 +225,8 @@ pub(super) fn explain(
 
 pub(super) fn dry_run(invocation: &Invocation, name: &Name, run: &VmDryRun) -> String {
     let summary = one_line(&run.explanation.summary);
-    format!("{name} (dry run): {summary}\n\n{}", host_scores(invocation, &run.explanation))
+    let cost = run.cost.map(|cost| format!("\nEstimated cost: {cost}")).unwrap_or_default();
+    format!("{name} (dry run): {summary}{cost}\n\n{}", host_scores(invocation, &run.explanation))
 }
 
 /// Renders the estimate of a migration dry run.
