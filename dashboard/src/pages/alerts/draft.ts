@@ -1,4 +1,4 @@
-// The state of a dialog that edits a rule, silence or receiver.
+// The state of a dialog that edits the manifest of an object.
 
 import { useState } from "react";
 
@@ -15,6 +15,7 @@ export function useDraft<Spec>(
   const [spec, setSpec] = useState(old?.spec ?? initial);
   return {
     body: { name, labels: old?.labels, spec },
+    setSpec,
     nameField: {
       label: "Name",
       name: "/name",

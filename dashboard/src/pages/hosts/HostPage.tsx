@@ -5,10 +5,12 @@ import { useApi } from "~/api";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { Button, Loaded, Menu, Notice, Page, Tabs, Time } from "~/ui";
+import { HostForecastTab } from "../scheduling/forecast/demand";
 import { HostDomains } from "./HostDomains";
 import { HostState } from "./HostState";
 import { HostVms } from "./HostVms";
 import { HostNetwork, HostStorage, HostSummary } from "./resources";
+import { TaintNotice } from "./taints";
 import { useHostActions } from "./useHostActions";
 
 const TABS = [
@@ -16,6 +18,7 @@ const TABS = [
   { path: "vms", label: "VMs", Content: HostVms },
   { path: "storage", label: "Storage", Content: HostStorage },
   { path: "network", label: "Network", Content: HostNetwork },
+  { path: "forecast", label: "Forecast", Content: HostForecastTab },
   { path: "domains", label: "Unmanaged domains", Content: HostDomains },
 ];
 
@@ -76,6 +79,7 @@ export default function HostPage() {
                 {host.spec.cordon}
               </Notice>
             )}
+            <TaintNotice host={host} />
             <Content host={host} />
           </>
         )}

@@ -10,6 +10,7 @@ import {
   type HostDialogProps,
   RemoveDialog,
 } from "./dialogs";
+import { TaintsDialog } from "./taints";
 
 /** Returns a host's actions, most common first, and the open dialog, which the page must render. */
 export function useHostActions() {
@@ -38,6 +39,7 @@ export function useHostActions() {
       drain
         ? { label: "Cancel drain", needs, onSelect: () => cancel.mutate(drain) }
         : { label: "Drain", needs, onSelect: open(DrainDialog) },
+      { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
       {
         label: "Confirm down",
         needs,

@@ -17,7 +17,8 @@ interface DeviceListProps<Device> {
   children: (device: Binding<Device>) => ReactNode;
 }
 
-function DeviceList<Device>({
+/** Edits a list of objects, with one group of fields for each. */
+export function DeviceList<Device>({
   noun,
   name,
   value,

@@ -12,9 +12,11 @@ import {
   TextArea,
   TextField,
 } from "~/ui";
+import { DedicatedFields } from "../scheduling/dedicated/DedicatedFields";
 import type { SpecProps } from "./binding";
 import { NetworkFields, StorageFields } from "./DeviceFields";
 import { MEMORY_MIN } from "./dry-run";
+import { RuleFields } from "./RuleFields";
 import "./vm-form.css";
 
 /** Edits a list as text, and keeps the separators that the user typed. */
@@ -248,7 +250,11 @@ export function SpecFields({ children, ...props }: SpecProps & { children?: Reac
       <NetworkFields {...props} />
       <CloudInitFields {...props} />
       <PolicyFields {...props} />
+      <RuleFields {...props} />
       <HardwareFields {...props} />
+      <Collapsed title="Dedicated resources">
+        <DedicatedFields {...props} />
+      </Collapsed>
     </div>
   );
 }
