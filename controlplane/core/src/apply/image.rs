@@ -1,7 +1,7 @@
 //! Applies image commands. Raft replicates only image metadata; each control-plane member keeps the
 //! image data in its blob store.
 
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmSpec};
 use novacron_protocol::{ImageId, Labels, MemberId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -28,11 +28,14 @@ impl Lifecycle for ImageSpec {
 
     fn delete(tx: &mut Transaction<'_>, image: &Image) -> ApplyResult {
         let id = image.meta.id;
-        let uses = |vm: &&Vm| {
-            vm.spec.image == Some(id) || vm.spec.cdroms.iter().any(|drive| drive.image == Some(id))
+        let uses = |spec: &VmSpec| {
+            spec.image == Some(id) || spec.cdroms.iter().any(|drive| drive.image == Some(id))
         };
+        if let Some(group) = tx.resources.instance_groups.iter().find(|it| uses(&it.spec.template)) {
+            return Err(conflict!("{group} uses {image}"));
+        }
         let has_data = |vm: &&Vm| vm.status.target != TargetState::Absent || vm.status.keeps_disks;
-        if let Some(vm) = tx.vms().filter(has_data).find(uses) {
+        if let Some(vm) = tx.vms().filter(has_data).find(|vm| uses(&vm.spec)) {
             return Err(conflict!("{vm} uses {image}"));
         }
         if image.meta.labels.value(RETAINED_REPLICA).is_some() {

@@ -95,7 +95,7 @@ impl State {
         self.data_keys.keys().rev().skip(1).copied().filter(|id| !usage.contains_key(id)).collect()
     }
 
-    /// Lists all encrypted values. Scans every VM, host, secret and user.
+    /// Lists all encrypted values. Scans every VM, host, instance group, secret and user.
     pub fn sealed_fields<'a>(&'a self) -> Vec<SealedField<'a>> {
         let mut fields = Vec::new();
         let mut add = |holder, purpose: SealPurpose<'a>, value: Option<&'a Sealed>| {
@@ -110,6 +110,11 @@ impl State {
                 let value = vm.spec.cloud_init.sealed_user_data.as_ref();
                 add(Some(ResourceId::Host(host.meta.id)), SealPurpose::of_vm(vm), value);
             }
+        }
+        for group in self.resources.instance_groups.iter() {
+            let value = group.spec.template.cloud_init.sealed_user_data.as_ref();
+            let purpose = SealPurpose::Project(&group.meta.project);
+            add(Some(ResourceId::InstanceGroup(group.meta.id)), purpose, value);
         }
         for secret in self.resources.secrets.iter() {
             let purpose = SealPurpose::Project(&secret.meta.project);
@@ -143,6 +148,9 @@ impl State {
                 for vm in &mut status.leftovers {
                     swap(vm.spec.cloud_init.sealed_user_data.as_mut());
                 }
+            }),
+            Some(ResourceId::InstanceGroup(id)) => rewrite(&mut all.instance_groups, id, |spec, _| {
+                swap(spec.template.cloud_init.sealed_user_data.as_mut());
             }),
             Some(ResourceId::Secret(id)) => {
                 rewrite(&mut all.secrets, id, |spec, _| swap(Some(&mut spec.value)));

@@ -30,7 +30,7 @@ const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
 
 /// Adds bounds to the document's `components.schemas`.
 pub(super) fn bound_schemas(schemas: &mut Value) {
-    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()) {
+    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()).chain(group_bounds()) {
         for target in targets.split(' ') {
             let pointer = format!("/{}", target.replace('.', "/properties/"));
             let derived = schemas.pointer(&pointer).map(|schema| inlined(schema, schemas));
@@ -64,6 +64,7 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
         "project" | "snapshot" => pattern(NAME),
         "digest" => pattern(DIGEST),
+        "from" | "to" if parameter["schema"]["format"] == "date" => pattern(&format!("({DATE})")),
         "since" | "until" | "start" | "end" => {
             // The `date-time` format would also allow time zones and years before 1970.
             parameter["schema"] = string(&format!("({DATE})T{TIME}Z"));
@@ -78,6 +79,21 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         _ => return,
     };
     extend(&mut parameter["schema"], &keywords);
+}
+
+fn group_bounds() -> Vec<(&'static str, Value)> {
+    let (size_max, delay_max) = (limits::GROUP_SIZE_MAX, limits::GROUP_DELAY_S_MAX);
+    let command = json!({ "maxItems": limits::HEALTH_COMMAND_WORDS_MAX });
+    vec![
+        ("InstanceGroupSpec.size", range(0, size_max)),
+        ("RollingUpdate.max_surge RollingUpdate.max_unavailable", range(0, size_max)),
+        ("AutoscalePolicy.min AutoscalePolicy.max", range(1, size_max)),
+        ("AutoscalePolicy.target", json!({ "minimum": 1 })),
+        ("AutoscalePolicy.scale_out_after_s AutoscalePolicy.scale_in_after_s", range(0, delay_max)),
+        ("AutoscalePolicy.warmup_s HealthCheck.ready_after_s", range(0, delay_max)),
+        ("HealthCheck.unhealthy_after_s HealthCheck.startup_timeout_s", range(1, delay_max)),
+        ("HealthCheck.command", command),
+    ]
 }
 
 /// Lists targets, as space-separated `Schema` or `Schema.field`, with the keywords to add to them.

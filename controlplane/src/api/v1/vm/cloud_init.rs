@@ -65,6 +65,13 @@ pub(super) fn check_clone(source: &Vm, clone: &CloudInit) -> Result<(), ApiError
         .hint("give the clone its own network_config with `--network-config FILE` or `--dhcp`"))
 }
 
+/// Whether the network-config names an IP or MAC address, and so suits only one VM.
+pub(crate) fn has_fixed_address(settings: &CloudInit) -> bool {
+    let config = settings.network_config.as_deref().and_then(|text| parse(text).ok());
+    let summary = config.map(|config| NetworkSummary::of(&config)).unwrap_or_default();
+    summary.names_mac || !summary.addresses.is_empty()
+}
+
 /// Warns if the user-data that a clone inherits sets the identity of the guest.
 pub(super) fn clone_warning(settings: &CloudInit) -> Option<String> {
     let config = parse(settings.user_data.as_deref()?).ok()?;

@@ -32,7 +32,7 @@ async fn user_data(mut ctx: RequestContext) -> ApiResult {
 
 /// Resolves the references in the settings `new` from a client: `<redacted>` to the ciphertext in
 /// `old`, and `user_data_secret` to the secret's text. `prefix` is the JSON pointer of the spec.
-pub(super) async fn resolve(
+pub(crate) async fn resolve(
     ctx: &RequestContext,
     old: Option<&CloudInit>,
     new: &mut CloudInit,
@@ -74,7 +74,7 @@ pub(super) async fn resolve(
 }
 
 /// Encrypts the user-data in `new`. Text that equals that in `old` keeps its ciphertext.
-pub(super) async fn seal(
+pub(crate) async fn seal(
     ctx: &RequestContext,
     old: Option<&CloudInit>,
     new: &mut CloudInit,

@@ -1,0 +1,186 @@
+//! Runs the instance group controller, with its metric queries and health probes, on the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use novacron_controlplane_core::controllers::group::{GroupController, HealthProbe, ProbeResult};
+use novacron_controlplane_core::{Command, Envelope};
+use novacron_daemon::Clock;
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::api::metrics::query::{
+    LabelMatcher, QueryRange, SeriesQuery, WindowFunction,
+};
+use novacron_protocol::scheduling::group::{GROUP_LABEL, InstanceGroupSpec, ScalingMetric};
+use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestRequest, GuestResponse};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{HostId, VmId};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::ClusterHandle;
+use crate::peers::PeerSessions;
+use crate::telemetry::query::{QueryScope, QueryService};
+
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+const AUTOSCALE_INTERVAL: Duration = Duration::from_secs(10);
+/// The load of an instance is its mean over this time.
+const LOAD_WINDOW_MS: u64 = 60_000;
+/// Time that a health check command may run.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a probe has no result, because the host has not responded.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const PROPOSALS_MAX: usize = 64;
+
+/// The background task for instance groups. Every member runs it, but only the leader acts.
+#[derive(Debug, Clone)]
+pub struct GroupService {
+    pub cluster: ClusterHandle,
+    pub peers: PeerSessions,
+    pub queries: QueryService,
+    pub clock: Clock,
+}
+
+impl GroupService {
+    /// Runs until Raft stops.
+    pub async fn run(self) {
+        let mut status = self.cluster.watch_status();
+        loop {
+            let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
+            let deposed =
+                async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
+            let is_running = tokio::select! {
+                is_running = deposed => is_running,
+                () = Box::pin(self.lead()) => true,
+            };
+            if !is_running {
+                return;
+            }
+        }
+    }
+
+    /// Does the work of one term. Dropping the future aborts its probes and queries.
+    async fn lead(&self) {
+        let mut controller = GroupController::default();
+        let (mut probes, mut queries) = (JoinSet::new(), JoinSet::new());
+        let mut turns: BTreeMap<HostId, Arc<Mutex<()>>> = BTreeMap::new();
+        loop {
+            if queries.is_empty() {
+                queries.spawn(self.clone().next_load());
+            }
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            for probe in controller.take_probes() {
+                let peers = self.peers.clone();
+                let turn = Arc::clone(turns.entry(probe.host).or_default());
+                probes.spawn(async move {
+                    let result = run_probe(&peers, &turn, &probe).await;
+                    (probe, result)
+                });
+            }
+            sleep(RECONCILE_INTERVAL).await;
+            let (now, state) = (self.clock.now(), self.cluster.state());
+            while let Some(Ok((probe, result))) = probes.try_join_next() {
+                controller.handle_probe(now, &probe, result);
+            }
+            let mut commands = Vec::new();
+            if let Some(load) = queries.try_join_next() {
+                let load = load.unwrap_or_default();
+                commands = controller
+                    .autoscale(now, &state, |metric, vm| load.get(&(metric, vm.meta.id)).copied());
+            }
+            commands.extend(controller.reconcile(now, &state));
+            let commands = futures_util::stream::iter(commands);
+            commands.for_each_concurrent(PROPOSALS_MAX, |command| self.propose(command)).await;
+        }
+    }
+
+    /// Proposes a command. After a failure, the controller returns it again if it is still needed.
+    async fn propose(&self, command: Command) {
+        let envelope = Envelope::system(self.clock.timestamp(), command);
+        if let Err(error) = self.cluster.propose(envelope).await {
+            tracing::debug!(%error, "cannot propose a change of an instance group");
+        }
+    }
+
+    /// Waits for the next evaluation, then reads the metrics on which any group scales.
+    async fn next_load(self) -> BTreeMap<(ScalingMetric, VmId), f64> {
+        sleep(AUTOSCALE_INTERVAL).await;
+        let (state, at) = (self.cluster.state(), UtcTime(self.queries.now()));
+        let metrics: BTreeSet<_> = (state.store::<InstanceGroupSpec>().iter())
+            .filter_map(|group| Some(group.spec.autoscale?.metric))
+            .collect();
+        let range = QueryRange { start: at, end: at, step_ms: None };
+        let mut load = BTreeMap::new();
+        for metric in metrics {
+            match self.queries.run(&load_query(metric), &range, &QueryScope::All).await {
+                Ok(result) => load.extend(result.series.iter().filter_map(|series| {
+                    let vm = state.vm(series.labels.get("vm_id")?.parse().ok()?)?;
+                    // After a migration, the window also holds samples from the source.
+                    let host = state.host_of(vm)?.meta.name.as_str();
+                    let value = (*series.values.last()?)?;
+                    (series.labels.get("host")? == host).then_some(((metric, vm.meta.id), value))
+                })),
+                Err(error) => tracing::warn!(%metric, %error, "cannot read the load of groups"),
+            }
+        }
+        load
+    }
+}
+
+fn load_query(metric: ScalingMetric) -> SeriesQuery {
+    use WindowFunction::{Mean, Rate};
+    let (name, function) = match metric {
+        ScalingMetric::Cpu => ("novacron_vm_cpu_seconds_total", Rate),
+        ScalingMetric::Memory => ("novacron_vm_memory_used_bytes", Mean),
+        ScalingMetric::NetworkReceive => ("novacron_vm_network_receive_bytes_total", Rate),
+        ScalingMetric::NetworkTransmit => ("novacron_vm_network_transmit_bytes_total", Rate),
+    };
+    let in_no_group = LabelMatcher::is(&format!("label_{GROUP_LABEL}"), "");
+    SeriesQuery {
+        matchers: vec![LabelMatcher { negate: true, ..in_no_group }],
+        window_ms: Some(LOAD_WINDOW_MS),
+        group_by: vec!["vm_id".to_owned(), "host".to_owned()],
+        ..SeriesQuery::new(name, function)
+    }
+}
+
+/// Runs a health check command through the guest agent, and waits for its exit.
+///
+/// The probes of one host share `turn` and make one call at a time, so that hung guests cannot
+/// occupy all of the agent's slots for guest calls.
+async fn run_probe(peers: &PeerSessions, turn: &Mutex<()>, probe: &HealthProbe) -> ProbeResult {
+    let Some((program, args)) = probe.command.split_first() else { return ProbeResult::Unknown };
+    let (program, args, stdin) = (program.clone(), args.to_vec(), GuestBytes::default());
+    let mut request = GuestRequest::Exec(GuestCommand { program, args, stdin });
+    let mut deadline = None;
+    loop {
+        // Only a poll that is sent after the deadline proves a timeout, however slow the link is.
+        let is_last = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        let call = CallRequest::GuestAccess { vm: probe.vm, request };
+        let guard = turn.lock().await;
+        let response = peers.call(Peer::Host(probe.host), TrafficClass::Console, &call);
+        let Ok(response) = timeout(CALL_TIMEOUT, response).await else {
+            return ProbeResult::Unknown;
+        };
+        drop(guard);
+        let process = match response {
+            Ok((CallResponse::GuestAccess(GuestResponse::Process(process)), _)) => process,
+            Ok((CallResponse::Rejected(CallRejection::Rejected(_)), _)) => {
+                return ProbeResult::NotRun;
+            }
+            _ => return ProbeResult::Unknown,
+        };
+        match process.exit_code {
+            Some(code) => return ProbeResult::Exited(code),
+            None if is_last => return ProbeResult::TimedOut,
+            None => request = GuestRequest::Poll { pid: process.pid },
+        }
+        deadline.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
+        sleep(POLL_INTERVAL).await;
+    }
+}
