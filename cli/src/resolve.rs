@@ -38,6 +38,7 @@ resource_views! {
     novacron_protocol::identity::project::ProjectView => "project",
     novacron_protocol::identity::access::BindingView => "binding",
     novacron_protocol::identity::access::RoleView => "role",
+    novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
 }
 
 /// Metadata fields common to the API responses for all resource kinds.

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use novacron_protocol::Labels;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use novacron_protocol::scheduling::group::GROUP_LABEL;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -46,7 +47,7 @@ pub(crate) struct ApplyArgs {
     #[arg(short, long, value_name = "FILE|DIR", required = true)]
     file: Vec<PathBuf>,
     /// Delete resources that match --label but have no manifest. VM disks are kept as volumes;
-    /// hosts, images and volumes are never pruned
+    /// hosts, images, volumes and the instances of groups are never pruned
     #[arg(long, requires = "label")]
     prune: bool,
     /// Prune only resources with this label (repeatable; all must match)
@@ -133,6 +134,8 @@ impl Applier<'_> {
     fn apply(&self, kind: &KindInfo, manifest: &mut Manifest) -> CliResult<ApplyAction> {
         if kind.name == "vm" {
             vm::complete_spec(self.client, &mut manifest.spec)?;
+        } else if let Some(Value::Object(template)) = manifest.spec.get_mut("template") {
+            vm::complete_spec(self.client, template)?;
         } else if kind.name == "image" && manifest.spec.is_empty() {
             // The user may omit the spec of an image, because its only field is the image's ID.
             // Fill in the ID of the existing image with this name.
@@ -191,8 +194,10 @@ impl Applier<'_> {
         let query = if keep_disks { "?keep_disks=true" } else { "" };
         for resource in selected {
             let name = resource.name.as_str();
-            let is_wanted =
-                manifests.iter().any(|m| m.kind == kind.name && m.name.as_str() == name);
+            // An instance has no manifest of its own; its group removes it.
+            let is_instance = kind.name == "vm" && resource.labels.value(GROUP_LABEL).is_some();
+            let is_wanted = is_instance
+                || manifests.iter().any(|m| m.kind == kind.name && m.name.as_str() == name);
             // The server has already filtered by label. Check the labels again, because deletion is
             // irreversible.
             if is_wanted || selector.first_missing_in(&resource.labels).is_some() {

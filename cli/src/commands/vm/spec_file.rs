@@ -16,10 +16,10 @@ use crate::{manifest, resolve};
 
 /// A parsed VM spec file.
 #[derive(Debug, Default, serde::Deserialize)]
-pub(super) struct SpecFile {
+pub(crate) struct SpecFile {
     pub(super) name: Option<Name>,
     #[serde(flatten)]
-    pub(super) spec: Map<String, Value>,
+    pub(crate) spec: Map<String, Value>,
 }
 
 /// The default CPU count and memory are enough for a small Linux guest.
@@ -32,7 +32,7 @@ const WINDOWS_MEMORY: ByteCount = ByteCount::gib(4);
 pub(super) const SIZES: [&str; 5] = ["memory", "memory_max", "disk", "size", "bytes_per_second"];
 
 impl SpecFile {
-    pub(super) fn read(path: &Path) -> CliResult<Self> {
+    pub(crate) fn read(path: &Path) -> CliResult<Self> {
         let [file] = manifest::read_documents(path)?.try_into().map_err(|_| {
             CliError::new(format!("{} must describe exactly one VM", path.display()))
                 .hint("use `novacron apply` for several resources")
