@@ -3,6 +3,7 @@
 import {
   Activity,
   Bell,
+  Boxes,
   Braces,
   ChartLine,
   Disc3,
@@ -15,6 +16,7 @@ import {
   type LucideIcon,
   Monitor,
   Network,
+  Scale,
   ScrollText,
   Server,
   ShieldCheck,
@@ -37,12 +39,14 @@ const GROUPS: Record<string, Destination[]> = {
   "": [{ label: "Overview", to: paths.overview(), icon: LayoutDashboard, key: "o" }],
   Workloads: [
     { label: "VMs", to: paths.vms(), icon: Monitor, reads: "vms", key: "v" },
+    { label: "Instance groups", to: paths.groups(), icon: Boxes, reads: "vms" },
     { label: "Images", to: paths.images(), icon: Disc3, reads: "images", key: "i" },
     { label: "Volumes", to: paths.volumes(), icon: HardDrive, reads: "volumes" },
     { label: "Secrets", to: paths.secrets(), icon: LockKeyhole, reads: "secrets" },
   ],
   Infrastructure: [
     { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", key: "h" },
+    { label: "Scheduling", to: paths.scheduling(), icon: Scale, reads: "vms" },
     { label: "Cluster", to: paths.cluster(), icon: Network, reads: "cluster", key: "c" },
   ],
   Monitoring: [
