@@ -5,5 +5,6 @@
 
 pub mod codec;
 pub mod frame;
+pub(crate) mod intern;
 pub mod record;
 pub mod tagged;

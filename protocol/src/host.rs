@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
+use crate::encoding::intern::Interner;
+use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::volume::Volume;
 use crate::vm::{CpuFeatures, LocalName};
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
@@ -21,8 +24,11 @@ pub struct HostInventory {
     pub hypervisor: String,
     pub capacity: HostCapacity,
     pub cpu: HostCpu,
+    #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
+    pub dedicated: DedicatedInventory,
     /// `None` for a test hypervisor, which runs no guests and accepts any VM.
-    pub platform: Option<Box<HostPlatform>>,
+    #[serde(default, deserialize_with = "shared_platform")]
+    pub platform: Option<Arc<HostPlatform>>,
     /// The named storage pools that are currently usable.
     pub pools: BTreeMap<Name, PoolCapacity>,
     /// The host's bridges and libvirt networks; `None` if the agent cannot list them all, as with
@@ -49,6 +55,7 @@ impl HostInventory {
             hypervisor: String::new(),
             capacity,
             cpu: HostCpu::default(),
+            dedicated: DedicatedInventory::default(),
             platform: None,
             pools: BTreeMap::new(),
             networks: None,
@@ -82,7 +89,7 @@ pub struct HostCpu {
 }
 
 /// The virtual CPUs, machine types and firmware that a host can give to guests.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostPlatform {
     /// Whether guests run with KVM instead of software emulation.
@@ -107,8 +114,16 @@ pub struct HostPlatform {
     pub tpm: bool,
 }
 
+/// Decodes a platform. It takes several KiB, and most hosts of a fleet have the same one.
+fn shared_platform<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Arc<HostPlatform>>, D::Error> {
+    static PLATFORMS: Interner<HostPlatform> = Interner::new();
+    Ok(Option::deserialize(deserializer)?.map(|platform| PLATFORMS.intern(platform)))
+}
+
 /// The newest Microsoft certificates that are enrolled in a host's UEFI variable template.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum SecureBootKeys {
     #[serde(rename = "microsoft-2011")]

@@ -45,6 +45,10 @@ impl FrameDecoder {
             return Ok(None);
         }
         self.buffer.advance(HEADER_BYTES);
+        if self.buffer.len() == len {
+            // Give the allocation away, so that an idle stream holds no memory.
+            return Ok(Some(std::mem::take(&mut self.buffer).freeze()));
+        }
         Ok(Some(self.buffer.split_to(len).freeze()))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bincode::de::Decoder;
 use bincode::error::DecodeError;
@@ -23,7 +24,7 @@ pub const LABELS_BYTES_MAX: usize = 1024;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))]
-pub struct Name(String);
+pub struct Name(Arc<str>);
 
 /// Error parsing a [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +60,7 @@ impl TryFrom<String> for Name {
         if text.starts_with('-') || text.ends_with('-') {
             return Err(NameError::BadCharacter('-'));
         }
-        Ok(Self(text))
+        Ok(Self(text.into()))
     }
 }
 
@@ -92,10 +93,13 @@ impl<C> Decode<C> for Name {
 bincode::impl_borrow_decode!(Name);
 
 /// Key-value pairs for selectors and placement, sorted by key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Encode, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = BTreeMap<String, String>))]
-pub struct Labels(BTreeMap<String, String>);
+pub struct Labels(Arc<[LabelPair]>);
+
+/// A key and its value. Pairs are sorted by key; a map would take ten times the memory.
+type LabelPair = (Box<str>, Box<str>);
 
 /// Error validating [`Labels`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -140,7 +144,10 @@ impl Labels {
                 return Err(LabelError::BadValue(value.chars().take(64).collect()));
             }
         }
-        Ok(Self(pairs))
+        if pairs.is_empty() {
+            return Ok(Self::default());
+        }
+        Ok(Self(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect()))
     }
 
     /// Parses labels from `key=value` strings.
@@ -156,11 +163,11 @@ impl Labels {
     }
 
     pub fn value(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(String::as_str)
+        self.iter().find(|(own, _)| *own == key).map(|(_, value)| value)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
+        self.0.iter().map(|(key, value)| (&**key, &**value))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -184,7 +191,19 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
 
 impl From<Labels> for BTreeMap<String, String> {
     fn from(labels: Labels) -> Self {
-        labels.0
+        labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+}
+
+impl Serialize for Labels {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
+}
+
+impl fmt::Debug for Labels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Labels").field(&self.iter().collect::<BTreeMap<_, _>>()).finish()
     }
 }
 
@@ -212,7 +231,7 @@ mod tests {
     #[test]
     fn names_are_dns_labels() {
         for valid in ["a", "web1", "a-b", &"x".repeat(63)] {
-            assert_eq!(valid.parse::<Name>().map(|name| name.0), Ok(valid.to_owned()));
+            assert_eq!(valid.parse::<Name>().map(|name| name.0), Ok(valid.into()));
         }
         for bad in ["", "-a", "a-", "Web", "a_b", "a/b", "../x", "a b", "ä", "a\0", &"x".repeat(64)]
         {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use crate::{ByteCount, Digest, ImageId, Name, VmId, VolumeId};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"))]
-pub struct LocalName(String);
+pub struct LocalName(Arc<str>);
 
 /// Error parsing a [`LocalName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +37,7 @@ impl TryFrom<String> for LocalName {
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
         let begins = text.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
         match begins && text.len() <= NAME_LEN_MAX && text.bytes().all(plain) {
-            true => Ok(Self(text)),
+            true => Ok(Self(text.into())),
             false => Err(LocalNameError(text.chars().take(NAME_LEN_MAX + 1).collect())),
         }
     }

@@ -36,7 +36,7 @@ impl fmt::Display for PlatformPin {
 ///
 /// It is a bit set, because every VM stores one and the scheduler compares it with every host's.
 /// JSON lists libvirt's feature names. Other names are ignored.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CpuFeatures(u128);
 
 /// Names of the bits of [`CpuFeatures`], lowest first. The order is stored, so only append.

@@ -39,7 +39,7 @@ pub struct BatchEncoder {
     state: Box<CoderState>,
 }
 
-/// Decodes the messages of one [`BatchEncoder`]. Uses 6 KiB, the layout, and 40 bytes per series.
+/// Decodes the messages of one [`BatchEncoder`]. Uses 6 KiB, the layout, and 20 bytes per series.
 #[derive(Debug, Clone)]
 pub struct BatchDecoder {
     state: Box<CoderState>,
@@ -77,13 +77,15 @@ struct CoderState {
     is_missing: [BitModel; 2],
 }
 
+/// Packed, because a member holds one for each series of thousands of hosts.
 #[derive(Debug, Clone, Copy, Default)]
+#[repr(C, packed)]
 struct SeriesState {
     /// A gauge's previous value, or a counter's previous increase.
     tracked: TrackedValue,
     /// A counter's previous value. Zero for a gauge.
     base: u64,
-    model: usize,
+    model: u8,
     is_counter: bool,
     was_missing: bool,
 }
@@ -176,6 +178,7 @@ impl BatchDecoder {
             return Err(BatchError::TooManySeries(self.series_max));
         }
         let keys = groups.into_iter().flat_map(|(metric, vms)| {
+            let metric = metric.interned();
             vms.into_iter().map(move |vm| SeriesKey { metric: Arc::clone(&metric), vm })
         });
         self.state.set_layout(keys.collect());
@@ -189,7 +192,7 @@ impl CoderState {
         let mut series = Vec::with_capacity(layout.len());
         for (position, keys) in layout.chunk_by(|a, b| a.metric.name == b.metric.name).enumerate() {
             series.extend(keys.iter().map(|key| SeriesState {
-                model: position % VALUE_MODELS,
+                model: (position % VALUE_MODELS) as u8,
                 is_counter: key.metric.kind == MetricKind::Counter,
                 ..self.layout.binary_search(key).map(|at| self.series[at]).unwrap_or_default()
             }));
@@ -228,7 +231,8 @@ impl CoderState {
                 continue;
             }
             let relative = value.cast_unsigned().wrapping_sub(series.base);
-            self.value_models[series.model].code(coder, &mut series.tracked, relative)?;
+            let model = &mut self.value_models[usize::from(series.model)];
+            model.code(coder, &mut series.tracked, relative)?;
             let value = series.base.wrapping_add(series.tracked.value);
             if series.is_counter {
                 series.base = value;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use novacron_protocol::wire::telemetry::{Batch, Layout, STAT_LABEL, SeriesKey};
+use novacron_protocol::wire::telemetry::{Batch, Layout, STAT_LABEL};
 
 use super::history::History;
 
@@ -13,8 +13,8 @@ const METRIC_NAMES_MAX: usize = 512;
 /// The series that a source has sent today. They are still accepted once a limit is reached.
 #[derive(Debug, Default)]
 pub(super) struct SeriesLimiter {
-    /// Sorted and unique.
-    known: Vec<SeriesKey>,
+    /// Sorted and unique. Usually the current layout, whose memory it then shares.
+    known: Layout,
     /// The last layout that was accepted whole.
     accepted: Layout,
     day: Option<u64>,
@@ -22,9 +22,9 @@ pub(super) struct SeriesLimiter {
 
 impl SeriesLimiter {
     /// Forgets all but the `active` series when `day` changes.
-    pub(super) fn set_day(&mut self, day: u64, active: &[SeriesKey]) {
+    pub(super) fn set_day(&mut self, day: u64, active: Option<&Layout>) {
         if self.day.replace(day).is_some_and(|previous| previous != day) {
-            self.known = active.to_vec();
+            self.known = active.cloned().unwrap_or_default();
             self.accepted = Layout::default();
         }
     }
@@ -36,11 +36,11 @@ impl SeriesLimiter {
         }
         let mut names: BTreeSet<&str> =
             stored.metrics().map(|metric| metric.name.as_str()).collect();
-        let (known, mut rejected) = (self.known.len(), Vec::new());
+        let (mut known, mut rejected) = (self.known.to_vec(), Vec::new());
         for key in batch.layout().iter() {
             let name = key.metric.name.as_str();
-            let is_new = self.known[..known].binary_search(key).is_err();
-            if (is_new && self.known.len() >= DAILY_SERIES_MAX)
+            let is_new = self.known.binary_search(key).is_err();
+            if (is_new && known.len() >= DAILY_SERIES_MAX)
                 || (names.len() >= METRIC_NAMES_MAX && !names.contains(name))
                 || key.metric.labels.iter().any(|(label, _)| label == STAT_LABEL)
             {
@@ -49,12 +49,14 @@ impl SeriesLimiter {
             }
             names.insert(name);
             if is_new {
-                self.known.push(key.clone());
+                known.push(key.clone());
             }
         }
-        if self.known.len() > known {
-            self.known.sort();
-            self.known.shrink_to_fit();
+        if rejected.is_empty() && known.len() == batch.layout().len() {
+            self.known = batch.layout().clone();
+        } else if known.len() > self.known.len() {
+            known.sort();
+            self.known = known.into();
         }
         if rejected.is_empty() {
             self.accepted = batch.layout().clone();

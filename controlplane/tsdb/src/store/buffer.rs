@@ -31,6 +31,8 @@ impl RowBuffer {
             self.samples += u64::from(value != MISSING);
             *last = value;
         }
+        // Thousands of buffers fill at the same pace, so spare capacity would add up.
+        self.deltas.shrink_to_fit();
     }
 
     /// Decodes the `wanted` series, which must be adjacent in the layout.

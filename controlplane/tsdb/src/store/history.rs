@@ -311,7 +311,7 @@ impl History {
         for keys in layout.chunk_by(same_name) {
             match self.find_metric(&keys[0].metric.name) {
                 Ok(index) => self.metrics[index].1 = self.metrics[index].1.max(last_at),
-                Err(index) => self.metrics.insert(index, (keys[0].metric.clone(), last_at)),
+                Err(at) => self.metrics.insert(at, (keys[0].metric.clone().interned(), last_at)),
             }
         }
         for vm in layout.iter().filter_map(|key| key.vm) {

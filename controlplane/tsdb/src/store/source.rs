@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use novacron_protocol::Timestamp;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::telemetry::{Batch, MISSING, SeriesKey, Tier, TimeSpan};
+use novacron_protocol::wire::telemetry::{Batch, MISSING, Tier, TimeSpan};
 
 use super::admission::SeriesLimiter;
 use super::error::StoreError;
@@ -116,11 +116,7 @@ impl SourceStore {
         hourly_cutoff: Timestamp,
     ) -> Result<bool, StoreError> {
         self.latest.take_if(|row| row.span().through <= self.raw.floor);
-        let active: &[SeriesKey] = match &self.latest {
-            Some(row) => row.layout(),
-            None => &[],
-        };
-        self.limiter.set_day(now.0 / DAY_MS, active);
+        self.limiter.set_day(now.0 / DAY_MS, self.latest.as_ref().map(Batch::layout));
         let both_cutoff = raw_cutoff.min(hourly_cutoff);
         if self.hourly.first_at().is_some_and(|at| at <= hourly_cutoff) {
             self.hourly.expire(hourly_cutoff)?;

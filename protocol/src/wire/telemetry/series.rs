@@ -8,6 +8,7 @@ use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 
 use crate::VmId;
+use crate::encoding::intern::Interner;
 
 /// The value of a series that has no sample in a row.
 pub const MISSING: i64 = i64::MIN;
@@ -72,6 +73,12 @@ impl Metric {
             labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         labels.sort();
         Self { name: name.to_owned(), labels, kind, decimals }.validated().map(Arc::new)
+    }
+
+    /// Returns an equal metric that shares its memory with those of other sources.
+    pub fn interned(self: Arc<Self>) -> Arc<Self> {
+        static METRICS: Interner<Metric> = Interner::new();
+        METRICS.intern(self)
     }
 
     /// Converts a stored integer other than [`MISSING`] to base units.

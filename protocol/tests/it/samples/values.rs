@@ -1,5 +1,6 @@
 //! Field values that the sample messages share.
 
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::host::{
     HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, PoolCapacity, SecureBootKeys,
 };
@@ -105,7 +106,8 @@ pub(crate) fn inventory() -> HostInventory {
         address: Some(address("192.0.2.7:7412")),
         volumes: vec![volume()],
         cpu: HostCpu { architecture: "x86_64".to_owned(), threads: 4 },
-        platform: Some(Box::new(HostPlatform {
+        dedicated: DedicatedInventory::with_pool(name("gpu"), 1),
+        platform: Some(std::sync::Arc::new(HostPlatform {
             kvm: true,
             cpu_vendor: Some(local_name("AMD")),
             cpu_models: vec![pin().cpu_model],
@@ -218,6 +220,8 @@ pub(super) fn desired_set() -> DesiredSet {
         name: name("web1"),
         project: None,
         domain_name: None,
+        dedicated: None,
+        preempted: false,
         pin: Some(pin()),
         revision: Generation(5),
         target: TargetState::Running,

@@ -30,6 +30,7 @@ const KIB_LOG: u32 = 10;
 
 /// Latest value of one telemetry metric, and the bit length of its most recent change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C, packed)]
 pub(super) struct TrackedValue {
     pub(super) value: u64,
     /// Number of significant bits in the metric's previous change, as encoded. It is used to

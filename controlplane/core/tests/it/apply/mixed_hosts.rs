@@ -49,7 +49,7 @@ fn offer(lab: &mut Fixture, n: u128, platform: HostPlatform) {
         lab.add_host(n, 16, 16);
     }
     let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-    inventory.platform = Some(Box::new(platform));
+    inventory.platform = Some(platform.into());
     inventory.labels = novacron_protocol::Labels::from_pairs([format!("n={n}").as_str()]).unwrap();
     lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
 }
