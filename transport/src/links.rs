@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub struct Links {
     /// Signalled whenever a session is established. The network may have just recovered, so the
     /// tasks for disconnected members then retry immediately.
     came_up_tx: watch::Sender<()>,
+    pacing: Arc<Mutex<Range<Duration>>>,
 }
 
 #[derive(Debug)]
@@ -68,7 +70,13 @@ impl Links {
     pub fn new(endpoint: Endpoint) -> (Self, mpsc::Receiver<LinkEvent>) {
         let (events_tx, events_rx) = mpsc::channel(EVENTS_MAX);
         let (came_up_tx, _) = watch::channel(());
-        (Self { endpoint, events_tx, links: Mutex::default(), came_up_tx }, events_rx)
+        let (links, pacing) = Default::default();
+        (Self { endpoint, events_tx, links, came_up_tx, pacing }, events_rx)
+    }
+
+    /// Makes each later attempt to reconnect wait for at least a random time in `delays`.
+    pub fn set_pacing(&self, delays: Range<Duration>) {
+        *self.pacing.lock().unwrap_or_else(PoisonError::into_inner) = delays;
     }
 
     /// Replaces the member set: connects to new members, disconnects from removed ones and
@@ -130,6 +138,7 @@ impl Links {
             dial_started: Instant::now(),
             came_up_tx: self.came_up_tx.clone(),
             came_up_rx: self.came_up_tx.subscribe(),
+            pacing: Arc::clone(&self.pacing),
         };
         tokio::spawn(driver.run());
         LinkHandle { wanted_tx, session }
@@ -159,6 +168,7 @@ struct LinkTask {
     dial_started: Instant,
     came_up_tx: watch::Sender<()>,
     came_up_rx: watch::Receiver<()>,
+    pacing: Arc<Mutex<Range<Duration>>>,
 }
 
 impl LinkTask {
@@ -187,6 +197,10 @@ impl LinkTask {
 
     fn peek(&self) -> Option<Session> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn follow_pacing(&mut self) {
+        self.link.set_pacing(self.pacing.lock().unwrap_or_else(PoisonError::into_inner).clone());
     }
 
     fn follow_wanted(&mut self) {
@@ -245,6 +259,7 @@ impl LinkTask {
                 self.emit(LinkEvent::Up(self.member, session)).await;
             }
             Err(error) => {
+                self.follow_pacing();
                 self.link.handle_failed(now, self.dial_started.elapsed(), rand::random());
                 tracing::debug!(member = %self.member, "{error}");
                 self.emit(LinkEvent::Failed(self.member, error)).await;
@@ -254,6 +269,7 @@ impl LinkTask {
 
     async fn handle_lost(&mut self, error: SessionError) {
         self.put(None);
+        self.follow_pacing();
         self.link.handle_lost(self.started.elapsed(), rand::random());
         self.emit(LinkEvent::Down(self.member, error)).await;
     }

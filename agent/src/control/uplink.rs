@@ -14,7 +14,7 @@ use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::agent::ToAgent;
+use novacron_protocol::wire::agent::{ReconnectWindow, ToAgent};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
@@ -47,6 +47,7 @@ pub struct Uplink {
     trust: TrustHandler,
     rpc_handler: RpcHandler,
     messages_tx: mpsc::Sender<ControlMessage>,
+    window: parking_lot::Mutex<ReconnectWindow>,
 }
 
 /// A message received from a control-plane member.
@@ -97,7 +98,8 @@ impl Uplink {
         let (links, links_rx) = Links::new(endpoint.clone());
         let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
         let trust = TrustHandler { identity, data_dir: data_dir.to_owned() };
-        let uplink = Self { endpoint, links: Arc::new(links), trust, rpc_handler, messages_tx };
+        let (links, window) = (Arc::new(links), Default::default());
+        let uplink = Self { endpoint, links, trust, rpc_handler, messages_tx, window };
         uplink.set_members(members);
         Ok((uplink, links_rx, messages_rx))
     }
@@ -106,6 +108,16 @@ impl Uplink {
         let members: Vec<_> =
             members.iter().map(|member| (member.id, member.cluster.clone())).collect();
         self.links.set_members(&members);
+    }
+
+    /// Stores the window that the next [`Self::pace_reconnection`] applies.
+    pub(crate) fn set_reconnect_window(&self, window: ReconnectWindow) {
+        *self.window.lock() = window;
+    }
+
+    /// Chooses this host's part of the reconnection window.
+    pub(crate) fn pace_reconnection(&self, holds_lease: bool) {
+        self.links.set_pacing(self.window.lock().delays(holds_lease));
     }
 
     pub fn session(&self, member: MemberId) -> Option<Session> {

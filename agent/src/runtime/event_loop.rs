@@ -5,7 +5,7 @@ use std::time::Duration;
 use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome};
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::vm::{SignedDesiredSet, lease};
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
@@ -48,6 +48,7 @@ impl Agent {
         mut messages_rx: mpsc::Receiver<ControlMessage>,
     ) -> Result<(), RunError> {
         let mut heartbeats = ticks(self.config.heartbeat_interval());
+        let mut intervals = 0_u32;
         let mut upkeep = ticks(UPKEEP_INTERVAL);
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
@@ -94,7 +95,16 @@ impl Agent {
                     // Timers do not advance during host suspend, so check deadlines against the
                     // boot clock.
                     self.core.handle_timeout(clock::since_boot());
-                    self.reporter.send_heartbeat(uplink, self.heartbeat());
+                    let holds_lease = self.core.protected().next().is_some();
+                    uplink.pace_reconnection(holds_lease);
+                    intervals += 1;
+                    if holds_lease
+                        || intervals >= lease::INTERVALS_WITHOUT_LEASE
+                        || heartbeats.period() * (intervals + 1) > lease::HEARTBEAT_INTERVAL_MAX
+                    {
+                        intervals = 0;
+                        self.reporter.send_heartbeat(uplink, self.heartbeat());
+                    }
                     let due = || self.core.poll_address_lookups(clock::since_boot());
                     self.executor.calls.look_up_addresses(due);
                 }
@@ -205,9 +215,10 @@ impl Agent {
         match query {
             MigrationQuery::Prepare(response_tx) => {
                 let readiness = self.core.handle_prepare_migration(now, vm, from, attempt);
-                let nics = self.core.vm(vm).map(|(desired, _)| layout::nics(desired));
+                let local = self.core.vm(vm).map(|(it, _)| (layout::nics(it), self.files.binding(it)));
+                let (nics, binding) = local.unwrap_or_default();
                 // The requester may have disconnected.
-                let _ = response_tx.send((readiness, nics.unwrap_or_default()));
+                let _ = response_tx.send((readiness, nics, binding));
             }
             MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);
@@ -354,6 +365,7 @@ impl Agent {
             }
             ToAgent::Desired(signed) => self.handle_desired(from, signed),
             ToAgent::Traces(traces) => self.traces.replace(clock::since_boot(), traces),
+            ToAgent::Reconnect(window) => uplink.set_reconnect_window(window),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
                 // Times count from boot, so a send time in the future means that the heartbeat was
@@ -420,7 +432,7 @@ impl Agent {
 
     fn inventory_of(&self, host_info: HostInfo, uplink: &Uplink) -> HostInventory {
         let (mut capacity, mut pools) =
-            (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
+            (self.config.capacity(&host_info, self.files.topology()), self.config.pool_capacities(&host_info));
         if let Some(reported) = &self.inventory {
             capacity.disk = capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
             for (name, disk_space) in &mut pools {
@@ -437,8 +449,9 @@ impl Agent {
             hypervisor: host_info.description,
             cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },
             pools,
+            dedicated: self.files.topology().clone(),
             networks: host_info.networks,
-            platform: host_info.platform,
+            platform: host_info.platform.map(Into::into),
             labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_controlplane_core::Actor;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::agent::{FromAgent, ToAgent};
+use novacron_protocol::wire::agent::{FromAgent, ReconnectWindow, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse};
-use novacron_protocol::{HostId, MemberId, Term};
+use novacron_protocol::{HostId, MemberId, Millis, Term};
 use novacron_transport::{
     CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
 };
@@ -77,6 +78,7 @@ pub struct SessionServer {
 pub struct ClusterInfo {
     leadership: (Term, Option<MemberId>),
     members: Vec<MemberAddress>,
+    window: ReconnectWindow,
 }
 
 impl ClusterInfo {
@@ -89,7 +91,9 @@ impl ClusterInfo {
             loop {
                 let now = *status.borrow_and_update();
                 let members = addresses(&states.current());
-                let next = Self { leadership: (now.term, now.leader), members };
+                let hosts = cluster.state().store::<HostSpec>().len();
+                let window = ReconnectWindow::for_fleet(hosts);
+                let next = Self { leadership: (now.term, now.leader), members, window };
                 cluster_info_tx.send_if_modified(|current| {
                     let changed = *current != next;
                     *current = next;
@@ -159,7 +163,7 @@ impl SessionServer {
                 end
             }
             Peer::Host(id) => {
-                if let Err(error) = prepare_host(&session, self.cluster.state()).await {
+                if let Err(error) = Box::pin(prepare_host(&session, self.cluster.state())).await {
                     tracing::info!(%peer, %error, "cannot send the CA certificates");
                     return session.close(CloseReason::Finished);
                 }
@@ -243,19 +247,19 @@ impl SessionServer {
     /// Notifies an agent whenever the Raft leader or the list of member addresses changes.
     async fn send_cluster_info(&self, session: &Session) -> SessionError {
         let mut cluster_info = self.cluster_info.clone();
-        let mut sent = ClusterInfo::default();
+        // The agent may remember the window of a larger fleet, so even an empty one is sent.
+        let window = ReconnectWindow(Millis(u64::MAX));
+        let mut sent = ClusterInfo { window, ..ClusterInfo::default() };
         loop {
             let now = cluster_info.borrow_and_update().clone();
-            if sent.leadership != now.leadership {
-                let (term, leader) = now.leadership;
-                let agent_message = ToAgent::Leadership { term, leader };
-                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
-                    return end;
-                }
-            }
-            if sent.members != now.members {
-                let agent_message = ToAgent::Members(now.members.clone());
-                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
+            let (term, leader) = now.leadership;
+            let changes = [
+                (sent.leadership != now.leadership).then_some(ToAgent::Leadership { term, leader }),
+                (sent.members != now.members).then(|| ToAgent::Members(now.members.clone())),
+                (sent.window != now.window).then_some(ToAgent::Reconnect(now.window)),
+            ];
+            for message in Vec::from_iter(changes.into_iter().flatten()) {
+                if let Err(end) = Box::pin(session.send(TrafficClass::Command, &message)).await {
                     return end;
                 }
             }
@@ -272,6 +276,7 @@ impl SessionServer {
             let permit = Arc::clone(&permits).acquire_owned().await;
             match session.accept_call().await {
                 Ok(call) => {
+                    let call = Box::new(call);
                     let (sessions, session) = (Arc::clone(self), session.clone());
                     let runtime = match (call.request(), session.peer()) {
                         (CallRequest::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
@@ -279,7 +284,7 @@ impl SessionServer {
                     };
                     runtime.spawn(async move {
                         let peer = session.peer();
-                        if let Err(error) = sessions.handle_call(&session, call).await {
+                        if let Err(error) = sessions.dispatch_call(&session, call).await {
                             tracing::debug!(%peer, %error, "cannot respond to an RPC");
                         }
                         drop(permit);
@@ -287,6 +292,21 @@ impl SessionServer {
                 }
                 Err(end) => return end,
             }
+        }
+    }
+
+    /// Serves a call. Each host keeps a telemetry call open, which must not hold the memory that
+    /// the other kinds of calls need.
+    async fn dispatch_call(
+        &self,
+        session: &Session,
+        call: Box<IncomingCall>,
+    ) -> Result<(), SessionError> {
+        match (call.request(), session.peer()) {
+            (CallRequest::Telemetry(TelemetryRequest::Push), Peer::Host(host)) => {
+                Box::pin(self.telemetry.serve_push(session, host, *call)).await
+            }
+            _ => Box::pin(self.handle_call(session, *call)).await,
         }
     }
 
@@ -368,9 +388,6 @@ impl SessionServer {
     ) -> Result<(), SessionError> {
         let (telemetry, peer) = (&self.telemetry, session.peer());
         let body = match (request, peer) {
-            (TelemetryRequest::Push, Peer::Host(host)) => {
-                return telemetry.serve_push(session, host, call).await;
-            }
             (TelemetryRequest::Spans(spans), _) => self.spans.serve(spans).await,
             (TelemetryRequest::Push, _) | (_, Peer::Host(_)) => Err(forbidden(peer)),
             (TelemetryRequest::Relay, _) => return telemetry.serve_relay(peer, call).await,

@@ -42,6 +42,10 @@ pub const EXPIRED_AFTER: Duration = Duration::from_millis(TTL.as_secs() * (1000 
 /// Maximum heartbeat interval, chosen so that a lease survives several lost heartbeats.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
+/// A host without VMs that need a lease sends one heartbeat in this many intervals, as long as
+/// that keeps them within [`HEARTBEAT_INTERVAL_MAX`].
+pub const INTERVALS_WITHOUT_LEASE: u32 = 2;
+
 /// Returns the time at which a host's lease to run a VM expires.
 ///
 /// `renewed_at` is the time of the last lease renewal. `protected_since` is the time at which the

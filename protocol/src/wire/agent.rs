@@ -1,10 +1,14 @@
 //! Messages between an agent and the members after the handshake.
 
+use std::ops::Range;
+use std::time::Duration;
+
 use bincode::{Decode, Encode};
 
+use crate::scheduling::dedicated::DedicatedInventory;
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
-use crate::limits::{
+use crate::limits::{CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, 
     CAP_MIN, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, NETWORKS_PER_HOST_MAX, PLATFORM_NAMES_MAX,
     POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
     VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
@@ -100,10 +104,23 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_count("pools", inventory.pools.len(), POOLS_PER_HOST_MAX)?;
     let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
+    check_dedicated(&inventory.dedicated)?;
     let Some(platform) = &inventory.platform else { return Ok(()) };
     check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine aliases", platform.machine_aliases.len(), MACHINE_ALIASES_MAX)
+}
+
+fn check_dedicated(inventory: &DedicatedInventory) -> Result<(), FromAgentError> {
+    let DedicatedInventory { nodes, devices } = inventory;
+    check_count("NUMA nodes", nodes.len(), NUMA_NODES_PER_HOST_MAX)?;
+    let cores = nodes.iter().flat_map(|node| &node.cores).map(|core| core.count().max(1));
+    let cpus = cores.chain(nodes.iter().map(|node| node.shared_cpus.count()));
+    check_count("CPUs", cpus.map(|count| count as usize).sum(), CPUS_PER_HOST_MAX)?;
+    check_count("device pools", devices.len(), POOLS_PER_HOST_MAX)?;
+    let functions = devices.values().flatten().map(|device| device.functions.len().max(1));
+    check_count("PCI functions", functions.clone().sum(), DEVICES_PER_HOST_MAX)?;
+    check_count("functions of a device", functions.max().unwrap_or(0), PCI_FUNCTIONS_MAX)
 }
 
 fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
@@ -167,10 +184,37 @@ pub enum ToAgent {
     /// The host's VMs with a traced operation. If there are any, this precedes [`Self::Desired`] in
     /// the same traffic class.
     Traces(Vec<VmTrace>),
+    /// How to pace reconnection. Sent on connect and on change, in traffic class `command`.
+    Reconnect(ReconnectWindow),
+}
+
+/// The period over which the hosts spread their attempts to reconnect to a member.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ReconnectWindow(pub Millis);
+
+impl ReconnectWindow {
+    /// Handshakes per second that leave a member most of a CPU for other work.
+    const HOSTS_PER_SECOND: u64 = 250;
+    /// A new leader waits this long for hosts to reconnect, which must not delay a failover.
+    const MAX: Millis = Millis(crate::vm::lease::TTL.as_secs() * 1_000);
+
+    /// Returns the window for a fleet of `hosts`, in whole seconds. It is zero for a small fleet.
+    pub fn for_fleet(hosts: usize) -> Self {
+        Self(Millis(hosts as u64 / Self::HOSTS_PER_SECOND * 1_000).min(Self::MAX))
+    }
+
+    /// Returns the range of a host's delay before a connection attempt. Hosts whose VMs need a lease
+    /// have the first eighth of the window to themselves.
+    pub fn delays(self, holds_lease: bool) -> Range<Duration> {
+        let window = Duration::from(self.0.min(Self::MAX));
+        if holds_lease { Duration::ZERO..window / 8 } else { window / 8..window }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::host::{HostCapacity, HostPlatform, PoolCapacity};
     use crate::storage::volume::Volume;
@@ -197,6 +241,16 @@ mod tests {
         assert_eq!(open(Some(low)), Err(FromAgentError::RateTooLow(low)));
     }
 
+    #[test]
+    fn lease_holders_reconnect_first_and_small_fleets_do_not_wait() {
+        assert_eq!(ReconnectWindow::for_fleet(200).delays(false).end, Duration::ZERO);
+        for window in [ReconnectWindow::for_fleet(5_000), ReconnectWindow(Millis(u64::MAX))] {
+            let split = Duration::from_millis(2_500);
+            assert_eq!(window.delays(true), Duration::ZERO..split);
+            assert_eq!(window.delays(false), split..Duration::from_secs(20));
+        }
+    }
+
     fn one_too_many(items: &'static str, count: usize) -> FromAgentError {
         FromAgentError::TooMany { items, count, max: count - 1 }
     }
@@ -215,7 +269,7 @@ mod tests {
         };
         let pool = PoolCapacity { file_system: u32::MAX, disk: size };
         let local = |count| names(count).map(|name| name.parse::<LocalName>().unwrap());
-        let platform = Box::new(HostPlatform {
+        let platform = Arc::new(HostPlatform {
             cpu_models: local(PLATFORM_NAMES_MAX).collect(),
             machines: local(PLATFORM_NAMES_MAX).collect(),
             machine_aliases: local(MACHINE_ALIASES_MAX).map(|it| (it.clone(), it)).collect(),
@@ -248,7 +302,7 @@ mod tests {
         let check = |count| {
             let machines = vec!["pc".parse().unwrap(); count];
             let inventory = HostInventory {
-                platform: Some(Box::new(HostPlatform { machines, ..HostPlatform::default() })),
+                platform: Some(Arc::new(HostPlatform { machines, ..HostPlatform::default() })),
                 ..HostInventory::new("h1".parse().unwrap(), HostCapacity::default())
             };
             HostState { inventory, desired: DesiredSet::default(), states: Vec::new() }.check()

@@ -26,7 +26,7 @@ use novacron_protocol::vm::{
     TargetState, VmSnapshot, VmSpec, VmState,
 };
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
+use novacron_protocol::wire::agent::{ReconnectWindow, FromAgent, Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::call::{
     CallRejection, CallRequest, CallResponse, DestinationStatus, HostState, ProposalResult,
 };
@@ -205,6 +205,7 @@ samples!(to_agent: ToAgent {
         ..SignedDesiredSet::unsigned(&desired_set())
     }),
     "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
+    "reconnect": ToAgent::Reconnect(_) => ToAgent::Reconnect(ReconnectWindow::for_fleet(5_000)),
     "traces": ToAgent::Traces(_) => ToAgent::Traces(vec![VmTrace {
         vm: vm(),
         revision: Generation(7),

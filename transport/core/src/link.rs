@@ -14,6 +14,7 @@
 //! apply to the current state result from races, such as a cancelled attempt succeeding, and are
 //! ignored.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::backoff::Backoff;
@@ -50,11 +51,21 @@ pub struct ReconnectingLink {
     /// Determines the backoff delay.
     attempt: u32,
     action: Option<LinkAction>,
+    pacing: Range<Duration>,
+    /// The time before which pacing allows no attempt.
+    paced_until: Option<Duration>,
 }
 
 impl ReconnectingLink {
     pub fn new(backoff: Backoff) -> Self {
-        Self { state: LinkPhase::Idle, backoff, attempt: 0, action: None }
+        let (pacing, paced_until) = (Range::default(), None);
+        Self { state: LinkPhase::Idle, backoff, attempt: 0, action: None, pacing, paced_until }
+    }
+
+    /// Makes each later retry wait for at least a random time in `delays`, so that a large fleet
+    /// does not overload a member with handshakes.
+    pub fn set_pacing(&mut self, delays: Range<Duration>) {
+        self.pacing = delays;
     }
 
     /// Starts connecting to the control-plane member. Has no effect if already connected,
@@ -112,7 +123,10 @@ impl ReconnectingLink {
     /// control-plane member succeeds, which suggests that the network has recovered.
     pub fn handle_other_link_up(&mut self) {
         if let LinkPhase::Waiting { .. } = self.state {
-            self.dial();
+            match self.paced_until {
+                Some(until) => self.state = LinkPhase::Waiting { until },
+                None => self.dial(),
+            }
         }
     }
 
@@ -145,7 +159,11 @@ impl ReconnectingLink {
     /// that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
-        let until = now + delay.saturating_sub(elapsed).max(delay / 4);
+        let Range { start, end } = self.pacing;
+        let paced = start + crate::jitter(end.saturating_sub(start), entropy);
+        let paced = paced.saturating_sub(elapsed);
+        self.paced_until = (!paced.is_zero()).then_some(now + paced);
+        let until = now + delay.saturating_sub(elapsed).max(delay / 4).max(paced);
         self.attempt = self.attempt.saturating_add(1);
         self.state = LinkPhase::Waiting { until };
     }
@@ -181,12 +199,27 @@ mod tests {
     ];
 
     #[test]
+    fn pacing_delays_a_retry_even_if_another_link_comes_up() {
+        for (entropy, seconds) in [(0, 2), (u64::MAX, 20)] {
+            let mut link = ReconnectingLink::new(Backoff::LINK);
+            link.set_pacing(Duration::from_secs(2)..Duration::from_secs(20));
+            link.handle_wanted();
+            assert_eq!(link.poll_action(), Some(LinkAction::Dial));
+            link.handle_dialled(Duration::ZERO);
+            link.handle_lost(Duration::ZERO, entropy);
+            link.handle_other_link_up();
+            assert_eq!(link.poll_action(), None);
+            assert_eq!(link.poll_timeout(), Some(Duration::from_secs(seconds)));
+        }
+    }
+
+    #[test]
     fn transitions_match_snapshot() {
         let mut table = String::new();
         for state in STATES {
             for (name, event) in EVENTS {
                 let mut link =
-                    ReconnectingLink { state, backoff: Backoff::LINK, attempt: 2, action: None };
+                    ReconnectingLink { state, attempt: 2, ..ReconnectingLink::new(Backoff::LINK) };
                 event(&mut link);
                 let action = link.poll_action().map_or(String::new(), |a| format!(" + {a:?}"));
                 writeln!(table, "{state:?} --{name}--> {:?}{action}", link.state()).unwrap();
