@@ -77,7 +77,8 @@ struct SessionShared {
     credentials: Arc<PeerCredentials>,
     outbox: Outbox,
     inbox: Arc<Inbox>,
-    calls_rx: Mutex<mpsc::Receiver<IncomingCall>>,
+    /// Calls are boxed, because an empty channel already allocates 32 slots.
+    calls_rx: Mutex<mpsc::Receiver<Box<IncomingCall>>>,
     bodies: Arc<Semaphore>,
     compression: CompressionCounters,
 }
@@ -359,7 +360,7 @@ impl Session {
         tokio::select! {
             error = self.shared.connection.closed() => Err(error),
             call = calls_rx.recv() => match call {
-                Some(call) => Ok(call),
+                Some(call) => Ok(*call),
                 None => Err(self.shared.connection.closed().await),
             },
         }

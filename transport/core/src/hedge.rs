@@ -81,7 +81,7 @@ impl<M: AsRef<[u8]>> Hedge<M> {
     /// at first, so urgent messages are sent twice.
     pub fn new(now: Duration) -> Self {
         Self {
-            waiting: VecDeque::with_capacity(COPIES_WAITING_MAX),
+            waiting: VecDeque::new(),
             delay: DELAY_MIN,
             active_until: now + ACTIVE_PERIOD,
             lost_packets: 0,

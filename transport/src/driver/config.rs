@@ -32,6 +32,9 @@ pub(crate) const BODIES_MAX: usize = 8;
 /// Maximum concurrent RPCs per side of a session. The limit is high because Raft followers forward
 /// bursts of proposals to the leader. Each proposal occupies one RPC until it commits.
 pub(crate) const CALLS_MAX: u32 = 256;
+/// Maximum concurrent RPCs from a host to a member; further ones wait. quinn-proto allocates about
+/// 80 bytes for each stream that a peer may open, and a member has thousands of hosts.
+pub(crate) const HOST_CALLS_MAX: u32 = 32;
 /// Per-stream receive window, large enough for 600 Mbit/s at 300 ms RTT.
 ///
 /// Data that waits behind a lost packet does not use up this window. Our QUIC driver reads such
@@ -104,10 +107,10 @@ pub(crate) fn endpoint_config(identity: &Identity) -> quinn::EndpointConfig {
     // Allow packets above the Ethernet MTU. This setting applies to the whole endpoint, but only
     // sessions for bulk transfers send such large packets.
     config.max_udp_payload_size(PACKET_BYTES_MAX).expect("the size is within QUIC's limits");
-    // Allow frequent stateless resets. After this endpoint restarts, hundreds of peers may need a
+    // Do not limit stateless resets. After this endpoint restarts, thousands of peers may need a
     // reset to learn that their connection is gone. Packets with forged connection IDs fail
     // validation and trigger no reset.
-    config.min_reset_interval(Duration::from_millis(1));
+    config.min_reset_interval(Duration::ZERO);
     config
 }
 
@@ -150,11 +153,11 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
 }
 
 /// Raises a connection's window and stream limits once the peer is authenticated.
-pub(crate) fn raise_limits(connection: &QuicConnection) {
+pub(crate) fn raise_limits(connection: &QuicConnection, calls_max: u32) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
     // Each RPC uses one bidirectional stream. Allow one extra stream for the session's initial
     // hello request, whose stream may still be open.
-    connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(CALLS_MAX + 1));
+    connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(calls_max + 1));
     connection.set_max_concurrent_streams(Dir::Uni, VarInt::from_u32(UNI_STREAMS_MAX));
 }
 

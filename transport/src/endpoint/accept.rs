@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION, Version};
-use novacron_protocol::wire::hello::HelloResponse;
+use novacron_protocol::wire::hello::{HelloResponse, Peer};
 use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
@@ -18,7 +18,7 @@ use super::session_limit::{SessionLimiter, sessions_max};
 use super::{EndpointContext, IncomingPeer, RejectedPeer, hello};
 use crate::close::CloseReason;
 use crate::driver;
-use crate::driver::config::raise_limits;
+use crate::driver::config::{CALLS_MAX, HOST_CALLS_MAX, raise_limits};
 use crate::pki::certificate::PeerCertificate;
 use crate::session::connection::PeerConnection;
 use crate::session::writer::framed;
@@ -104,8 +104,12 @@ impl Acceptor {
                     return Err(reject(&connection, CloseReason::NoCertificate));
                 };
                 let version = self.exchange_hello(&connection, &theirs).await?;
-                raise_limits(&connection.quic);
                 let own = self.core.identity.current().peer();
+                let calls_max = match (own, theirs.peer) {
+                    (Peer::Member(_), Peer::Host(_)) => HOST_CALLS_MAX,
+                    _ => CALLS_MAX,
+                };
+                raise_limits(&connection.quic, calls_max);
                 self.limiter.register(theirs.peer, &connection, sessions_max(own, theirs.peer));
                 let identity = Arc::clone(&self.core.identity);
                 let revoked = Arc::clone(&self.core.revoked);

@@ -117,7 +117,7 @@ pub(crate) async fn connect(
         Some(problem) => ConnectError::Untrusted { addr, detail: problem.to_string() },
         None => ConnectError::Unreachable { addr, detail: error.to_string() },
     })?;
-    config::raise_limits(&connection);
+    config::raise_limits(&connection, config::CALLS_MAX);
     Ok(connection)
 }
 

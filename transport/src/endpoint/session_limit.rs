@@ -38,8 +38,11 @@ impl SessionLimiter {
         {
             oldest.close(CloseReason::Replaced);
         }
-        if by_peer.len() > by_peer.capacity() / 2 {
+        // Leave room for as many peers again, so that scans are rare.
+        if by_peer.len() == by_peer.capacity() {
             by_peer.retain(|_, sessions| sessions.iter().any(is_live));
+            let live = by_peer.len();
+            by_peer.reserve(live);
         }
     }
 }

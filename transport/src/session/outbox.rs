@@ -28,7 +28,8 @@ pub(crate) struct Outbox {
 
 #[derive(Debug)]
 struct OutboxQueue {
-    frames_tx: mpsc::Sender<QueuedFrame>,
+    /// Frames are boxed, because an empty channel already allocates 32 slots.
+    frames_tx: mpsc::Sender<Box<QueuedFrame>>,
     capacity: Arc<Semaphore>,
     sender: Arc<ClassSender>,
 }
@@ -92,7 +93,7 @@ impl Outbox {
         let mut sender = queue.sender.lock();
         if !queue.sender.write_now(&mut sender, &frame, None)? {
             sender.waiting += 1;
-            slot.send(QueuedFrame { frame, capacity, due: None });
+            slot.send(QueuedFrame { frame, capacity, due: None }.into());
         }
         Ok(())
     }
@@ -114,7 +115,7 @@ impl Outbox {
         else {
             return Err(full);
         };
-        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }).map_err(|refused| {
+        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }.into()).map_err(|refused| {
             match refused {
                 mpsc::error::TrySendError::Full(_) => full,
                 mpsc::error::TrySendError::Closed(_) => self.connection.ended().unwrap_or(full),
@@ -164,11 +165,12 @@ impl ClassSender {
     }
 
     /// Writes queued frames until the session ends.
-    async fn write_queued(self: Arc<Self>, mut frames_rx: mpsc::Receiver<QueuedFrame>) {
+    async fn write_queued(self: Arc<Self>, mut frames_rx: mpsc::Receiver<Box<QueuedFrame>>) {
         let write_all = async {
             let stream = self.open().await?;
             self.lock().stream = Some(stream);
-            while let Some(QueuedFrame { frame, capacity, due }) = frames_rx.recv().await {
+            while let Some(queued) = frames_rx.recv().await {
+                let QueuedFrame { frame, capacity, due } = *queued;
                 // Only this task takes the stream out of the shared state, so `take` always returns
                 // `Some` here.
                 let Some(mut stream) = self.lock().stream.take() else { break };

@@ -32,7 +32,7 @@ pub(crate) struct SessionReceiver {
     pub(crate) connection: Arc<PeerConnection>,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) credentials: Arc<PeerCredentials>,
-    pub(crate) calls_tx: mpsc::Sender<IncomingCall>,
+    pub(crate) calls_tx: mpsc::Sender<Box<IncomingCall>>,
     pub(crate) bodies: Arc<Semaphore>,
     /// Traffic classes for which the peer has opened a message stream. A second stream for a class
     /// is a protocol violation.
@@ -159,7 +159,7 @@ impl SessionReceiver {
         let call = IncomingCall::new(class, request, reader, send, connection, bodies);
         // Ignore the error: `send` fails only if the session was dropped, and the undelivered RPC
         // then resets its stream.
-        let _ = self.calls_tx.send(call).await;
+        let _ = self.calls_tx.send(Box::new(call)).await;
     }
 
     fn failed(&self, failure: &ReadFailure, context: impl std::fmt::Display) {

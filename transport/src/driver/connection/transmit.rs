@@ -1,5 +1,6 @@
 //! A connection's transmit path: timers, send budgets and building bursts of packets.
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::task::Context;
@@ -22,6 +23,12 @@ const PIGGYBACK_BYTES: u64 = 80;
 /// Size of a packet's IP and UDP headers.
 const HEADER_BYTES_V4: u64 = 28;
 const HEADER_BYTES_V6: u64 = 48;
+
+thread_local! {
+    /// The buffer in which this thread builds packets. It grows to 64 KiB, so a connection keeps it
+    /// only while the socket is full.
+    static BURST_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// The result of a transmit attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +87,22 @@ impl ConnectionState {
 
     /// Sends up to `bursts_max` batches of packets, as far as congestion control allows.
     pub(crate) fn transmit(
+        &mut self,
+        now: Instant,
+        sink: &impl PacketSink,
+        bursts_max: usize,
+    ) -> TransmitOutcome {
+        if self.blocked_transmit.is_none() {
+            self.burst = BURST_BUFFER.take();
+        }
+        let outcome = self.send_bursts(now, sink, bursts_max);
+        if self.blocked_transmit.is_none() {
+            BURST_BUFFER.set(std::mem::take(&mut self.burst));
+        }
+        outcome
+    }
+
+    fn send_bursts(
         &mut self,
         now: Instant,
         sink: &impl PacketSink,
