@@ -3,8 +3,10 @@
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{Bitrate, HostId};
+use novacron_transport::pba::PredictionBasis;
 use novacron_transport::{Body, Session, SessionError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Default)]
 pub struct PeerSessions {
     sessions: Arc<RwLock<BTreeMap<Peer, Session>>>,
+    arrivals: Arc<parking_lot::Mutex<BTreeSet<HostId>>>,
 }
 
 /// Error from an RPC to a peer.
@@ -24,8 +27,26 @@ pub enum PeerError {
 }
 
 impl PeerSessions {
+    /// The predicted bandwidth to `host`, or `None` if the link's capacity was never measured.
+    pub(crate) fn predicted_bandwidth(&self, host: HostId) -> Option<Bitrate> {
+        let prediction = self.session(Peer::Host(host))?.stats().in_five_seconds;
+        match prediction.reason {
+            PredictionBasis::Unknown | PredictionBasis::LowerBound => None,
+            _ => Some(prediction.bandwidth),
+        }
+    }
+
     pub fn insert(&self, session: Session) {
-        self.sessions.write().expect("no panics under this lock").insert(session.peer(), session);
+        let peer = session.peer();
+        self.sessions.write().expect("no panics under this lock").insert(peer, session);
+        if let Peer::Host(host) = peer {
+            self.arrivals.lock().insert(host);
+        }
+    }
+
+    /// Returns the hosts that have opened a session since the previous call.
+    pub(crate) fn take_arrivals(&self) -> BTreeSet<HostId> {
+        std::mem::take(&mut self.arrivals.lock())
     }
 
     /// Removes a session, unless a newer one has replaced it.
@@ -49,7 +70,8 @@ impl PeerSessions {
     /// this value, so each session's minimum RTT is used to exclude temporary delays.
     pub fn slowest_member(&self) -> Duration {
         let sessions = self.sessions.read().expect("no panics under this lock");
-        let members = sessions.iter().filter(|(peer, _)| matches!(peer, Peer::Member(_)));
+        // Members sort before hosts.
+        let members = sessions.iter().take_while(|(peer, _)| matches!(peer, Peer::Member(_)));
         members.map(|(_, session)| session.stats().rtt_min).max().unwrap_or_default()
     }
 

@@ -11,6 +11,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use novacron_protocol::limits::NAME_LEN_MAX;
 use novacron_protocol::{LogIndex, Name};
@@ -37,7 +38,34 @@ pub struct Store<S: Spec> {
     keys: Index<S::Key, S::Id>,
 }
 
+/// An object that differs between two versions of a [`Store`].
+#[derive(Debug)]
+pub struct ObjectChange<'a, S: Spec> {
+    pub id: S::Id,
+    /// `None` if the object was created.
+    pub old: Option<&'a Object<S>>,
+    /// `None` if the object was removed.
+    pub new: Option<&'a Object<S>>,
+}
+
 impl<S: Spec> Store<S> {
+    /// Lists the objects that differ from those in `earlier`, in id order.
+    ///
+    /// If both stores derive from clones of one store, the time is proportional to the number of
+    /// changes, because shared subtrees are skipped. Otherwise all objects are compared.
+    pub fn changes_since<'a>(
+        &'a self,
+        earlier: &'a Self,
+    ) -> impl Iterator<Item = ObjectChange<'a, S>> {
+        earlier.objects.diff(&self.objects).map(|item| match item {
+            DiffItem::Add(&id, new) => ObjectChange { id, old: None, new: Some(&**new) },
+            DiffItem::Remove(&id, old) => ObjectChange { id, old: Some(&**old), new: None },
+            DiffItem::Update { old: (&id, old), new: (_, new) } => {
+                ObjectChange { id, old: Some(&**old), new: Some(&**new) }
+            }
+        })
+    }
+
     pub fn len(&self) -> usize {
         self.objects.len()
     }
@@ -121,6 +149,11 @@ impl<S: Spec> Store<S> {
         keys: RangeInclusive<S::Key>,
     ) -> impl DoubleEndedIterator<Item = &Object<S>> {
         self.keys.range(keys).filter_map(|id| self.get(*id))
+    }
+
+    /// The keys in use, in ascending order, each with its number of objects.
+    pub(crate) fn key_counts(&self) -> impl Iterator<Item = (&S::Key, usize)> {
+        self.keys.counts()
     }
 
     pub(crate) fn ids(&self) -> Vec<S::Id> {

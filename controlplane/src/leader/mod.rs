@@ -3,9 +3,12 @@
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
+pub mod group;
+pub mod forecast;
+pub mod rebalance;
 pub mod resync;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,6 +18,8 @@ use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::membership::MembershipStep;
 use novacron_controlplane_core::controllers::upgrade;
+use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::store::Store;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::{Clock, trace};
 use novacron_protocol::api::UtcTime;
@@ -40,6 +45,7 @@ use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::raft::RaftHandle;
 use crate::secrets::{Keyring, KeyringError};
+use crate::telemetry::query::QueryService;
 
 /// Capacity of the leader's queue of agent messages. A full queue applies backpressure to the
 /// agents.
@@ -54,6 +60,11 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a quorum to confirm leadership: several intercontinental round trips.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Minimum interval between confirmations, so that the heartbeats of a large fleet share them.
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(20);
+/// Maximum number of desired sets signed per pass, so that a new leader keeps renewing leases.
+const DESIRED_SETS_PER_PASS: usize = 512;
 
 /// A new leader logs an error if its clock is more than this far behind the newest timestamp in the
 /// replicated state.
@@ -85,6 +96,8 @@ pub struct LeaderLoop {
     pub keyring: Keyring,
     pub audit: AuditArchive,
     pub clock: Clock,
+    /// Provides the load forecasts for placement.
+    pub queries: QueryService,
     /// Provides the key that signs the desired state that is sent to each host's agent.
     pub authority: AuthorityStore,
     /// Time without messages after which a host is disconnected or a member unreachable.
@@ -100,6 +113,15 @@ struct LeaderTerm<'a> {
     /// For each host, the desired state that was last sent, as (session id, generation of the
     /// state).
     last_sent: BTreeMap<HostId, (u64, Generation)>,
+    /// The host records at the latest pass.
+    hosts: Store<HostSpec>,
+    /// Hosts whose record or session has changed since they were last sent their desired state.
+    outdated: BTreeSet<HostId>,
+    /// Hosts whose desired state could not be sent. They are tried again at `retry_at`.
+    deferred: BTreeSet<HostId>,
+    retry_at: Instant,
+    /// The earliest time for the next leadership check.
+    confirm_at: Instant,
     /// The running task, if any, that asks a Raft quorum whether this member is still the leader.
     confirming: JoinSet<bool>,
     /// Set when an agent's message requires the controllers to run. A heartbeat that only renews a
@@ -135,6 +157,11 @@ impl LeaderLoop {
                 fleet: FleetController::new(self.clock.now(), self.unreachable_after),
                 autopilot: Autopilot::new(self.clock.now(), self.unreachable_after),
                 last_sent: BTreeMap::new(),
+                hosts: Store::default(),
+                outdated: BTreeSet::new(),
+                deferred: BTreeSet::new(),
+                retry_at: Instant::now(),
+                confirm_at: Instant::now(),
                 confirming: JoinSet::new(),
                 needs_reconcile: false,
             };
@@ -284,7 +311,12 @@ impl LeaderTerm<'_> {
     /// renewing a lease, this member needs a Raft quorum to confirm that it is still the leader.
     fn confirm(&mut self) {
         if self.fleet.leases().poll_confirmation() {
-            self.confirming.spawn(confirmed(self.leader.raft.clone()));
+            let (raft, at) = (self.leader.raft.clone(), self.confirm_at.max(Instant::now()));
+            self.confirm_at = at + CONFIRMATION_PAUSE;
+            self.confirming.spawn(async move {
+                sleep_until(at).await;
+                confirmed(raft).await
+            });
         }
     }
 
@@ -312,6 +344,7 @@ impl LeaderTerm<'_> {
     fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
         self.fleet.handle_locked_keys(self.leader.keyring.locked_keys(state));
+        self.fleet.handle_forecasts(self.leader.queries.forecasts());
         self.send_desired_sets(state);
         self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
@@ -350,24 +383,34 @@ impl LeaderTerm<'_> {
     /// Sends each connected host its complete desired state, unless the current version was already
     /// sent over the same session.
     fn send_desired_sets(&mut self, state: &State) {
-        for session in self.leader.peers.sessions() {
-            let Peer::Host(id) = session.peer() else { continue };
-            let Some(host) = state.host(id) else { continue };
-            let last_sent = (session.stable_id(), host.status.generation);
-            if self.last_sent.get(&id) == Some(&last_sent) {
+        let LeaderLoop { peers, authority, keyring, .. } = self.leader;
+        let earlier = std::mem::replace(&mut self.hosts, state.store().clone());
+        self.outdated.extend(self.hosts.changes_since(&earlier).map(|change| change.id));
+        self.outdated.extend(peers.take_arrivals());
+        if Instant::now() >= self.retry_at {
+            self.retry_at = Instant::now() + RECONCILE_INTERVAL_MAX / 2;
+            self.outdated.append(&mut self.deferred);
+        }
+        let mut attempts = 0;
+        while attempts < DESIRED_SETS_PER_PASS
+            && let Some(id) = self.outdated.pop_first()
+        {
+            let Some((host, session)) = state.host(id).zip(peers.session(Peer::Host(id))) else {
+                self.last_sent.remove(&id);
+                continue;
+            };
+            let version = (session.stable_id(), host.status.generation);
+            if self.last_sent.get(&id) == Some(&version) {
                 continue;
             }
-            if send_desired_set(
-                &session,
-                &self.leader.authority.current(),
-                &self.leader.keyring,
-                state,
-                id,
-            ) {
-                self.last_sent.insert(id, last_sent);
+            attempts += 1;
+            if send_desired_set(&session, &authority.current(), keyring, state, id) {
+                self.last_sent.insert(id, version);
+            } else {
+                self.deferred.insert(id);
             }
         }
-        self.last_sent.retain(|id, _| state.host(*id).is_some());
+        self.needs_reconcile |= !self.outdated.is_empty();
     }
 }
 

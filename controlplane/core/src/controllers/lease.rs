@@ -112,6 +112,11 @@ impl LeaseIssuer {
         self.suspended.insert(host, generation);
     }
 
+    /// The hosts whose failover is pending.
+    pub(crate) fn suspended(&self) -> impl Iterator<Item = HostId> {
+        self.suspended.keys().copied()
+    }
+
     /// Whether a failover of `host` is pending.
     pub(crate) fn is_suspended(&self, host: HostId) -> bool {
         self.suspended.contains_key(&host)

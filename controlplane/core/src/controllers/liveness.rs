@@ -4,68 +4,93 @@
 //! `Down` (confirmed to be off), because its VMs may still be running. After an election, the
 //! timeout starts again for every host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::wire::agent::ReconnectWindow;
 
-use crate::state::State;
+use crate::resources::host::Host;
 
 /// Tracks the last message from each host. `now` is monotonic time.
 #[derive(Debug, Clone, Default)]
-pub struct HostLiveness {
+pub(crate) struct HostLiveness {
     timeout: Duration,
     /// Monotonic time at which this member became the Raft leader.
     since: Duration,
     seen_at: BTreeMap<HostId, Duration>,
+    /// The hosts that are recorded as connected, by the time of their last message, if any.
+    connected: BTreeSet<(Option<Duration>, HostId)>,
+    /// The hosts that are not recorded as connected, but may have sent a message recently.
+    returning: BTreeSet<HostId>,
 }
 
 impl HostLiveness {
     /// Creates the detector. A host counts as disconnected after `timeout` without a message.
-    pub fn new(now: Duration, timeout: Duration) -> Self {
-        Self { timeout, since: now, seen_at: BTreeMap::new() }
+    pub(crate) fn new(now: Duration, timeout: Duration) -> Self {
+        Self { timeout, since: now, ..Self::default() }
     }
 
-    pub fn handle_contact(&mut self, now: Duration, host: HostId) {
-        self.seen_at.insert(host, now);
-    }
-
-    /// Returns the hosts that have connected or disconnected but are not yet recorded as such in
-    /// `state`, each with its new connectivity.
-    pub fn poll_changes(&self, now: Duration, state: &State) -> Vec<(HostId, Connectivity)> {
-        let change = |id: HostId, connectivity: Connectivity| match (
-            connectivity,
-            self.is_reachable(now, id),
-        ) {
-            (Connectivity::Connected, false) => Some((id, Connectivity::Disconnected)),
-            (Connectivity::Joining | Connectivity::Disconnected | Connectivity::Down, true)
-                if self.seen_at.contains_key(&id) =>
-            {
-                Some((id, Connectivity::Connected))
-            }
-            _ => None,
+    pub(crate) fn handle_contact(&mut self, now: Duration, host: HostId) {
+        let before = self.seen_at.insert(host, now);
+        match self.connected.remove(&(before, host)) {
+            true => self.connected.insert((Some(now), host)),
+            false => self.returning.insert(host),
         };
-        state.hosts().filter_map(|host| change(host.meta.id, host.status.connectivity)).collect()
+    }
+
+    /// Takes note of a changed record of a host. `None` means that the host does not exist.
+    pub(crate) fn handle_host(&mut self, id: HostId, host: Option<&Host>) {
+        let entry = (self.seen_at.get(&id).copied(), id);
+        if host.is_some_and(Host::is_connected) {
+            self.connected.insert(entry);
+            self.returning.remove(&id);
+            return;
+        }
+        self.connected.remove(&entry);
+        self.returning.insert(id);
+        if host.is_none() {
+            self.seen_at.remove(&id);
+        }
+    }
+
+    /// Returns the hosts that have connected or disconnected but are not yet recorded as such, each
+    /// with its new connectivity, in id order.
+    pub(crate) fn poll_changes(&mut self, now: Duration) -> Vec<(HostId, Connectivity)> {
+        self.returning.retain(|id| self.seen_at.get(id).is_some_and(|at| now < *at + self.timeout));
+        let late = self.deadlines().map(|hosts| hosts.take_while(|(at, _)| *at <= now));
+        let lost = late.into_iter().flatten().map(|(_, id)| (id, Connectivity::Disconnected));
+        let back = self.returning.iter().map(|id| (*id, Connectivity::Connected));
+        let mut changes: Vec<_> = lost.chain(back).collect();
+        changes.sort_unstable_by_key(|(id, _)| *id);
+        changes
     }
 
     /// The earliest time at which a connected host can time out.
-    pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let connected = state.hosts().filter(|host| host.is_connected());
-        connected.map(|host| self.last_seen(host.meta.id) + self.timeout).min()
+    pub(crate) fn poll_timeout(&self) -> Option<Duration> {
+        self.deadlines().into_iter().filter_map(|mut hosts| Some(hosts.next()?.0)).min()
     }
 
-    /// Stops tracking hosts that have been removed from the cluster.
-    pub fn retain_known(&mut self, state: &State) {
-        self.seen_at.retain(|id, _| state.host(*id).is_some());
-    }
-
-    fn is_reachable(&self, now: Duration, host: HostId) -> bool {
-        now < self.last_seen(host) + self.timeout
+    /// The hosts that have sent a message but are not recorded as connected.
+    pub(crate) fn returning(&self) -> impl Iterator<Item = HostId> {
+        self.returning.iter().copied()
     }
 
     /// Time of the last message from `host`, or the start of this leadership if that is later.
-    pub fn last_seen(&self, host: HostId) -> Duration {
+    pub(crate) fn last_seen(&self, host: HostId) -> Duration {
         self.seen_at.get(&host).copied().unwrap_or(self.since).max(self.since)
+    }
+
+    /// Lists when the connected hosts time out, in ascending order: those that this leader has not
+    /// heard from, and the others.
+    fn deadlines(&self) -> [impl Iterator<Item = (Duration, HostId)>; 2] {
+        // This member may have just restarted, and a large fleet takes longer to reconnect.
+        let window = Duration::from(ReconnectWindow::for_fleet(self.connected.len()).0);
+        let (first, timeout) = (self.since + self.timeout.max(window), self.timeout);
+        let split = (Some(Duration::ZERO), HostId::from_uuid(Default::default()));
+        [self.connected.range(..split), self.connected.range(split..)].map(move |hosts| {
+            hosts.map(move |(seen_at, id)| (seen_at.map_or(first, |at| at + timeout), *id))
+        })
     }
 }

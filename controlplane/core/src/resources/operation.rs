@@ -56,7 +56,7 @@ impl Spec for OperationSpec {
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
         match operation.is_open() {
-            true => vec![OperationKey::Open, OperationKey::OpenOn(operation.spec.subject)],
+            true => vec![OperationKey::Open, OperationKey::OpenOn(operation.spec.subject), OperationKey::due(operation.spec.deadline)],
             false => vec![OperationKey::Finished(operation.meta.generation)],
         }
     }
@@ -69,6 +69,14 @@ pub enum OperationKey {
     Finished(LogIndex),
     Open,
     OpenOn(OperationSubject),
+    /// Indexes an open operation by the second of its deadline.
+    Due(u64),
+}
+
+impl OperationKey {
+    pub(crate) fn due(deadline: Timestamp) -> Self {
+        Self::Due(deadline.0 / 1_000)
+    }
 }
 
 /// Whether, how and when an operation has ended.

@@ -3,10 +3,11 @@
 //! Baselines are computed from what the hosts report. libvirt 9.0's own baseline depends on which
 //! host is asked, whereas all members must get the same result.
 
+use novacron_protocol::Labels;
 use novacron_protocol::host::HostPlatform;
 use novacron_protocol::vm::{CPU_MODES, CpuFeatures, LocalName, PlatformPin, TargetState, VmSpec};
 
-use crate::resources::host::Host;
+use crate::resources::host::{Host, HostKey};
 use crate::resources::vm::Vm;
 use crate::state::State;
 
@@ -119,22 +120,42 @@ fn missing_part(pin: &PlatformPin, offer: &HostPlatform) -> Option<String> {
 /// will return. Returns `None` if `host` reports no platform.
 pub(crate) fn baseline(state: &State, spec: &VmSpec, host: &Host) -> Option<PlatformPin> {
     let own = host.platform()?;
-    let peers: Vec<&HostPlatform> = state
-        .hosts()
-        .filter(|peer| spec.host_labels.first_missing_in(&peer.meta.labels).is_none())
-        .filter_map(Host::platform)
-        .filter(|peer| peer.kvm == own.kvm && peer.cpu_vendor == own.cpu_vendor)
-        .collect();
+    let mut peers = platforms(state, &spec.host_labels);
+    peers.retain(|(peer, _)| peer.kvm == own.kvm && peer.cpu_vendor == own.cpu_vendor);
     let machine = best_shared(&machine_versions(spec, own), &peers, |peer| &peer.machines)
         .or_else(|| spec.machine.clone())?;
     let (cpu_model, cpu_features) = match &spec.cpu_model {
         Some(model) => (model.clone(), CpuFeatures::default()),
         None => (
             best_shared(&own.cpu_models, &peers, |peer| &peer.cpu_models)?,
-            peers.iter().fold(own.cpu_features, |all, peer| all.intersection(peer.cpu_features)),
+            peers.iter().fold(own.cpu_features, |all, (it, _)| all.intersection(it.cpu_features)),
         ),
     };
     Some(PlatformPin { machine, cpu_model, cpu_features })
+}
+
+/// Lists the distinct platforms of the hosts that have `labels`, each with its number of hosts.
+fn platforms<'a>(state: &'a State, labels: &Labels) -> Vec<(&'a HostPlatform, usize)> {
+    let hosts = &state.resources.hosts;
+    let candidates = labels.iter().map(|(key, value)| hosts.ids_with_label(key, value));
+    let Some(ids) = candidates.min_by_key(imbl::OrdSet::len) else {
+        // Platforms sort before all other keys.
+        let all = hosts.key_counts().map_while(|(key, count)| match key {
+            HostKey::Platform(platform) => Some((&**platform, count)),
+            _ => None,
+        });
+        return all.collect();
+    };
+    let matching = ids.iter().filter_map(|id| hosts.get(*id));
+    let matching = matching.filter(|host| labels.first_missing_in(&host.meta.labels).is_none());
+    let mut counts: Vec<(&HostPlatform, usize)> = Vec::new();
+    for platform in matching.filter_map(Host::platform) {
+        match counts.iter_mut().find(|(it, _)| std::ptr::eq(*it, platform) || *it == platform) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((platform, 1)),
+        }
+    }
+    counts
 }
 
 /// Lists a host's versions of the machine type of `spec`, newest first. Empty unless that type is
@@ -157,10 +178,12 @@ fn unversioned(machine: &LocalName) -> &str {
 /// Returns the first of the `candidates` that the fewest `peers` lack.
 fn best_shared(
     candidates: &[LocalName],
-    peers: &[&HostPlatform],
+    peers: &[(&HostPlatform, usize)],
     offered: fn(&HostPlatform) -> &Vec<LocalName>,
 ) -> Option<LocalName> {
-    let lacking = |name: &LocalName| peers.iter().filter(|it| !offered(it).contains(name)).count();
+    let lacking = |name: &LocalName| -> usize {
+        peers.iter().filter(|(it, _)| !offered(it).contains(name)).map(|(_, hosts)| hosts).sum()
+    };
     // Usually all hosts share an early candidate, so the others need not be counted.
     let shared = candidates.iter().find(|name| lacking(name) == 0);
     shared.or_else(|| candidates.iter().min_by_key(|name| lacking(name))).cloned()

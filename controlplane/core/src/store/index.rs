@@ -18,12 +18,19 @@ impl<K: Ord + Clone, Id: Ord + Copy> Index<K, Id> {
         self.0.get(key)
     }
 
+    pub(super) fn counts(&self) -> impl Iterator<Item = (&K, usize)> {
+        self.0.iter().map(|(key, ids)| (key, ids.len()))
+    }
+
     pub(super) fn range(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &Id> {
         self.0.range(keys).flat_map(|(_, ids)| ids)
     }
 
     /// Updates the index after the keys of resource `id` have changed from `old` to `new`.
     pub(super) fn update(&mut self, id: Id, old: &[K], new: &[K]) {
+        if old == new {
+            return;
+        }
         for key in old.iter().filter(|key| !new.contains(key)) {
             let Some(ids) = self.0.get_mut(key) else { continue };
             ids.remove(&id);

@@ -71,6 +71,36 @@ fn host_disconnects_after_the_timeout_and_reconnects_on_a_heartbeat() {
 }
 
 #[test]
+fn lost_connectivity_changes_are_proposed_again_for_exactly_the_affected_hosts() {
+    let mut lab = Fixture::new();
+    (1..=3).for_each(|number| _ = lab.add_host(number, 8, 8));
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
+    fleet.handle_heartbeat(at(1), host(1), 1, &heartbeat(0, 0));
+    assert_eq!(settle(&mut lab, &mut fleet, at(2)), []);
+    // Host 9 is not in the cluster.
+    for (senders, changed, to) in
+        [([2, 9], [1, 3], Connectivity::Disconnected), ([3, 1], [1, 3], Connectivity::Connected)]
+    {
+        for sender in senders {
+            fleet.handle_heartbeat(at(11), host(sender), 1, &heartbeat(0, 0));
+        }
+        let hosts = changed.map(|number| (host(number), to)).into();
+        let expected = [Command::Host(HostCommand::SetConnectivity { hosts })];
+        assert_eq!(fleet.reconcile(at(11), lab.clock(), &lab.state), expected);
+        assert_eq!(settle(&mut lab, &mut fleet, at(11)), expected);
+    }
+}
+
+#[test]
+fn new_leader_waits_for_a_large_fleet_to_reconnect() {
+    let mut lab = Fixture::new();
+    (1..=500).for_each(|number| _ = lab.add_host(number, 8, 8));
+    let mut fleet = FleetController::new(at(0), at(1));
+    assert_eq!(settle(&mut lab, &mut fleet, at(1)), []);
+    assert_eq!(settle(&mut lab, &mut fleet, at(2)).len(), 1);
+}
+
+#[test]
 fn vms_that_wait_are_spread_over_hosts_in_one_round() {
     let mut lab = Fixture::new();
     for n in 1..=3 {
