@@ -23,6 +23,7 @@ mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
+mod stalls;
 mod thrifty;
 mod timing;
 
@@ -55,6 +56,7 @@ use self::memory_log::MemoryLog;
 use self::publish::StatusLog;
 use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
+use self::stalls::StallTracker;
 use self::thrifty::ThriftySender;
 use self::timing::ElectionTimeout;
 use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
@@ -186,6 +188,7 @@ pub struct Driver<O> {
     last_rejection: Option<(MemberId, MessageRejection)>,
     tick: Duration,
     ticks: u64,
+    stalls: StallTracker,
     stop: Arc<AtomicBool>,
     /// During shutdown, the deadline for the leadership transfer.
     stop_deadline: Option<Instant>,
@@ -266,6 +269,7 @@ impl<O: Outbound> Driver<O> {
             next_tick: now + options.tick,
             tick: options.tick,
             ticks: 0,
+            stalls: StallTracker::default(),
             options,
             node,
             log,
@@ -384,6 +388,13 @@ impl<O: Outbound> Driver<O> {
         let timeout = ElectionTimeout::of(self.options.member, voters, self.options.election_ticks);
         let timeout = timeout.ticks_in(Term(self.node.raft.term), self.options.nonce);
         self.node.raft.set_randomized_election_timeout(timeout);
+        // The first tick is late because the state was being loaded.
+        if self.ticks > 0 {
+            self.stalls.handle_delay(self.now.saturating_duration_since(self.next_tick));
+        }
+        if !self.stalls.count_tick(self.tick, self.options.election_ticks) {
+            self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_sub(1);
+        }
         self.node.tick();
         self.step_down_if_disk_stalled();
         self.waiters.drop_cancelled_reads();
@@ -486,6 +497,12 @@ impl<O: Outbound> Driver<O> {
         self.last_seen.insert(MemberId(from), self.now);
         if self.node.raft.leader_id == from {
             self.leader_last_seen = self.now;
+        }
+        if let eraftpb::MessageType::MsgHeartbeat | eraftpb::MessageType::MsgAppend =
+            message.get_msg_type()
+        {
+            let interval = self.tick * self.options.heartbeat_ticks as u32;
+            self.stalls.handle_leader(self.now, Term(message.term), interval);
         }
         if !self.lease.admit(self.node.raft.term, &message) {
             return;
