@@ -127,9 +127,14 @@ impl Https {
 
     pub(super) async fn write(&mut self, value: &str) -> Result<()> {
         let body = format!("{{\"reason\":\"{value}\"}}");
+        self.post(&format!("{}/cordon", self.path), &body).await
+    }
+
+    /// Sends `POST path` with a JSON `body` and reads the whole response.
+    pub(crate) async fn post(&mut self, path: &str, body: &str) -> Result<()> {
         let request = format!(
-            "POST {}/cordon HTTP/1.1\r\n{}content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            self.path,
+            "POST {path} HTTP/1.1\r\n{}content-type: application/json\r\n\
+             content-length: {}\r\n\r\n{body}",
             self.head,
             body.len()
         );
@@ -168,7 +173,7 @@ impl Https {
             if self.buffer.len() < end + length {
                 continue;
             }
-            if head.code != Some(200) {
+            if !matches!(head.code, Some(200 | 202)) {
                 bail!("{}", String::from_utf8_lossy(&self.buffer));
             }
             return Ok(());

@@ -1,6 +1,6 @@
 //! `dashboard`: measures the web dashboard in Chromium, against a member with 10 and 10,000 VMs.
 //!
-//! The VMs are registered as in the `scale` benchmark, without agents. The script
+//! The VMs are registered directly with the leader, without agents. The script
 //! `bench/browser/dashboard.mjs` drives the browser.
 
 use std::process::Command;
