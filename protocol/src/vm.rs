@@ -6,6 +6,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
+use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
 use crate::storage::image::{ImageBoot, ImageFile};
@@ -181,6 +182,13 @@ pub struct DesiredVm {
     /// Overrides the spec's `machine` and `cpu_model`. `None` if the host reports no platform.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
+    /// The VM's NUMA nodes, CPUs and PCI devices on this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedicated: Option<Box<DedicatedAssignment>>,
+    /// Whether the VM has lost its reservation to a preemption. The control plane reads this back
+    /// after it was restored from a backup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preempted: bool,
     /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
     /// NovaCron took over.
     pub boot: Option<ImageBoot>,

@@ -158,11 +158,11 @@ fn sum<'a>(
 ) -> QuotaUsage {
     let mut total = QuotaUsage::default();
     for vm in vms {
-        let usage = vm.usage();
+        let (cpus, memory) = vm.size();
         total.vms += 1;
         let held = if vm.needs_restart() { vm.status.held_vcpus } else { 0 };
-        total.vcpus = total.vcpus.saturating_add(usage.cpus.0.max(held));
-        total.memory += usage.memory;
+        total.vcpus = total.vcpus.saturating_add(cpus.0.max(held));
+        total.memory += memory;
         total.disk += vm.root_disk() + vm.detaching_size();
         for disk in &vm.spec.disks {
             // A host lists a claimed volume until it has attached it. Count it only once.

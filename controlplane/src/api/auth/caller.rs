@@ -102,7 +102,7 @@ impl Caller {
         new: &VmSpec,
     ) -> Result<(), ApiError> {
         let hint = "a named bridge, network or VLAN needs host-bridges, a storage pool needs \
-                    host-paths, and CPU passthrough needs host-devices";
+                    host-paths, and CPU passthrough and dedicated resources need host-devices";
         added_host_powers(old, new)
             .try_for_each(|kind| self.require(state, Verb::Write, kind, Some(&self.project)))
             .map_err(|error| error.hint(hint))

@@ -141,7 +141,8 @@ impl Vm {
         // `host` takes part in the migration but does not own the VM. When `host` deletes its copy
         // of the VM, it must delete the disks too, because the owner has the up-to-date disks.
         let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
-        let other = DesiredVm { revision, retention, ..desired };
+        let dedicated = self.assignment_on(host).cloned().map(Box::new);
+        let other = DesiredVm { revision, retention, dedicated, ..desired };
         let own = own.unwrap_or(host);
         match migration.phase {
             Phase::Transferring | Phase::Cancelling => DesiredVm {
@@ -159,6 +160,16 @@ impl Vm {
 
     /// Whether the VM can migrate, given its desired and observed power states.
     pub fn readiness(&self, observed: &ObservedState) -> MigrationReadiness {
+        if self.status.target != TargetState::Absent {
+            // QEMU also carries out cold migrations, and cannot save the state of a VFIO device.
+            if !self.spec.dedicated.devices.is_empty() {
+                let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
+                return MigrationReadiness::Blocked(reason.to_owned());
+            }
+            if self.preemptor().is_some() {
+                return MigrationReadiness::NotYet("it is being preempted".to_owned());
+            }
+        }
         let reason = match observed {
             ObservedState::Known { reason, .. } => reason,
             ObservedState::Absent | ObservedState::Unknown { .. } => "",

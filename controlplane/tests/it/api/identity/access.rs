@@ -172,6 +172,7 @@ fn host_powers_are_needed_only_for_what_a_spec_adds() {
         ("network", "host-bridges", "networks", json!([{ "network": "lab" }])),
         ("pool", "host-paths", "disks", json!([{ "name": "a", "size": 1 << 30, "pool": "ssd" }])),
         ("cpu", "host-devices", "cpu_model", json!("host-passthrough")),
+        ("gpu", "host-devices", "dedicated", json!({ "devices": { "a100": 1 } })),
     ] {
         let (mut vm, update) = (member.vm_body(name, image), format!("PUT /vms/{name}"));
         call("POST /vms", &vm).expect(202);

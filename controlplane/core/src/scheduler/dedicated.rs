@@ -1,0 +1,175 @@
+//! Chooses the NUMA nodes, cores and PCI devices of a VM on a host.
+//!
+//! A host's free resources are its inventory minus the assignments of its VMs. They are computed
+//! only for VMs that request dedicated resources.
+
+use std::cmp::Reverse;
+
+use novacron_protocol::scheduling::dedicated::{
+    CpuSet, DedicatedAssignment, DedicatedInventory, DedicatedPoolView, HugepageSize,
+    NodeAssignment, NumaNode, PciDevice,
+};
+use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{ByteCount, HostId, Name, VmId};
+
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::state::State;
+
+/// A dedicated resource that a host lacks. The messages reveal only the VM's own request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DedicatedShortage {
+    #[error("it has no device pool {0}")]
+    PoolMissing(Name),
+    #[error("its device pool {pool} lacks {wanted} free device(s)")]
+    Devices { pool: Name, wanted: u32 },
+    #[error("it lacks {nodes} NUMA node(s) with {wanted} free dedicated CPU(s)")]
+    PinnedCpus { nodes: u32, wanted: u32 },
+    #[error("it lacks {nodes} NUMA node(s) with {wanted} shared CPU(s)")]
+    SharedCpus { nodes: u32, wanted: u32 },
+    #[error("it lacks {nodes} NUMA node(s) with enough CPUs and {wanted} in free {size} hugepages")]
+    Hugepages { nodes: u32, wanted: ByteCount, size: HugepageSize },
+    #[error("it lacks {nodes} NUMA node(s) with enough CPUs and {wanted} of free memory")]
+    Memory { nodes: u32, wanted: ByteCount },
+}
+
+/// Returns the dedicated resource that `host` lacks for `vm`, if any. Resources that the VM already
+/// has there count as free.
+pub fn shortage(state: &State, vm: &Vm, host: &Host) -> Option<DedicatedShortage> {
+    if !vm.needs_assignment() {
+        return None;
+    }
+    choose(&vm.spec, &free(state, host, Some(vm.meta.id))).err()
+}
+
+/// Returns the dedicated resource that `host` would lack for `spec` even without other VMs.
+pub(crate) fn shortage_if_empty(spec: &VmSpec, host: &Host) -> Option<DedicatedShortage> {
+    choose(spec, &host.status.inventory.as_ref()?.dedicated).err()
+}
+
+/// Lists the total and free amount of each dedicated resource of `host`.
+pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
+    let Some(inventory) = &host.status.inventory else { return Vec::new() };
+    let totals = amounts(&inventory.dedicated);
+    if totals.iter().all(|(.., total)| *total == 0) {
+        return Vec::new();
+    }
+    let pairs = totals.into_iter().zip(amounts(&free(state, host, None)));
+    pairs
+        .map(|((resource, node, total), (_, _, free))| DedicatedPoolView { resource, node, total, free })
+        .filter(|pool| pool.total > 0)
+        .collect()
+}
+
+/// Lists each resource in `inventory` with its NUMA node and amount.
+fn amounts(inventory: &DedicatedInventory) -> Vec<(String, Option<u16>, u64)> {
+    let mut amounts = Vec::new();
+    for node in &inventory.nodes {
+        amounts.push(("cpus".to_owned(), Some(node.id), node.cpu_count().into()));
+        for (size, memory) in &node.hugepages {
+            amounts.push((format!("hugepages-{size}"), Some(node.id), memory.0 / size.bytes().0));
+        }
+    }
+    for (pool, devices) in &inventory.devices {
+        amounts.push((format!("devices/{pool}"), None, devices.len() as u64));
+    }
+    amounts
+}
+
+impl State {
+    /// Chooses and records the dedicated resources of a VM on `host`, replacing any that it had
+    /// there. The caller must have checked that there is no [`shortage`].
+    pub(crate) fn assign_dedicated(&mut self, id: VmId, host_id: HostId) {
+        let is_affected = |vm: &&Vm| vm.needs_assignment() || !vm.status.dedicated.is_empty();
+        let Some(vm) = self.vm(id).filter(is_affected) else { return };
+        let host = self.host(host_id).filter(|_| vm.needs_assignment());
+        let chosen = host.and_then(|host| choose(&vm.spec, &free(self, host, Some(id))).ok());
+        let other = vm.hosts().find(|other| *other != host_id);
+        self.resources.vms.modify(id, self.applied, |_, status| {
+            status.dedicated.retain(|(host, _)| Some(*host) == other);
+            status.dedicated.extend(chosen.map(|chosen| (host_id, chosen)));
+        });
+    }
+}
+
+/// Returns the inventory of `host` without the resources of its VMs, apart from the VM `except`.
+fn free(state: &State, host: &Host, except: Option<VmId>) -> DedicatedInventory {
+    let inventory = host.status.inventory.as_ref();
+    let mut free = inventory.map(|inventory| inventory.dedicated.clone()).unwrap_or_default();
+    for vm in state.vms_on(host.meta.id).filter(|vm| Some(vm.meta.id) != except) {
+        let Some(taken) = vm.assignment_on(host.meta.id) else { continue };
+        for function in taken.devices.iter().flat_map(|device| &device.functions) {
+            for pool in free.devices.values_mut() {
+                pool.retain(|device| !device.functions.contains(function));
+            }
+        }
+        for share in &taken.nodes {
+            for node in &mut free.nodes {
+                // A core's threads share caches and execution units, so one VM gets all of them.
+                node.cores.retain(|core| !share.cpus.iter().any(|cpu| core.contains(*cpu)));
+                let memory = match vm.spec.dedicated.hugepages {
+                    _ if node.id != share.node => None,
+                    Some(size) => node.hugepages.get_mut(&size),
+                    None => Some(&mut node.memory),
+                };
+                if let Some(memory) = memory {
+                    *memory = memory.saturating_sub(share.memory);
+                }
+            }
+        }
+    }
+    free
+}
+
+fn choose(spec: &VmSpec, free: &DedicatedInventory) -> Result<DedicatedAssignment, DedicatedShortage> {
+    let nodes = choose_nodes(spec, free)?;
+    let mut devices = Vec::new();
+    for (pool, &wanted) in &spec.dedicated.devices {
+        let missing = || DedicatedShortage::PoolMissing(pool.clone());
+        let mut offered: Vec<&PciDevice> = free.devices.get(pool).ok_or_else(missing)?.iter().collect();
+        if offered.len() < wanted as usize {
+            return Err(DedicatedShortage::Devices { pool: pool.clone(), wanted });
+        }
+        offered.sort_by_key(|it| (nodes.iter().all(|own| Some(own.node) != it.node), it.node));
+        devices.extend(offered.into_iter().take(wanted as usize).cloned());
+    }
+    Ok(DedicatedAssignment { nodes, devices })
+}
+
+/// Prefers nodes with the requested devices. Among those, pinned VMs take the fullest node that
+/// fits, which keeps room for large ones. Unpinned VMs take the emptiest, because they compete for
+/// its CPUs.
+fn choose_nodes(spec: &VmSpec, free: &DedicatedInventory) -> Result<Vec<NodeAssignment>, DedicatedShortage> {
+    let (request, nodes) = (&spec.dedicated, spec.dedicated.node_count());
+    let Some(cpus) = spec.cpus.0.checked_div(nodes) else { return Ok(Vec::new()) };
+    let memory = ByteCount(spec.memory.0 / u64::from(nodes));
+    let cpus_of = |node: &NumaNode| if request.cpus { node.cpu_count() } else { node.shared_cpus.count() };
+    let mut fitting: Vec<&NumaNode> = free.nodes.iter().filter(|it| cpus_of(it) >= cpus).collect();
+    if fitting.len() < nodes as usize {
+        return Err(match request.cpus {
+            true => DedicatedShortage::PinnedCpus { nodes, wanted: cpus },
+            false => DedicatedShortage::SharedCpus { nodes, wanted: cpus },
+        });
+    }
+    fitting.retain(|node| node.memory_in(request.hugepages) >= memory);
+    if fitting.len() < nodes as usize {
+        return Err(match request.hugepages {
+            Some(size) => DedicatedShortage::Hugepages { nodes, wanted: memory, size },
+            None => DedicatedShortage::Memory { nodes, wanted: memory },
+        });
+    }
+    fitting.sort_by_key(|node| {
+        let local_devices = request.devices.iter().map(|(pool, wanted)| {
+            let offered = free.devices.get(pool).into_iter().flatten();
+            offered.filter(|device| device.node == Some(node.id)).take(*wanted as usize).count()
+        });
+        let free_cpus = request.cpus.then(|| node.cpu_count());
+        (Reverse(local_devices.sum::<usize>()), free_cpus, Reverse(node.memory_in(request.hugepages)))
+    });
+    let pinned = if request.cpus { cpus as usize } else { 0 };
+    let share = |node: &NumaNode| {
+        let cpus = node.cores.iter().flat_map(CpuSet::cpus).take(pinned).collect();
+        NodeAssignment { node: node.id, cpus, memory }
+    };
+    Ok(fitting.into_iter().take(nodes as usize).map(share).collect())
+}
