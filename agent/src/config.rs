@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
 use novacron_protocol::limits::POOLS_PER_HOST_MAX;
 use novacron_protocol::vm::LocalName;
@@ -15,6 +16,7 @@ use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 
+use crate::hypervisor::topology::{self, DedicatedConfig, TopologyError};
 use crate::fencing::daemon::is_watchdog;
 use crate::hypervisor::{Acceleration, HostInfo};
 
@@ -50,6 +52,9 @@ pub struct Config {
     /// Resources reserved for the host OS.
     #[serde(default)]
     pub reserve: ReservedResources,
+    /// CPUs and PCI devices that VMs can have for themselves.
+    #[serde(default)]
+    pub dedicated: DedicatedConfig,
     /// Number of vCPUs that may be allocated per host CPU.
     #[serde(default = "default_cpu_overcommit")]
     pub cpu_overcommit: u32,
@@ -193,13 +198,24 @@ impl Config {
         host_info.pools.iter().map(pool).collect()
     }
 
+    /// Reads the machine's NUMA nodes and dedicated resources. A test hypervisor has none.
+    ///
+    /// # Errors
+    /// If the `[dedicated]` section does not match the machine.
+    pub fn topology(&self) -> Result<DedicatedInventory, TopologyError> {
+        match self.hypervisor.starts_with("qemu") {
+            true => topology::read(Path::new("/sys"), &self.dedicated),
+            false => Ok(DedicatedInventory::default()),
+        }
+    }
+
     /// Returns the vCPUs, memory and default-pool disk space available to VMs, excluding the
-    /// resources reserved for the host OS.
-    pub fn capacity(&self, host_info: &HostInfo) -> HostCapacity {
-        let cpus = host_info.cpus.0.saturating_sub(self.reserve.cpus);
+    /// resources reserved for the host OS and the `dedicated` CPUs and hugepages.
+    pub fn capacity(&self, host_info: &HostInfo, dedicated: &DedicatedInventory) -> HostCapacity {
+        let cpus = host_info.cpus.0.saturating_sub(self.reserve.cpus).saturating_sub(dedicated.cpu_count());
         HostCapacity {
             cpus: VcpuCount(cpus.saturating_mul(self.cpu_overcommit)),
-            memory: host_info.memory.saturating_sub(self.reserve.memory),
+            memory: host_info.memory.saturating_sub(self.reserve.memory + dedicated.hugepage_memory()),
             disk: host_info.disk.unwrap_or_default().saturating_sub(self.reserve.disk),
         }
     }
@@ -308,7 +324,7 @@ mod tests {
             networks: None,
             platform: None,
         };
-        let capacity = config.capacity(&host_info);
+        let capacity = config.capacity(&host_info, &DedicatedInventory::default());
         let expected =
             HostCapacity { cpus: VcpuCount(6), memory: ByteCount::gib(7), disk: ByteCount(3072) };
         assert_eq!(capacity, expected);
@@ -327,6 +343,7 @@ mod tests {
             ("labels = { 'a b' = 'c' }", "labels"),
             ("link_caps = 'as much as it takes'", "link_caps"),
             ("watchdog = '/dev/sda'", "watchdog"),
+            ("dedicated = { cpus = '7-2' }", "cpus"),
             ("multifd = 5", "multifd"),
             ("no_such_key = 1", "no_such_key"),
             ("pools = { 'a/b' = '/p' }", "pools"),

@@ -3,12 +3,14 @@
 
 use std::path::PathBuf;
 
+use novacron_protocol::scheduling::dedicated::PciDevice;
 use novacron_protocol::vm::{
     BootDevice, Chipset, CpuFeatures, DiskBus, DiskCache, IoLimits, LocalName, MacAddress,
     NicModel, Platform, VmSpec,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
+use crate::hypervisor::binding::HostBinding;
 use crate::disk::link::DiskFormat;
 
 /// Input for rendering a domain's XML.
@@ -39,6 +41,9 @@ pub struct DomainSpec {
     pub detaching: Vec<PathBuf>,
     pub cdroms: Vec<DomainCd>,
     pub nics: Vec<DomainNic>,
+    pub binding: HostBinding,
+    /// The host devices to pass through.
+    pub pci_devices: Vec<PciDevice>,
     /// Log file for the serial console, or `None` for no console.
     pub console_log: Option<PathBuf>,
 }
@@ -136,6 +141,8 @@ impl DomainSpec {
             detaching: Vec::new(),
             cdroms: Vec::new(),
             nics: Vec::new(),
+            binding: HostBinding::default(),
+            pci_devices: Vec::new(),
             console_log: None,
         }
     }

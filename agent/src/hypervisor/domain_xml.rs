@@ -46,12 +46,10 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     if spec.memory_max > spec.memory {
         xml.leaf("currentMemory", &unit, &spec.memory.0.to_string());
     }
-    let current = spec.cpus.to_string();
-    let mut vcpu = vec![("placement", "static")];
-    if spec.cpus_max > spec.cpus {
-        vcpu.push(("current", &current));
-    }
-    xml.leaf("vcpu", &vcpu, &spec.cpus_max.max(spec.cpus).to_string());
+    let current = (spec.cpus_max > spec.cpus).then(|| spec.cpus.to_string());
+    let max = spec.cpus_max.max(spec.cpus).to_string();
+    spec.binding.render_vcpu(&mut xml, current.as_deref(), &max);
+    spec.binding.render_tuning(&mut xml);
     render_boot(&mut xml, spec, domain_type);
     // KVM on x86 implements the Hyper-V interfaces; QEMU's emulation does not.
     let hyperv =
@@ -186,7 +184,9 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
             }
         }
         None if domain_type == DomainType::Kvm => xml.open("cpu", &[("mode", "host-model")]),
-        None if spec.platform.topology.is_some() => xml.open("cpu", &[]),
+        None if spec.platform.topology.is_some() || !spec.binding.nodes.is_empty() => {
+ xml.open("cpu", &[]);
+}
         None => return,
     }
     if let Some(topology) = spec.platform.topology
@@ -196,6 +196,7 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
             [sockets, topology.cores, topology.threads].map(|count| count.to_string());
         xml.empty("topology", &[("sockets", &sockets), ("cores", &cores), ("threads", &threads)]);
     }
+    spec.binding.render_guest_nodes(xml, spec.memory);
     xml.close("cpu");
 }
 
@@ -211,6 +212,7 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     for (at, nic) in spec.nics.iter().enumerate() {
         render_nic(xml, nic, spec, boot_priority(spec, BootDevice::Network, at));
     }
+    pci::render_host_devices(xml, spec);
     if let Some(log) = &spec.console_log {
         xml.open("serial", &[("type", "pty")]);
         xml.empty("log", &[("file", &log.to_string_lossy()), ("append", "on")]);
@@ -265,7 +267,7 @@ fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
     let chipset = spec.chipset();
     if chipset != Chipset::I440fx {
         xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
-        for index in 1..=pci::last_slot(spec) {
+        for index in 1..=usize::from(pci::last_slot(spec)) + spec.pci_devices.len() {
             let index = index.to_string();
             xml.empty(
                 "controller",
@@ -513,6 +515,8 @@ impl DomainType {
 mod tests {
     use super::*;
     use crate::hypervisor::KernelBoot;
+    use crate::hypervisor::binding::HostBinding;
+    use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
     use novacron_protocol::vm::{NicModel, OsProfile, VmSpec};
     use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
@@ -555,6 +559,50 @@ mod tests {
         let spec =
             DomainSpec { kernel: Some(kernel), disks: Vec::new(), nics: Vec::new(), ..spec() };
         insta::assert_snapshot!("kernel_boot", rendered(&spec, DomainType::Tcg));
+    }
+
+    fn bound(shared_cpus: &str, vcpus: [&str; 2], nodes: [u16; 2]) -> DomainSpec {
+        let binding = HostBinding {
+            shared_cpus: shared_cpus.parse().ok(),
+            vcpus: vcpus.map(|cpus| cpus.parse().unwrap()).into(),
+            nodes: nodes.into(),
+            hugepages: Some(HugepageSize::TwoMib),
+        };
+        DomainSpec { binding, ..spec() }
+    }
+
+    #[test]
+    fn dedicated_resources_match_the_libvirt_schema() {
+        let device = |addresses: &[&str]| PciDevice {
+            functions: addresses.iter().map(|it| it.parse().unwrap()).collect(),
+            node: None,
+        };
+        let pci_devices = vec![device(&["0000:3b:00.0", "0000:3b:00.1"]), device(&["0001:af:10.4"])];
+        let spec = DomainSpec { pci_devices, ..bound("0-1", ["2", "9"], [0, 1]) };
+        insta::assert_snapshot!("dedicated", rendered(&spec, DomainType::Kvm));
+        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
+        let xml = render(&spec, DomainType::Test);
+        let domain = libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
+        let snapshot = format!("<snapshot>{}</snapshot>", domain.xml_desc(0).unwrap());
+        domain.undefine().unwrap();
+        assert!(spec.binding.matches_snapshot(&snapshot), "{snapshot}");
+        assert!(!bound("0-1", ["3", "9"], [0, 1]).binding.matches_snapshot(&snapshot));
+        assert!(!HostBinding::default().matches_snapshot(&snapshot));
+    }
+
+    #[test]
+    fn rewritten_binding_equals_a_definition_for_the_destination() {
+        let binding = HostBinding { shared_cpus: "0-1".parse().ok(), ..HostBinding::default() };
+        let confined = DomainSpec { binding, ..spec() };
+        for (here, there) in [
+            (bound("0-1", ["2", "9"], [0, 1]), bound("4", ["7", "5"], [3, 2])),
+            (confined.clone(), spec()),
+            (spec(), confined),
+        ] {
+            let received = HostBinding::from_entries(&[there.binding.to_entry()]).unwrap();
+            let rewritten = received.rewrite(&render(&here, DomainType::Kvm)).unwrap();
+            assert_eq!(rewritten, render(&there, DomainType::Kvm));
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::{MacAddress, VmSnapshot};
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
+use super::binding::HostBinding;
 use super::{DomainDisk, HypervisorResult, NicLink};
 
 /// Longest time that a guest may stay paused while its disk mirrors start.
@@ -143,6 +144,8 @@ pub struct MigrationRoute {
     /// The bridge or network to which each listed NIC attaches on the migration destination, by MAC
     /// address.
     pub nics: Vec<(MacAddress, NicLink)>,
+    /// The guest's host CPUs and NUMA nodes on the destination.
+    pub binding: HostBinding,
     /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.
     pub disks: Vec<DomainDisk>,
     /// Number of parallel (multifd) connections for guest memory, or `None` to use only QEMU's main

@@ -4,6 +4,8 @@
 //! block and must not be made on an async thread. Drivers hold no desired state: each call reads or
 //! changes domains directly.
 
+pub mod topology;
+pub mod binding;
 mod definition;
 pub mod domain;
 pub mod domain_xml;

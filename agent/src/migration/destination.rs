@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::cache::{CacheEntry, MigrationCache, extension};
 use super::snapshots;
 use super::socket_dir::SocketDir;
+use crate::hypervisor::binding::HostBinding;
 use crate::blocking;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping};
@@ -72,8 +73,8 @@ pub(crate) type MigrationRequest = (SourceAttempt, MigrationQuery);
 /// The kind of a [`MigrationRequest`], with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum MigrationQuery {
-    /// Asks whether this host is ready to receive the VM. The response includes the VM's NICs.
-    Prepare(oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)>),
+    /// Asks whether this host is ready for the VM. The response includes its NICs and host CPUs.
+    Prepare(oneshot::Sender<(DestinationReadiness, Vec<DomainNic>, HostBinding)>),
     /// Hands ownership of the VM to this host.
     HandOver(oneshot::Sender<bool>),
 }
@@ -213,7 +214,7 @@ impl MigrationDestination {
         socket_dir: u128,
     ) -> Result<DestinationStatus, String> {
         let vm = from.vm;
-        let (readiness, nics) = self.await_ready(from).await.ok_or(STOPPING)?;
+        let (readiness, nics, binding) = self.await_ready(from).await.ok_or(STOPPING)?;
         match readiness {
             DestinationReadiness::Ready => {}
             DestinationReadiness::Preparing => return Ok(DestinationStatus::Preparing),
@@ -228,6 +229,7 @@ impl MigrationDestination {
         let default = self.resolve_links(nics).await.map_err(no_network)?;
         let mut paths = self.vms.migration_paths(vm, &self.images);
         paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
+        paths.push(binding.to_entry());
         // The migration source repeats its prepare request if the response is lost. Keep the VM's
         // cached pages open across such a retry, because the source may send references to them.
         let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
@@ -265,7 +267,7 @@ impl MigrationDestination {
     async fn await_ready(
         &self,
         from: SourceAttempt,
-    ) -> Option<(DestinationReadiness, Vec<DomainNic>)> {
+    ) -> Option<(DestinationReadiness, Vec<DomainNic>, HostBinding)> {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let status = self.query_loop(from, MigrationQuery::Prepare).await?;
@@ -547,19 +549,19 @@ mod tests {
         let event_loop = async {
             while let Some((_, MigrationQuery::Prepare(response_tx))) = requests_rx.recv().await {
                 response_tx
-                    .send((states.next().unwrap_or(DestinationReadiness::Preparing), Vec::new()))
+                    .send((states.next().unwrap_or(DestinationReadiness::Preparing), Vec::new(), HostBinding::default()))
                     .unwrap();
             }
         };
         let requests = async {
             assert_eq!(
                 inbound.await_ready(from).await,
-                Some((DestinationReadiness::Ready, vec![]))
+                Some((DestinationReadiness::Ready, vec![], HostBinding::default()))
             );
             let began = Instant::now();
             assert_eq!(
                 inbound.await_ready(from).await,
-                Some((DestinationReadiness::Preparing, vec![]))
+                Some((DestinationReadiness::Preparing, vec![], HostBinding::default()))
             );
             assert!(
                 began.elapsed() < 2 * PREPARE_TIMEOUT,

@@ -110,7 +110,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
     let images = Arc::new(images);
     let files = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
-        .map_err(|error| io(&vms_dir, error))?;
+        .map_err(|error| io(&vms_dir, error))?
+        .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
 
     let admin_socket = admin_socket::listen(&data_dir)
         .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;

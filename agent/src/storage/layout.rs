@@ -21,6 +21,7 @@ use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
@@ -29,6 +30,7 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{Name, VmId};
 
+use crate::hypervisor::binding::HostBinding;
 use crate::disk::{DiskCopy, StorageError, StorageResult, link, qemu_img};
 use crate::files::make_dir;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
@@ -46,6 +48,7 @@ pub struct VmFiles {
     dirs: Arc<StoragePools>,
     volumes: VolumeStore,
     swtpm_dir: Arc<Path>,
+    topology: Arc<DedicatedInventory>,
 }
 
 /// Size above which a VM's console log is rotated before the VM starts. Only hosts without virtlogd
@@ -75,7 +78,22 @@ impl VmFiles {
         make_dir(&dir)?;
         let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
-        Ok(Self { dirs, volumes, swtpm_dir: Path::new(firmware::SWTPM_DIR).into() })
+        Ok(Self { dirs, volumes, swtpm_dir: Path::new(firmware::SWTPM_DIR).into(), topology: Arc::default() })
+    }
+
+    /// Sets the NUMA nodes and dedicated CPUs against which domain specs are resolved.
+    #[must_use]
+    pub(crate) fn with_topology(self, topology: DedicatedInventory) -> Self {
+        Self { topology: Arc::new(topology), ..self }
+    }
+
+    pub(crate) fn topology(&self) -> &DedicatedInventory {
+        &self.topology
+    }
+
+    /// Returns the CPUs and memory that `vm` may use on this host.
+    pub(crate) fn binding(&self, vm: &DesiredVm) -> HostBinding {
+        HostBinding::of(vm, &self.topology)
     }
 
     /// Returns the storage directories.
@@ -143,6 +161,8 @@ impl VmFiles {
                 .map(|(.., path)| link::resolve(&path).0)
                 .collect(),
             nics: nics(vm),
+            binding: self.binding(vm),
+            pci_devices: vm.dedicated.iter().flat_map(|it| &it.devices).cloned().collect(),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
         })

@@ -70,6 +70,8 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         name: format!("vm{id}").parse().unwrap(),
         project: None,
         domain_name: None,
+        dedicated: None,
+        preempted: false,
         pin: None,
         revision: Generation(1),
         target: TargetState::Running,

@@ -22,6 +22,8 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         name: format!("vm{id}").parse().unwrap(),
         project: None,
         domain_name: None,
+        dedicated: None,
+        preempted: false,
         pin: None,
         revision: Generation(1),
         target: TargetState::Running,

@@ -54,11 +54,15 @@ impl PciAddress {
     }
 
     pub(super) fn render(self, xml: &mut XmlWriter) {
+        self.render_function(xml, self == Self::BALLOON);
+    }
+
+    fn render_function(self, xml: &mut XmlWriter, is_multifunction: bool) {
         let [bus, slot, function] =
             [self.bus, self.slot, self.function].map(|it| format!("{it:#04x}"));
         let mut attributes =
             vec![("type", "pci"), ("bus", &*bus), ("slot", &*slot), ("function", &*function)];
-        if self == Self::BALLOON {
+        if is_multifunction {
             attributes.push(("multifunction", "on"));
         }
         xml.empty("address", &attributes);
@@ -71,4 +75,29 @@ pub(super) fn last_slot(spec: &DomainSpec) -> u8 {
     let disks = spec.disks.iter().filter_map(|disk| disk.pci_slot);
     let used = disks.chain(spec.nics.iter().filter_map(|nic| nic.pci_slot)).max();
     (used.unwrap_or_default() + SPARE_PORTS).min(PCI_SLOT_MAX) + 1
+}
+
+/// Renders the passed-through devices, each behind its own root port after [`last_slot`].
+pub(super) fn render_host_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
+    for (port, device) in (last_slot(spec) + 1..=u8::MAX).zip(&spec.pci_devices) {
+        for (function, host) in (0..=u8::MAX).zip(&device.functions) {
+            // The operator binds the device to vfio-pci, so libvirt never takes one from the host.
+            xml.open("hostdev", &[("mode", "subsystem"), ("type", "pci"), ("managed", "no")]);
+            xml.empty("driver", &[("name", "vfio")]);
+            xml.open("source", &[]);
+            let source = [
+                ("domain", &*format!("{:#06x}", host.domain)),
+                ("bus", &*format!("{:#04x}", host.bus)),
+                ("slot", &*format!("{:#04x}", host.slot)),
+                ("function", &*format!("{:#x}", host.function)),
+            ];
+            xml.empty("address", &source);
+            xml.close("source");
+            // Drift detection compares aliases, and libvirt generates them only at the start.
+            xml.empty("alias", &[("name", &format!("ua-pci-{port}-{function}"))]);
+            let is_multifunction = function == 0 && device.functions.len() > 1;
+            PciAddress { bus: port, slot: 0, function }.render_function(xml, is_multifunction);
+            xml.close("hostdev");
+        }
+    }
 }

@@ -129,6 +129,12 @@ impl Connection {
             let why = "QEMU cannot revert to a snapshot taken with hot-plugged CPUs";
             return Err(CallError::Refused(why.to_owned()));
         }
+        // The guest would resume on CPUs and hugepages that may belong to another VM by now.
+        let resumes = leaf(&xml, "state") != "shutoff" && xml.contains(REVISION);
+        if resumes && !spec.binding.matches_snapshot(&xml) {
+            let why = "the VM's pinned CPUs, NUMA nodes or hugepages changed since the snapshot";
+            return Err(CallError::Refused(why.to_owned()));
+        }
         // Check that every disk still contains the snapshot. libvirt would notice a missing one
         // only after it has stopped the guest and reverted some of the disks.
         let is_gone = |file: &String| was_detached(Path::new(file), name, &spec.disks);
