@@ -45,6 +45,12 @@ pub enum VmCommand {
     Rename { vm: VmId, name: Name, expected: Option<LogIndex> },
     /// Pins a VM to the machine version and CPU that the cluster's hosts share now.
     Repin { vm: VmId, expected: Option<LogIndex> },
+    /// Stops the `victims` on `host` to make room for the unplaced `vm`.
+    Preempt { vm: VmId, host: HostId, victims: Vec<VmId> },
+    /// Releases the resources of the stopped victims of `vm`, and places it on their `host`.
+    FinishPreemption { vm: VmId, host: HostId },
+    /// Starts a preempted VM, if its host has room again.
+    RestartPreempted { vm: VmId },
 }
 
 impl VmCommand {
@@ -67,6 +73,9 @@ impl VmCommand {
             Self::Clone { .. }
             | Self::Rename { .. }
             | Self::Repin { .. }
+            | Self::Preempt { .. }
+            | Self::FinishPreemption { .. }
+            | Self::RestartPreempted { .. }
             | Self::Migrate { .. }
             | Self::Place { .. }
             | Self::PlaceReplica { .. }

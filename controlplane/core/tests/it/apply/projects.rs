@@ -217,3 +217,21 @@ fn reported_volume_recreates_its_missing_project() {
         RejectionCode::Conflict
     );
 }
+
+#[test]
+fn vm_preempts_only_within_its_project() {
+    let mut lab = lab_with(Quota::default());
+    let mut victim = *shop_vm(1, "web").spec;
+    victim.placement.preemptible = true;
+    lab.edit(1, victim, 1).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    let urgent = |mut new: NewVm| {
+        (new.spec.cpus, new.spec.priority, new.spec.placement.preempt) = (VcpuCount(64), 9, true);
+        VmCommand::Create(new)
+    };
+    lab.apply(urgent(fixture::new_vm(2, "foreign"))).unwrap();
+    in_shop(&mut lab, urgent(shop_vm(3, "own"))).unwrap();
+    let preempt = |n| VmCommand::Preempt { vm: vm(n), host: host(1), victims: vec![vm(1)] };
+    assert_eq!(code(lab.apply(preempt(2))), RejectionCode::Conflict);
+    lab.apply(preempt(3)).unwrap();
+}
