@@ -21,6 +21,7 @@ import {
   Time,
   TimeRangePicker,
 } from "~/ui";
+import { HostDedicatedCard } from "../scheduling/dedicated/cards";
 import { LinkCharts } from "./LinkCharts";
 import { hostSeries } from "./series";
 
@@ -91,6 +92,7 @@ export function HostSummary({ host }: Props) {
             ))}
           </Card>
         )}
+        <HostDedicatedCard host={host} />
         <Card title="Details">
           <Properties
             items={[

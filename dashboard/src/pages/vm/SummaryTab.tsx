@@ -21,6 +21,7 @@ import {
   Time,
   TimeRangePicker,
 } from "~/ui";
+import { VmDedicatedCard } from "../scheduling/dedicated/cards";
 import type { Vm } from "./vm";
 
 function Charts({ vm }: { vm: Vm }) {
@@ -140,6 +141,7 @@ export function SummaryTab({ vm }: { vm: Vm }) {
             ]}
           />
         </Card>
+        <VmDedicatedCard vm={vm} />
         <Card title="Availability">
           <Properties
             items={[

@@ -1,0 +1,37 @@
+// The fields of the VM form for pinned CPUs, hugepages and PCI devices.
+
+import { useState } from "react";
+import { CheckboxField, NumberField, SelectField, TextField } from "~/ui";
+import type { SpecProps } from "../../vm-form/binding";
+import { formatDevices, parseDevices } from "./devices";
+
+/** Edits `spec.dedicated`. */
+export function DedicatedFields({ spec }: SpecProps) {
+  const dedicated = spec.child("dedicated");
+  const devices = dedicated.field<Record<string, number>>("devices", {});
+  const [typed, setTyped] = useState("");
+  const stored = formatDevices(devices.value);
+  return (
+    <>
+      <TextField
+        label="PCI devices"
+        name={devices.name}
+        hint="Device pools and counts, such as a100=2. A VM with devices cannot migrate."
+        value={formatDevices(parseDevices(typed)) === stored ? typed : stored}
+        onChange={(text) => {
+          setTyped(text);
+          devices.onChange(text ? parseDevices(text) : undefined);
+        }}
+      />
+      <SelectField label="Hugepages" {...dedicated.choice("hugepages", ["2MiB", "1GiB"], "None")} />
+      <NumberField
+        label="NUMA nodes"
+        min={1}
+        max={8}
+        hint="Defaults to 1 with pinning or hugepages"
+        {...dedicated.number("numa_nodes")}
+      />
+      <CheckboxField label="Pin to dedicated cores" {...dedicated.field("cpus", false)} />
+    </>
+  );
+}
