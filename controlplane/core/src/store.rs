@@ -17,7 +17,7 @@ use novacron_protocol::limits::NAME_LEN_MAX;
 use novacron_protocol::{LogIndex, Name};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use self::index::Index;
+use self::index::{IdSet, Index};
 use crate::rejection::{Rejection, RejectionCode, check_limit};
 
 pub use self::object::{DEFAULT_PROJECT, Manifest, Metadata, Object, Spec, default_project};
@@ -140,7 +140,7 @@ impl<S: Spec> Store<S> {
         &'a self,
         key: &S::Key,
     ) -> impl Iterator<Item = &'a Object<S>> + use<'a, S> {
-        self.keys.get(key).into_iter().flatten().filter_map(|id| self.get(*id))
+        self.keys.get(key).into_iter().flat_map(IdSet::iter).filter_map(|id| self.get(*id))
     }
 
     /// The objects indexed under a range of keys, ordered by key and then by id.
@@ -165,11 +165,11 @@ impl<S: Spec> Store<S> {
     }
 
     pub(crate) fn ids_with_key(&self, key: &S::Key) -> OrdSet<S::Id> {
-        self.keys.get(key).cloned().unwrap_or_default()
+        self.keys.get(key).map(IdSet::to_tree).unwrap_or_default()
     }
 
     pub(crate) fn ids_with_label(&self, key: &str, value: &str) -> OrdSet<S::Id> {
-        self.labels.get(&(key.to_owned(), value.to_owned())).cloned().unwrap_or_default()
+        self.labels.get(&(key.to_owned(), value.to_owned())).map(IdSet::to_tree).unwrap_or_default()
     }
 
     /// The ids of objects whose names start with `prefix`, in name order.
