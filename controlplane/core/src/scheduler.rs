@@ -89,23 +89,27 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     search::best(state, &scorer, takes)
 }
 
-/// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that meet its hard
-/// rules, then hosts that could run the VM now, then hosts that offer its pinned hardware.
+/// Chooses a replica host for `vm`. Prefers hosts that meet its hard rules, then the current
+/// replica host, then hosts that could run the VM now, then hosts that offer its pinned hardware.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));
-    if let Some(host) = current.filter(is_feasible) {
+    let standby = state.failover_reserve.standby_of(vm.meta.id);
+    let meets_rules = colocation::suits_replica(state, vm);
+    if let Some(host) = current.filter(is_feasible)
+        && (meets_rules(host) || !state.hosts().any(|it| meets_rules(it) && is_feasible(&it)))
+    {
         return Some(host.meta.id);
     }
     let forecasts = Forecasts::default();
     let mut scorer = HostScorer::new(state, &forecasts, vm);
     // The emptiest host is the most likely to have room when the VM fails over.
     scorer.policy.strategy = Strategy::Spread;
-    let meets_rules = colocation::suits_replica(state, vm);
     let scored = state.hosts().filter(is_feasible).map(|host| {
         let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
         let score = Reverse(scorer.penalty_min(host));
-        (meets_rules(host), could_run, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
+        let suitability = (meets_rules(host), standby == Some(host.meta.id), could_run);
+        (suitability, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }

@@ -22,6 +22,8 @@ pub(crate) struct ReplicaPlacer {
     /// The last VM for whose disk replica a host was sought. The next scan of the VMs resumes after
     /// it, so that every VM gets a turn.
     tried: Option<VmId>,
+    /// The last VM whose replica was checked against its placement rules.
+    checked: Option<VmId>,
 }
 
 /// How long a host may be unreachable or cordoned before the VM disk replicas that it stores are
@@ -32,6 +34,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of VMs for which one call to [`ReplicaPlacer::placements`] tries to find a disk
 /// replica host.
 const PER_ROUND: usize = 64;
+/// Number of replicas per scan that are checked against the placement rules of their VMs.
+const RULE_CHECKS_PER_SCAN: usize = 16;
 
 impl ReplicaPlacer {
     /// Chooses a host for each VM disk replica that is missing, or whose current host has been
@@ -46,9 +50,10 @@ impl ReplicaPlacer {
         self.since = since
             .map(|host| (host.meta.id, self.since.get(&host.meta.id).copied().unwrap_or(now)))
             .collect();
+        let misplaced = self.misplaced(plan);
         let (before, after): (Vec<&Vm>, Vec<&Vm>) = plan
             .replicated()
-            .filter(|vm| self.is_due(now, plan, vm))
+            .filter(|vm| self.is_due(now, plan, vm, misplaced.contains(&vm.meta.id)))
             .partition(|vm| Some(vm.meta.id) <= self.tried);
         // Limit the work per call: choose disk replica hosts for at most `PER_ROUND` VMs. Count
         // failed attempts too, because they take just as long.
@@ -73,7 +78,24 @@ impl ReplicaPlacer {
         now >= self.next_scan
     }
 
-    fn is_due(&self, now: Duration, state: &State, vm: &Vm) -> bool {
+    /// Checks the next few replicas. Returns the VMs that a hard rule would keep from failing over
+    /// to their replica, and for which a better host exists.
+    fn misplaced(&mut self, state: &State) -> Vec<VmId> {
+        let next = state.replicated().skip_while(|vm| Some(vm.meta.id) <= self.checked);
+        let vms: Vec<&Vm> = next.take(RULE_CHECKS_PER_SCAN).collect();
+        self.checked = vms.get(RULE_CHECKS_PER_SCAN - 1).map(|vm| vm.meta.id);
+        let is_misplaced = |vm: &&Vm| {
+            let current = vm.status.replicas.current().and_then(|it| state.host(it.host));
+            state.host_of(vm).is_some_and(Host::is_connected)
+                && current.is_some_and(|host| {
+                    !colocation::suits_replica(state, vm)(host)
+                        && scheduler::choose_replica(state, vm).is_some_and(|it| it != host.meta.id)
+                })
+        };
+        vms.into_iter().filter(is_misplaced).map(|vm| vm.meta.id).collect()
+    }
+
+    fn is_due(&self, now: Duration, state: &State, vm: &Vm, is_misplaced: bool) -> bool {
         let is_known = vm
             .status
             .host
@@ -89,7 +111,7 @@ impl ReplicaPlacer {
             self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
         let address = host.address();
         let has_moved = address.is_some_and(|address| address != replica.address);
-        is_off || is_late || has_moved || !replica.has_room_for(vm)
+        is_misplaced || is_off || is_late || has_moved || !replica.has_room_for(vm)
     }
 }
 

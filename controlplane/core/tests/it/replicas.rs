@@ -13,6 +13,7 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
+use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
@@ -20,7 +21,7 @@ use novacron_protocol::storage::replica::{
 use novacron_protocol::vm::{
     DataDisk, DiskOrigin, DiskRetention, HaPolicy, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{ByteCount, Digest, HostId, ImageId, Millis, Timestamp};
+use novacron_protocol::{ByteCount, Digest, HostId, ImageId, Labels, Millis, Timestamp};
 
 use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
 
@@ -110,6 +111,26 @@ fn replica_appears_in_both_desired_sets_and_reserves_space() {
     assert_eq!(parts(&lab, 2), [ReplicationSide::Receiver { from: Some(host(1)) }]);
     let used = &lab.state.host(host(2)).unwrap().status.allocated;
     assert_eq!((used.vms, used.disk), (0, ByteCount::gib(100)));
+}
+
+#[test]
+fn replica_leaves_a_host_on_which_a_rule_would_block_the_failover() {
+    for hosts in [2, 3] {
+        let (mut lab, mut fleet) = lab(hosts);
+        assert_eq!(replica_host(&lab), Some(host(2)));
+        report_replica(&mut lab, host(2), Some(NOON));
+        let selector = Labels::from_pairs(["app=db"]).unwrap();
+        lab.edit(1, VmSpec { labels: selector.clone(), ..spec(EVERY) }, 800).unwrap();
+        let mut other = fixture::new_vm(2, "other");
+        let rule = AffinityRule { selector, topology: FailureDomain::Host, weight: None };
+        other.spec.placement.anti_affinity = vec![rule];
+        lab.apply(VmCommand::Create(other)).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(2), host: host(2) }).unwrap();
+        settle(&mut lab, &mut fleet, at(2));
+        assert_eq!(replica_host(&lab), Some(host(hosts)));
+        let complete = db(&lab.state).status.replicas.complete().unwrap();
+        assert_eq!(complete.host, host(2), "the old replica stays until the new one is complete");
+    }
 }
 
 #[test]
