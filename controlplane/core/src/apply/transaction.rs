@@ -29,11 +29,16 @@ pub(crate) struct Transaction<'a> {
     pub(crate) trace: Option<TraceParent>,
     /// Number of events emitted so far by the Raft log entry being applied.
     ordinal: u32,
+    /// The objects that were stored or modified so far, and the removed VMs and hosts.
+    pub(crate) changed: Vec<ResourceId>,
+    /// The hosts that a VM, or the old copy of one, has left.
+    pub(crate) vacated: Vec<HostId>,
 }
 
 impl<'a> Transaction<'a> {
     pub(crate) fn new(state: &'a mut State, actor: &'a Actor) -> Self {
-        Self { state, actor, target_project: None, trace: None, ordinal: 0 }
+        let (changed, vacated) = (Vec::new(), Vec::new());
+        Self { state, actor, target_project: None, trace: None, ordinal: 0, changed, vacated }
     }
 
     #[must_use]
@@ -97,6 +102,7 @@ impl<'a> Transaction<'a> {
 
     /// Inserts or replaces an object.
     pub(crate) fn put<S: Kind>(&mut self, object: Object<S>) {
+        self.changed.push(S::resource_id(object.meta.id));
         S::store_mut(&mut self.state.resources).put(self.state.applied, object);
     }
 
@@ -106,6 +112,7 @@ impl<'a> Transaction<'a> {
         id: S::Id,
         change: impl FnOnce(&mut S, &mut S::Status) -> T,
     ) -> Option<T> {
+        self.changed.push(S::resource_id(id));
         S::store_mut(&mut self.state.resources).modify(id, self.state.applied, change)
     }
 

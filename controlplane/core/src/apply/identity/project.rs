@@ -33,6 +33,7 @@ impl Lifecycle for ProjectSpec {
         // A later project with the same name must inherit neither access rights nor history.
         let name = &project.meta.name;
         tx.remove_bindings_in(name);
+        tx.usage_ledger.remove_project(project.meta.id);
         tx.resources.api_tokens.remove_where(|it| it.spec.scope.project.as_ref() == Some(name));
         tx.resources.operations.remove_where(|operation| operation.meta.project == *name);
         Ok(tx.delete(project))
