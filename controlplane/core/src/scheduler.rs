@@ -90,7 +90,8 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
 }
 
 /// Chooses a replica host for `vm`. Prefers hosts that meet its hard rules, then the current
-/// replica host, then hosts that could run the VM now, then hosts that offer its pinned hardware.
+/// replica host, then its standby host, then hosts that could run the VM now, then hosts that offer
+/// its pinned hardware.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
 use crate::client::JsonResponse;
+use crate::commands::scheduling::capacity;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
@@ -12,6 +13,8 @@ use crate::output::age;
 pub(crate) enum HaCommand {
     /// Show whether automatic VM failover is enabled (armed)
     Status,
+    /// Show the capacity that is reserved for failover (N+1)
+    Capacity,
     /// Suspend automatic VM failover and fencing, for network maintenance
     ///
     /// Run this command before disconnecting hosts. A host that misses the change still stops its
@@ -29,6 +32,7 @@ pub(crate) fn run(invocation: &Invocation, command: HaCommand) -> CliResult {
     let client = invocation.client()?;
     let ha: JsonResponse<HaView> = match command {
         HaCommand::Status => client.get("/ha")?,
+        HaCommand::Capacity => return capacity::failover_capacity(invocation),
         HaCommand::Disarm { reason } => client.post("/ha/disarm", &DisarmHa { reason })?,
         HaCommand::Arm => client.post_empty("/ha/arm")?,
     };

@@ -97,7 +97,10 @@ fn joint_moves(
     if !vms.iter().all(may_leave) {
         return Vec::new();
     }
-    let Some(to) = colocation::choose(plan, vms, excluded) else { return Vec::new() };
+    let standby = vms.iter().find_map(|vm| plan.failover_reserve.standby_of(vm.meta.id));
+    let to = colocation::first_fit(plan, vms, standby.filter(|id| !excluded.contains(id)))
+        .or_else(|| colocation::choose(plan, vms, excluded));
+    let Some(to) = to else { return Vec::new() };
     for vm in vms {
         plan.assume_placed(vm.meta.id, to);
     }
