@@ -74,6 +74,8 @@ pub(crate) struct Api {
     pub(crate) consoles: Arc<Semaphore>,
     /// Limits the number of image uploads and downloads on this member.
     pub(crate) imports: Arc<Semaphore>,
+    /// Lets one what-if simulation run at a time on this member.
+    pub(crate) what_if: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The axum state of every handler.
@@ -106,6 +108,7 @@ impl Api {
             openapi: LazyLock::new(openapi),
             requests,
             logins: LoginCounts::default(),
+            what_if: Arc::default(),
             imports: Arc::new(Semaphore::new(IMPORTS_PER_MEMBER_MAX)),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             authority: authority.clone(),
