@@ -10,10 +10,12 @@ import { UsageTab } from "./capacity/UsageTab";
 import { ForecastTab } from "./forecast/ForecastTab";
 import { HostGroupsTab } from "./policy/HostGroupsTab";
 import { PoliciesTab } from "./policy/PoliciesTab";
+import { RebalancerTab } from "./rebalancer/RebalancerTab";
 
 const TABS: { id: string; label: string; reads: Schema<"AccessKind">; View: ComponentType }[] = [
   { id: "capacity", label: "Capacity", reads: "hosts", View: CapacityTab },
   { id: "forecast", label: "Forecast", reads: "vms", View: ForecastTab },
+  { id: "rebalancer", label: "Rebalancer", reads: "scheduling", View: RebalancerTab },
   { id: "usage", label: "Usage and cost", reads: "vms", View: UsageTab },
   { id: "host-groups", label: "Host groups", reads: "scheduling", View: HostGroupsTab },
   { id: "policies", label: "Policies", reads: "scheduling", View: PoliciesTab },

@@ -38,7 +38,7 @@ export function PlacementPreview({
     );
   return (
     <Loaded query={preview}>
-      {({ host, explanation: { summary, hosts, feasible, infeasible }, warnings }) => (
+      {({ host, cost, explanation: { summary, hosts, feasible, infeasible }, warnings }) => (
         <div className="stack" aria-busy={preview.checking}>
           <Notice
             tone={host ? "ok" : "warn"}
@@ -48,6 +48,11 @@ export function PlacementPreview({
               ? `Eligible: ${feasible} of ${plural(feasible + infeasible, "host")}`
               : sentenceCase(summary)}
           </Notice>
+          {cost && (
+            <p>
+              Estimated cost: <strong>{cost.hourly}</strong> per hour, {cost.monthly} per month
+            </p>
+          )}
           {warnings?.map((text) => (
             <Notice key={text} tone="warn">
               {sentenceCase(text)}
