@@ -1,0 +1,98 @@
+//! Configures the rebalancer, and starts, advances and ends its plans.
+
+use std::sync::Arc;
+
+use novacron_protocol::scheduling::rebalance::{PLAN_MOVES_MAX, PlannedMove, RebalancerSettings};
+
+use crate::apply::transaction::Transaction;
+use crate::command::RebalanceCommand;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::scheduling::rebalance::ActivePlan;
+use crate::scheduler::drain;
+use crate::scheduler::rebalance::execution::{self, PlanStep};
+
+impl Transaction<'_> {
+    pub(crate) fn execute_rebalance(&mut self, command: &RebalanceCommand) -> ApplyResult {
+        match command {
+            RebalanceCommand::Configure(settings) => self.configure_rebalancer(settings)?,
+            RebalanceCommand::Start { moves, is_automatic } => {
+                self.start_rebalance(moves, *is_automatic)?;
+            }
+            RebalanceCommand::Advance => match execution::next(self, self.clock) {
+                PlanStep::Wait => {}
+                PlanStep::Migrate(planned) => self.start_planned_move(&planned),
+                PlanStep::Done => self.end_rebalance(None),
+                PlanStep::Stop(reason) => self.end_rebalance(Some(reason)),
+            },
+            RebalanceCommand::Cancel => self.end_rebalance(Some("it was cancelled".to_owned())),
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn configure_rebalancer(&mut self, settings: &RebalancerSettings) -> Result<(), Rejection> {
+        if let Some((field, message)) = settings.error() {
+            return Err(Rejection::invalid(field, message));
+        }
+        if self.rebalancer.settings != *settings {
+            Arc::make_mut(&mut self.rebalancer).settings = settings.clone();
+            let RebalancerSettings { mode, goal, .. } = settings;
+            let message = format!("rebalancer configured: mode {mode}, goal {goal}");
+            self.emit(EventKind::RebalanceConfigured, None, message);
+            self.end_rebalance(Some("the settings changed".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn start_rebalance(
+        &mut self,
+        moves: &[PlannedMove],
+        is_automatic: bool,
+    ) -> Result<(), Rejection> {
+        if self.rebalancer.plan.is_some() {
+            return Err(conflict!("cannot rebalance: a plan is in progress; wait or cancel it"));
+        }
+        let Some(first) = moves.first().filter(|_| moves.len() <= PLAN_MOVES_MAX) else {
+            return Err(conflict!("cannot rebalance: a plan needs 1 to {PLAN_MOVES_MAX} moves"));
+        };
+        let plan =
+            ActivePlan { moves: moves.to_vec(), started: 0, accepted_at: self.clock, is_automatic };
+        if let Some(reason) = execution::obstacle(self, &plan, first, self.clock) {
+            return Err(conflict!("cannot rebalance: {reason}"));
+        }
+        let rebalancer = Arc::make_mut(&mut self.rebalancer);
+        (rebalancer.plan, rebalancer.stopped_because) = (Some(plan), None);
+        let message = format!("rebalancing started with {} move(s)", moves.len());
+        self.emit(EventKind::RebalanceStarted, None, message);
+        Ok(())
+    }
+
+    fn start_planned_move(&mut self, planned: &PlannedMove) {
+        let (id, to, at) = (planned.vm.id, planned.to.id, self.clock);
+        let Some(vm) = self.vm(id) else { return };
+        let operation = drain::operation_id(to, vm, at);
+        // The VM's project sees this event, so it leaves out the load of the hosts.
+        let message = format!("the rebalancer moves {vm}: {}", planned.reason);
+        match self.migrate_vm(id, Some(to), true, operation, None) {
+            Ok(_) => {
+                Arc::make_mut(&mut self.rebalancer).record_start(at, planned.cost.bytes);
+                self.emit(EventKind::VmRebalancing, ResourceId::Vm(id), message);
+            }
+            Err(rejection) => self.end_rebalance(Some(rejection.message)),
+        }
+    }
+
+    /// Ends the plan in progress, if there is one.
+    pub(crate) fn end_rebalance(&mut self, failure: Option<String>) {
+        let rebalancer = Arc::make_mut(&mut self.rebalancer);
+        let Some(ActivePlan { moves, started, .. }) = rebalancer.plan.take() else { return };
+        let (kind, verb) = match failure {
+            Some(_) => (EventKind::RebalanceStopped, "stopped"),
+            None => (EventKind::RebalanceFinished, "finished"),
+        };
+        rebalancer.stopped_because = failure;
+        let message = format!("rebalancing {verb} after {started} of {} move(s)", moves.len());
+        self.emit(kind, None, message);
+    }
+}
