@@ -10,6 +10,7 @@
 #   packaging/setup.sh package    cargo-deb
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
 #   packaging/setup.sh debian     tools that build a Debian guest image
+#   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
 #   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs
 #
 # Accepts several modes at once. Idempotent.
@@ -162,8 +163,9 @@ for mode in $MODES; do
         # Node.js packages from other sources include npm, and conflict with Debian's.
         have npm || packages="$packages nodejs npm"
         ;;
+    hbal) packages="$packages ganeti-htools" ;;
     tools) ;;
-    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, integrations" ;;
+    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, hbal, integrations" ;;
     esac
 done
 

@@ -18,7 +18,7 @@ mod agent;
 mod cost;
 mod member;
 mod peer;
-mod trace;
+pub(crate) mod trace;
 
 use cost::StorageCost;
 use member::ReplayOptions;

@@ -22,7 +22,7 @@ const CPU_COLUMN: &str = "cpu_milli";
 
 /// A CSV trace with the columns `vm`, `step` and one integer per metric.
 #[derive(Debug)]
-pub(super) struct UsageTrace {
+pub(crate) struct UsageTrace {
     columns: Vec<String>,
     /// Values by VM, column and step; [`MISSING`] where the file has no line.
     vms: Vec<Vec<Vec<i64>>>,
@@ -49,7 +49,7 @@ pub(super) struct ReplayHost {
 
 impl UsageTrace {
     /// Reads the first `days` of a trace from a file or a data directory.
-    pub(super) fn load(path: &Path, days: usize) -> Result<Self> {
+    pub(crate) fn load(path: &Path, days: usize) -> Result<Self> {
         let path = if path.is_dir() { path.join("usage/bitbrains.csv.zst") } else { path.into() };
         let read = || {
             let mut bytes = fs::read(&path)?;
@@ -59,6 +59,13 @@ impl UsageTrace {
             Self::parse(&String::from_utf8(bytes)?, days * STEPS_PER_DAY)
         };
         read().with_context(|| format!("read {}", path.display()))
+    }
+
+    /// Returns the values of the column `name` for each VM, by step.
+    pub(crate) fn column(&self, name: &str) -> Result<impl Iterator<Item = &[i64]>> {
+        let at = self.columns.iter().position(|column| column == name);
+        let at = at.with_context(|| format!("the trace has no column {name}"))?;
+        Ok(self.vms.iter().map(move |vm| &vm[at][..self.steps]))
     }
 
     fn parse(text: &str, steps_max: usize) -> Result<Self> {
