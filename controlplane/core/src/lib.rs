@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each layer depends only on earlier ones: [`store`], [`resources`], [`audit`], [`command`],
-//! [`state`], [`scheduler`], and then [`apply`] and [`controllers`].
+//! [`state`], [`forecast`], [`scheduler`], and then [`apply`] and [`controllers`].
 
 #[macro_use]
 mod rejection;
@@ -19,6 +19,7 @@ pub mod apply;
 pub mod audit;
 pub mod command;
 pub mod controllers;
+pub mod forecast;
 pub mod outcome;
 pub mod resources;
 pub mod scheduler;
