@@ -252,6 +252,8 @@ pub struct TelemetryConfig {
     pub reserve_mib: u32,
     /// Rate at which one host's samples are accepted.
     pub samples_per_second: NonZeroU32,
+    /// Length of one sample of the forecasts.
+    pub forecast_step_ms: u64,
     pub remote_write: Vec<EndpointConfig>,
     pub otlp_metrics: Vec<EndpointConfig>,
 }
@@ -265,6 +267,7 @@ impl Default for TelemetryConfig {
             size_mib: nonzero(10_240),
             reserve_mib: 1024,
             samples_per_second: nonzero(200_000),
+            forecast_step_ms: novacron_controlplane_core::forecast::STEP_DEFAULT.0,
             remote_write: Vec::new(),
             otlp_metrics: Vec::new(),
         }
@@ -476,6 +479,9 @@ impl Config {
         }
         if !(1_000..=3_600_000).contains(&self.agents.disconnect_after_ms) {
             return value("agents.disconnect_after_ms", "must be 1000 to 3600000");
+        }
+        if !(1_000..=900_000).contains(&self.telemetry.forecast_step_ms) {
+            return value("telemetry.forecast_step_ms", "must be 1000 to 900000");
         }
         if !(100..=300_000).contains(&self.alerts.interval_ms) {
             return value("alerts.interval_ms", "must be 100 to 300000");

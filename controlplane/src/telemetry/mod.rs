@@ -7,5 +7,6 @@ pub mod notify;
 pub mod query;
 pub mod spans;
 mod sync;
+pub(crate) mod usage;
 
 pub use sync::{IngestError, Telemetry};

@@ -1,5 +1,6 @@
 //! Runs queries on all members that store history, and merges their results.
 
+mod forecasts;
 mod slots;
 
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{
     MetricKind, SeriesKey, TelemetryRequest, catalog, owners,
 };
-use novacron_protocol::{MemberId, Name, VmId};
+use novacron_protocol::{MemberId, Name, Timestamp, VmId};
 use novacron_tsdb::query::{PartialResult, QueryError, QueryLimit, QueryPlan};
 use tokio::time::{sleep, timeout};
 
 use self::slots::QuerySlots;
 use super::labels::{series_labels, source_labels};
 use super::sync::Telemetry;
+use super::usage::UsageRequest;
 
 pub(crate) use self::slots::QueryOrigin;
 
@@ -70,6 +72,10 @@ enum ReaderRequest {
     Scan(Box<ScanRequest>),
     /// Answered with a `Vec<MetricInfo>`.
     Names,
+    /// Answered with a `UsageResponse`.
+    Usage(UsageRequest),
+    /// Answered with an `Option<Forecasts>`, which is `None` if they were made at `known`.
+    Forecasts { known: Timestamp },
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -99,15 +105,18 @@ pub struct QueryService {
     queries: QuerySlots,
     /// Scans of this member's store. Sharing slots with `queries` would let members deadlock.
     scans: QuerySlots,
+    /// Held while the leader's forecasts are fetched.
+    forecast_fetch: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl QueryService {
     pub fn new(telemetry: Telemetry) -> Self {
-        Self { telemetry, queries: QuerySlots::new(), scans: QuerySlots::new() }
+        let (queries, scans) = (QuerySlots::new(), QuerySlots::new());
+        Self { telemetry, queries, scans, forecast_fetch: Arc::default() }
     }
 
     /// Returns the current time on the clock with which samples are stamped.
-    pub(crate) fn now(&self) -> novacron_protocol::Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         self.telemetry.now()
     }
 
@@ -155,8 +164,16 @@ impl QueryService {
     async fn respond(&self, request: &[u8]) -> Result<Vec<u8>, QueryError> {
         let request: ReaderRequest =
             codec::decode(request, FRAME_BYTES_MAX).map_err(unavailable)?;
-        let ReaderRequest::Scan(request) = request else {
-            return codec::encode(&self.local_names().await?).map_err(unavailable);
+        let request = match request {
+            ReaderRequest::Scan(request) => request,
+            ReaderRequest::Names => return encode(self.local_names().await?).await,
+            ReaderRequest::Usage(request) => {
+                let store = Arc::clone(&self.telemetry.store);
+                return encode(blocking(move || Ok(request.read(&store))).await?).await;
+            }
+            ReaderRequest::Forecasts { known } => {
+                return encode(Some(self.forecasts()).filter(|it| it.at() != known)).await;
+            }
         };
         let result = self.scan_locally(*request).await;
         blocking(move || {
@@ -334,6 +351,10 @@ fn candidate_sources(telemetry: &Telemetry, state: &State, request: &ScanRequest
         sources.retain(|source| hosts.contains(source));
     }
     sources
+}
+
+async fn encode(response: impl Encode + Send + 'static) -> Result<Vec<u8>, QueryError> {
+    blocking(move || codec::encode(&response).map_err(unavailable)).await
 }
 
 async fn blocking<T: Send + 'static>(

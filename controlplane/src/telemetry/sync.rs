@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_controlplane_core::forecast::Forecasts;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_daemon::Clock;
 use novacron_hde::telemetry::BatchError;
@@ -74,6 +75,8 @@ struct SyncShared {
     limiters: push::HostLimiters,
     relays: relay::RelayQueues,
     repair_due: Notify,
+    /// The forecasts that this member last computed or fetched from the leader.
+    forecasts: Mutex<Forecasts>,
 }
 
 #[derive(Debug, Default)]
@@ -165,6 +168,7 @@ impl Telemetry {
             limiters: Mutex::default(),
             relays: Mutex::default(),
             repair_due: Notify::new(),
+            forecasts: Mutex::default(),
         });
         Self { store, cluster, peers, clock, shared }
     }
@@ -182,6 +186,17 @@ impl Telemetry {
     /// Returns this member's id.
     pub fn own(&self) -> MemberId {
         self.shared.own
+    }
+
+    /// Returns this member's copy of the forecasts, or none if it has expired.
+    pub(crate) fn forecasts(&self) -> Forecasts {
+        let forecasts = self.shared.forecasts.lock().clone();
+        if forecasts.is_current(self.now()) { forecasts } else { Forecasts::default() }
+    }
+
+    pub(crate) fn set_forecasts(&self, forecasts: Forecasts) {
+        // The old forecasts are freed after the lock is released.
+        let _old = std::mem::replace(&mut *self.shared.forecasts.lock(), forecasts);
     }
 
     /// Returns the number of failures to store samples since this member started, by reason.

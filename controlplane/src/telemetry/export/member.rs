@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_controlplane_core::forecast::trend::cluster_usage;
 use novacron_protocol::Timestamp;
 use novacron_protocol::api::metrics::alert::ReceiverSpec;
 use novacron_protocol::wire::hello::Peer;
@@ -88,6 +89,12 @@ impl MemberSampler {
         for receiver in state.store::<ReceiverSpec>().iter() {
             let is_up = state.alert_outbox(receiver.meta.id).is_none_or(|it| it.error.is_none());
             push("receiver_up", &[("receiver", receiver.meta.name.as_str())], u64::from(is_up));
+        }
+        if self.telemetry.cluster.status().ready {
+            for usage in cluster_usage(&state, &self.telemetry.forecasts()) {
+                let resource = usage.resource.to_string();
+                push("cluster_used", &[("resource", &resource)], usage.used.round() as u64);
+            }
         }
         let stored = self.telemetry.store.coverage(source, Tier::Raw);
         // Later spans come from a clock that was ahead.
