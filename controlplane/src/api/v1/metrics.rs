@@ -226,7 +226,7 @@ pub(super) fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) 
     QueryScope::Limited { projects, hosts, members }
 }
 
-fn problem(error: QueryError) -> ApiError {
+pub(super) fn problem(error: QueryError) -> ApiError {
     let detail = error.to_string();
     match error {
         QueryError::Invalid(it) if it.field == "matchers" => bad_param("match", it.message),
