@@ -17,6 +17,7 @@ import {
   Tabs,
   Time,
 } from "~/ui";
+import { VmForecastTab } from "../scheduling/forecast/demand";
 import { useVmActions } from "./actions/useVmActions";
 import { DevicesTab } from "./DevicesTab";
 import { EventsTab } from "./EventsTab";
@@ -36,6 +37,7 @@ const TABS = [
   { path: "snapshots", label: "Snapshots", View: SnapshotsTab },
   { path: "guest", label: "Guest", View: GuestTab },
   { path: "placement", label: "Placement", View: PlacementTab },
+  { path: "forecast", label: "Forecast", View: VmForecastTab },
   { path: "events", label: "Events", View: EventsTab },
 ];
 
@@ -63,6 +65,11 @@ function Notices({ vm }: { vm: Vm }) {
         <Notice tone="warn" title="The VM's state is unknown">
           Its host stopped reporting <Time at={observed.since} />.
           {observed.last && ` The VM was ${observed.last} then.`}
+        </Notice>
+      )}
+      {vm.preempted && (
+        <Notice tone="warn" title="Preempted by a VM of higher priority">
+          Its disks are kept. Unless you stopped it, it starts again when its host has room.
         </Notice>
       )}
       {vm.needs_restart && (
