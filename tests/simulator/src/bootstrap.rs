@@ -57,6 +57,11 @@ pub fn host_name(node: usize) -> Name {
     format!("h{}", node + 1).parse().expect("the name is valid")
 }
 
+/// Returns the labels of a host. Each rack has two hosts.
+pub fn host_labels(node: usize) -> Labels {
+    Labels::from_pairs(["site=a", &format!("rack=r{}", node / 2)]).expect("the labels are valid")
+}
+
 pub fn image_id() -> ImageId {
     ImageId(Digest([7; 32]))
 }

@@ -64,6 +64,11 @@ impl TestCase {
         case.within_length()
     }
 
+    /// Whether the run has placement rules, an instance group and the rebalancer.
+    pub fn has_scheduling(&self) -> bool {
+        !self.seed.is_multiple_of(2)
+    }
+
     /// This test case with a different duration.
     #[must_use]
     pub fn with_length(&self, length: Duration) -> Self {

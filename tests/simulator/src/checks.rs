@@ -6,6 +6,7 @@ mod logs;
 mod machines;
 pub mod recorder;
 mod register;
+mod scheduling;
 mod states;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use std::fmt;
 
 use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane_core::State;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
@@ -36,6 +38,8 @@ pub enum Invariant {
     Linearizable,
     VotersHaveCaughtUp,
     HostsAreNotOverbooked,
+    HardRulesHold,
+    GroupsDoNotOvershoot,
     VmsRunOnce,
     LeasesDoNotOverlap,
     LostHostsAreReplaced,
@@ -73,6 +77,8 @@ impl Invariant {
             Self::Linearizable => "client requests are linearizable",
             Self::VotersHaveCaughtUp => "a member votes once it has caught up",
             Self::HostsAreNotOverbooked => "VMs go to hosts that can take them",
+            Self::HardRulesHold => "no placement or migration breaks a hard rule",
+            Self::GroupsDoNotOvershoot => "a group never grows beyond its size and surge",
             Self::VmsRunOnce => "a VM runs on one host",
             Self::LeasesDoNotOverlap => "a VM is under one lease at a time",
             Self::LostHostsAreReplaced => {
@@ -182,6 +188,10 @@ impl Checks {
             self.logs.check_voter(voter, state.applied())?;
         }
         self.disks.observe_state(state);
+        let instances = state.vms().filter(|vm| vm.status.group.is_some());
+        for removed in instances.filter(|vm| vm.status.target != TargetState::Running) {
+            self.machines.allow_halt(removed.meta.id);
+        }
         self.fleet.observe_state(state)?;
         self.states.observe(place, state)
     }

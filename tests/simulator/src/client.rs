@@ -3,6 +3,7 @@
 
 mod fleet;
 mod names;
+mod scheduling;
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use novacron_protocol::{Digest, OperationId, RequestId, Timestamp, VmId};
 
 use self::fleet::FleetWorkload;
 use self::names::NameWorkload;
+use self::scheduling::SchedulingWorkload;
 use crate::case::TestCase;
 use crate::checks::{RegisterOp, RequestRecord};
 use crate::env::release;
@@ -87,6 +89,7 @@ pub struct Client {
 enum Workload {
     Names(NameWorkload),
     Fleet(FleetWorkload),
+    Scheduling(SchedulingWorkload),
 }
 
 #[derive(Debug)]
@@ -121,10 +124,13 @@ pub struct CompletedRequest {
 
 impl Client {
     /// Creates a client. Even-numbered clients compete to create and delete the same user names;
-    /// odd-numbered clients manage VMs.
+    /// odd-numbered clients manage VMs. In a run with scheduling, client 2 configures that instead.
     pub fn new(node: usize, case: &TestCase, mut rng: SimRng) -> Self {
         let pause = Duration::from_secs([2, 5, 10][rng.index(3)]);
         let workload = match node % 2 {
+            _ if node == 2 && case.has_scheduling() => {
+                Workload::Scheduling(SchedulingWorkload::new(case.hosts))
+            }
             0 => Workload::Names(NameWorkload::default()),
             _ => Workload::Fleet(FleetWorkload::new(node, case)),
         };
@@ -215,6 +221,10 @@ impl Client {
         let (intent, command) = match &mut self.workload {
             Workload::Names(names) => names.next_request(now, &mut self.rng),
             Workload::Fleet(fleet) => fleet.next_request(&mut self.rng),
+            Workload::Scheduling(scheduling) => {
+                let intent = ClientIntent::Fleet { operation: None, halts: None };
+                (intent, scheduling.next_command(&mut self.rng))
+            }
         };
         let key = RequestId::from_uuid(self.rng.uuid());
         let payload = command.map_or(ClientRequest::Read, |command| write_request(command, key));

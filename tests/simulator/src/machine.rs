@@ -5,6 +5,7 @@
 
 mod fencer;
 mod hypervisor;
+mod migration;
 mod reporter;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ use novacron_protocol::{ByteCount, Generation, HostId, MemberId, VcpuCount, VmId
 
 use self::fencer::Fencer;
 use self::hypervisor::Hypervisor;
+pub use self::migration::MigrationWork;
 use self::reporter::Reporter;
 use crate::bootstrap;
 use crate::env::rng::SimRng;
@@ -58,6 +60,7 @@ pub enum AgentWork {
         vm: VmId,
         task: VmTask,
     },
+    Migrate(MigrationWork),
     /// A guest powers off in response to an ACPI shutdown request.
     PowerOff {
         vm: VmId,
@@ -85,7 +88,11 @@ impl Machine {
             memory: ByteCount::gib(4 + rng.below(12)),
             disk: ByteCount::tib(1),
         };
-        let inventory = HostInventory::new(bootstrap::host_name(node), capacity);
+        let mut inventory = HostInventory::new(bootstrap::host_name(node), capacity);
+        // CPUs are overcommitted, so that a host can be overloaded.
+        inventory.cpu.threads = capacity.cpus.0 / 2;
+        inventory.labels = bootstrap::host_labels(node);
+        inventory.address = Some(([10, 0, 1, node as u8], 1).into());
         Self {
             id: bootstrap::host_id(node),
             inventory,
@@ -189,7 +196,7 @@ impl Machine {
                 self.fencer.renew(sent.into());
                 agent.core.handle_lease(now, sent.into());
             }
-            ToAgent::Members(_) | ToAgent::Traces(_) => {}
+            ToAgent::Members(_) | ToAgent::Traces(_) | ToAgent::Reconnect(_) => {}
         }
     }
 
@@ -217,7 +224,8 @@ impl Machine {
                 HostAction::Observe => (50, AgentWork::Poll),
                 HostAction::Perform { vm, task } => {
                     let max_ms = if matches!(task, VmTask::Prepare(_)) { 3_000 } else { 500 };
-                    (max_ms, AgentWork::Task { vm, task })
+                    let migration = MigrationWork::of(&task).map(AgentWork::Migrate);
+                    (max_ms, migration.unwrap_or(AgentWork::Task { vm, task }))
                 }
                 // Cancelling a VM task is best-effort, so the simulator may let the task run to
                 // completion.
@@ -281,6 +289,8 @@ impl Machine {
                     agent.core.handle_task_done(now, vm, outcome);
                 }
             }
+            // The agent that started the migration has stopped, which aborts the transfer.
+            AgentWork::Migrate(_) => {}
             AgentWork::PowerOff { vm, boot } => self.power_off(now, vm, boot),
         }
         follows

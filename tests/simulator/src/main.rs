@@ -75,6 +75,7 @@ fn main() -> ExitCode {
     println!("seeds {first} to {}, {} s each, in {took:.1} s", first + seeds - 1, options.seconds);
     println!("{events} events, {entries} entries, {requests} requests");
     println!("{partitions} partitions, {failovers} failovers");
+    println!("{} migrations, {} group instances", total.migrations, total.instances);
     println!("seeds={seeds} failed={failed}");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -90,6 +91,8 @@ fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u
             total.requests += summary.requests;
             total.partitions += summary.partitions;
             total.failovers += summary.failovers;
+            total.migrations += summary.migrations;
+            total.instances += summary.instances;
         }
         Err(failure) => {
             failed += 1;

@@ -3,6 +3,7 @@
 mod calls;
 mod leader;
 mod outbox;
+mod scheduling;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -124,6 +124,9 @@ pub struct RunSummary {
     pub requests: u64,
     pub partitions: u64,
     pub failovers: u64,
+    pub migrations: u64,
+    /// Number of VMs that instance groups created.
+    pub instances: u64,
     pub trace: u64,
 }
 
@@ -284,6 +287,8 @@ impl World {
             requests: self.checks.history.requests() as u64,
             partitions: self.case.faults.iter().filter(|it| it.kind.is_partition()).count() as u64,
             failovers: self.checks.fleet.failovers(),
+            migrations: self.checks.fleet.migrations(),
+            instances: self.checks.fleet.instances(),
             trace: self.trace,
         })
     }

@@ -18,11 +18,14 @@ fn limits(length: Duration) -> CaseLimits {
 /// `make sim` runs the same checks on many random seeds.
 #[test]
 fn fixed_seeds_keep_all_invariants() {
-    let mut failed = Vec::new();
+    let (mut failed, mut migrations, mut instances) = (Vec::new(), 0, 0);
     run_seeds(0, 6, &limits(LENGTH), |(case, result)| {
+        migrations += result.as_ref().map_or(0, |summary| summary.migrations);
+        instances += result.as_ref().map_or(0, |summary| summary.instances);
         failed.extend(result.err().map(|failure| format!("{case}\n  {}", failure.violation)));
     });
     assert!(failed.is_empty(), "{}", failed.join("\n"));
+    assert!(migrations > 0 && instances > 0, "{migrations} migrations, {instances} instances");
 }
 
 #[test]

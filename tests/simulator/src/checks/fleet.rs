@@ -11,10 +11,11 @@ use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::member::{Member, MemberRole};
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::scheduling::group::InstanceGroupSpec;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{LogIndex, MemberId, OperationId};
 
-use super::{Invariant, Violation};
+use super::{Invariant, Violation, scheduling};
 
 #[derive(Debug, Default)]
 pub struct FleetChecks {
@@ -22,6 +23,7 @@ pub struct FleetChecks {
     latest: State,
     accepted: BTreeSet<OperationId>,
     failovers: u64,
+    migrations: u64,
 }
 
 impl FleetChecks {
@@ -33,6 +35,16 @@ impl FleetChecks {
     /// Number of VMs that failed over.
     pub fn failovers(&self) -> u64 {
         self.failovers
+    }
+
+    /// Number of completed migrations. The rebalancer starts all of them.
+    pub fn migrations(&self) -> u64 {
+        self.migrations
+    }
+
+    /// Number of VMs that instance groups created.
+    pub fn instances(&self) -> u64 {
+        self.latest.store::<InstanceGroupSpec>().iter().map(|group| group.status.last_number).sum()
     }
 
     /// Returns the members that were just promoted to Raft voter. Finds them by comparing `state`
@@ -56,13 +68,15 @@ impl FleetChecks {
         if state.applied() != before.applied().next() {
             return Ok(());
         }
+        scheduling::check_entry(&before, state)?;
         let events =
             state.events().after(EventScope::Everything, before.applied()).into_iter().flatten();
         let places = |kind| matches!(kind, EventKind::VmPlaced | EventKind::VmFailedOver);
-        for event in events.filter(|event| places(event.kind)) {
+        for event in events {
+            self.migrations += u64::from(event.kind == EventKind::VmMigrated);
             let Some(ResourceId::Vm(id)) = event.object else { continue };
             self.failovers += u64::from(event.kind == EventKind::VmFailedOver);
-            if let Some(vm) = state.vm(id) {
+            if let Some(vm) = state.vm(id).filter(|_| places(event.kind)) {
                 check_placement(&before, state.applied(), vm)?;
             }
         }
@@ -77,7 +91,11 @@ impl FleetChecks {
             let detail = format!("operation {lost} was accepted and is not known");
             return Err(Invariant::OperationsEnd.violated(detail));
         }
-        let could_go = |vm: &Vm| state.hosts().any(|host| can_take(host, vm));
+        let could_go = |vm: &Vm| {
+            let allows = |host| scheduling::broken_rule(state, vm, host).is_none();
+            let is_migrating = vm.status.migration.is_some();
+            !is_migrating && state.hosts().any(|host| can_take(host, vm) && allows(host))
+        };
         let lost = |vm: &Vm| {
             let host = vm.status.host.and_then(|id| state.host(id));
             host.filter(|host| host.status.connectivity != Connectivity::Connected)
@@ -93,7 +111,12 @@ impl FleetChecks {
                     .open_operation_of(vm.meta.id)
                     .is_some_and(|open| open.meta.id == operation.meta.id)
             });
-            let waits = |vm: &Vm| lost(vm).is_some() || (vm.status.host.is_none() && !could_go(vm));
+            let is_gone = |id| state.host(id).is_some_and(|host| !host.is_connected());
+            let waits = |vm: &Vm| {
+                lost(vm).is_some()
+                    || vm.status.migration.iter().any(|it| is_gone(it.peer))
+                    || (vm.status.host.is_none() && !could_go(vm))
+            };
             if !vm.is_some_and(waits) {
                 let (id, kind, waits) =
                     (operation.meta.id, operation.spec.kind, state.waits_for(operation));

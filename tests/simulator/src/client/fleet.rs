@@ -23,6 +23,7 @@ pub(super) struct FleetWorkload {
     node: usize,
     hosts: usize,
     has_leases: bool,
+    has_rules: bool,
     created: u32,
     vms: Vec<VmId>,
     /// The VM operation that this client requested most recently.
@@ -33,9 +34,9 @@ pub(super) struct FleetWorkload {
 
 impl FleetWorkload {
     pub(super) fn new(node: usize, case: &TestCase) -> Self {
-        let (hosts, has_leases) = (case.hosts, case.has_leases);
+        let (hosts, has_leases, has_rules) = (case.hosts, case.has_leases, case.has_scheduling());
         let (vms, last, creating, deleting) = (Vec::new(), None, None, None);
-        Self { node, hosts, has_leases, created: 0, vms, last, creating, deleting }
+        Self { node, hosts, has_leases, has_rules, created: 0, vms, last, creating, deleting }
     }
 
     pub(super) fn next_request(&mut self, rng: &mut SimRng) -> (ClientIntent, Option<Command>) {
@@ -101,6 +102,9 @@ impl FleetWorkload {
         spec.stop_timeout = "10s".parse().expect("a valid duration");
         if self.has_leases && rng.chance(600) {
             spec.ha = HaPolicy::Recreate;
+        }
+        if self.has_rules {
+            super::scheduling::add_random_rules(&mut spec, rng);
         }
         if self.created.is_multiple_of(3) {
             // To test rolling upgrades, the simulator treats `OnDrift::Adopt` as a new feature that

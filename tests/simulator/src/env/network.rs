@@ -29,7 +29,7 @@ pub struct NetworkConditions {
     pub outbound_blocked: Vec<usize>,
     pub inbound_blocked: Vec<usize>,
     /// Active partitions as (host index, member index). A member index of `None` partitions the
-    /// host from all members.
+    /// host from all members and all other hosts.
     pub partitioned_hosts: Vec<(usize, Option<usize>)>,
     pub lost_permille: u64,
     pub doubled_permille: u64,
@@ -69,6 +69,10 @@ impl Network {
                     *other == machine && from.is_none_or(|from| from == member)
                 };
                 !self.conditions.partitioned_hosts.iter().any(is_cut)
+            }
+            (Node::Machine(from), Node::Machine(to)) => {
+                let cut = &self.conditions.partitioned_hosts;
+                !cut.contains(&(from, None)) && !cut.contains(&(to, None))
             }
             _ => true,
         }

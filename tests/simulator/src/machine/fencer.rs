@@ -24,6 +24,7 @@ struct ProtectedVm {
     /// Whether the VM is being removed from this host, for example because it has failed over to
     /// another.
     is_leaving: bool,
+    is_migrating: bool,
 }
 
 impl Fencer {
@@ -38,7 +39,9 @@ impl Fencer {
     /// Asks the agent's reconciler which VMs need a lease, and stores that list.
     pub(super) fn update(&mut self, core: &HostReconciler) {
         let protected = |(vm, since): (&DesiredVm, _)| {
-            (vm.id, ProtectedVm { since, is_leaving: vm.target == TargetState::Absent })
+            let is_leaving = vm.target == TargetState::Absent;
+            let is_migrating = !vm.migration_role.is_resident();
+            (vm.id, ProtectedVm { since, is_leaving, is_migrating })
         };
         self.protected = core.protected().map(protected).collect();
     }
@@ -50,9 +53,9 @@ impl Fencer {
     }
 
     /// Returns each VM that needs a lease, with the lease's expiry time. Skips VMs that are being
-    /// removed.
+    /// removed, and migrating VMs, for which both hosts hold a lease.
     pub(super) fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
-        let held = self.protected.iter().filter(|(_, vm)| !vm.is_leaving);
+        let held = self.protected.iter().filter(|(_, vm)| !vm.is_leaving && !vm.is_migrating);
         held.map(|(id, vm)| (*id, self.end_of(vm)))
     }
 

@@ -13,6 +13,8 @@ pub struct Hypervisor {
     boots: BTreeMap<VmId, u64>,
     /// VMs whose disks on this host hold guest writes.
     written: BTreeSet<VmId>,
+    /// VMs that migrated away and whose files have not been removed yet.
+    migrated: BTreeSet<VmId>,
     erased: Vec<VmId>,
     is_unreachable: bool,
 }
@@ -82,9 +84,8 @@ impl Hypervisor {
             }
             VmTask::Pause => self.switch(vm, DomainState::Paused),
             VmTask::Action(..) => TaskOutcome::Done,
-            // Migration is not simulated, because the simulated clients never request it.
             VmTask::Migrate(_) | VmTask::Confirm(_) => {
-                TaskOutcome::Rejected("no host takes VMs".to_owned())
+                TaskOutcome::Rejected("the VM is not migrating".to_owned())
             }
             VmTask::Shutdown if self.domains.contains_key(&vm) => TaskOutcome::Done,
             VmTask::Shutdown => TaskOutcome::NotFound,
@@ -97,9 +98,28 @@ impl Hypervisor {
                     self.erased.push(vm);
                 }
                 self.domains.remove(&vm);
+                self.migrated.remove(&vm);
                 TaskOutcome::Done
             }
         }
+    }
+
+    /// Moves a running guest and its data to `destination`, where it arrives paused. Returns
+    /// whether the transfer succeeded.
+    pub(super) fn transfer(&mut self, vm: VmId, destination: &mut Self) -> bool {
+        if destination.is_unreachable || !self.is_on(vm) {
+            return false;
+        }
+        self.domains.remove(&vm);
+        self.written.remove(&vm);
+        self.migrated.insert(vm);
+        destination.domains.insert(vm, DomainState::Paused);
+        destination.written.insert(vm);
+        true
+    }
+
+    pub(super) fn has_migrated(&self, vm: VmId) -> bool {
+        self.migrated.contains(&vm)
     }
 
     pub fn is_on(&self, vm: VmId) -> bool {

@@ -18,6 +18,7 @@ use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
 use super::calls::DriverResponse;
+use super::scheduling::SchedulingControllers;
 use crate::env::release;
 
 /// Time without contact after which the leader considers a node unreachable. This value and the
@@ -34,6 +35,7 @@ pub(super) struct LeaderTerm {
     term: Term,
     fleet: FleetController,
     autopilot: Autopilot,
+    scheduling: SchedulingControllers,
     alerts: AlertEvaluator,
     evaluate_alerts_at: Duration,
     /// For each host, the last desired state that was sent, as (session id, version).
@@ -74,6 +76,9 @@ pub struct Peers<'a> {
     pub hosts: &'a [AgentSession],
     /// The protocol version negotiated with each member; `None` for a member that is not running.
     pub members: &'a [Option<Version>],
+    /// Whether the rebalancer and the group controller run. They stop with the clients, so that the
+    /// cluster can converge.
+    pub runs_scheduling: bool,
 }
 
 impl LeaderTerm {
@@ -84,6 +89,7 @@ impl LeaderTerm {
             term,
             fleet: FleetController::new(now, UNREACHABLE_AFTER),
             autopilot: Autopilot::new(now, UNREACHABLE_AFTER),
+            scheduling: SchedulingControllers::new(now),
             alerts: AlertEvaluator::default(),
             evaluate_alerts_at: now + ALERT_INTERVAL,
             sent_sets: BTreeMap::new(),
@@ -151,9 +157,12 @@ impl LeaderTerm {
         let mut commands = self.fleet.reconcile(now, at, &state);
         commands.extend(self.autopilot.reconcile(now, at, &state));
         commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
+        if peers.runs_scheduling {
+            commands.extend(self.scheduling.reconcile(now, at, &state));
+        }
         if now >= self.evaluate_alerts_at {
             self.evaluate_alerts_at = now + ALERT_INTERVAL;
-            // Metrics are not simulated, so only unreachable hosts raise alerts.
+            // Alert rules get no metrics, so only unreachable hosts raise alerts.
             for rule in self.alerts.start_round(&state) {
                 commands.extend(self.alerts.evaluate(now, at, &state, &rule, &[]));
             }

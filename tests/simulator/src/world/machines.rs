@@ -10,7 +10,7 @@ use super::{Event, World};
 use crate::checks::Violation;
 use crate::env::network::Node;
 use crate::env::sessions::{Delivery, SessionKey};
-use crate::machine::{AgentTurn, AgentWork};
+use crate::machine::{AgentTurn, AgentWork, MigrationWork};
 use crate::member::AgentSession;
 
 /// Timeout of a connection attempt.
@@ -72,7 +72,12 @@ impl World {
         work: AgentWork,
     ) -> Result<(), Violation> {
         self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
-        let follows = self.machines[machine].finish(self.now, incarnation, work);
+        let follows = match work {
+            AgentWork::Migrate(work) if self.machines[machine].incarnation == incarnation => {
+                self.migrate(machine, work)?
+            }
+            work => self.machines[machine].finish(self.now, incarnation, work),
+        };
         for vm in self.machines[machine].hypervisor.take_erased() {
             self.checks.disks.observe_erased(self.machines[machine].id, vm)?;
         }
@@ -81,6 +86,24 @@ impl World {
         }
         self.observe_vms(machine)?;
         self.turn_agent(machine)
+    }
+
+    /// Runs one step of a migration from host `from`, and returns the next step.
+    fn migrate(
+        &mut self,
+        from: usize,
+        work: MigrationWork,
+    ) -> Result<Option<(Duration, AgentWork)>, Violation> {
+        let to = self.machines.iter().position(|machine| machine.id == work.target.to);
+        let to = to.expect("the destination is a simulated host");
+        let is_open = self.network.is_open(Node::Machine(from), Node::Machine(to));
+        let [source, destination] =
+            self.machines.get_disjoint_mut([from, to]).expect("a migration has two hosts");
+        let follows = source.migrate(self.now, work, is_open.then_some(destination));
+        self.observe_vms(from)?;
+        self.observe_vms(to)?;
+        self.turn_agent(to)?;
+        Ok(follows)
     }
 
     pub(super) fn fence(&mut self, machine: usize) -> Result<(), Violation> {

@@ -203,8 +203,9 @@ impl World {
         let Some(process) = &mut member.process else { return };
         let (leadership_message, has_changed) =
             (process.leadership_message(), process.take_leadership_change());
+        let runs_scheduling = self.case.has_scheduling() && self.now < self.case.quiet_at();
         let LeaderOutput { messages, wakes_driver } =
-            member.lead(self.now, Peers { hosts: &connected, members: &versions });
+            member.lead(self.now, Peers { hosts: &connected, members: &versions, runs_scheduling });
         if wakes_driver {
             self.wake(node, self.now + REACTION);
         }

@@ -1,0 +1,109 @@
+//! Simulates the exchange between the source and the destination of a live migration.
+//!
+//! The agents' reconcilers decide who owns the VM. This module replaces only the RPCs and libvirt.
+
+use std::time::Duration;
+
+use novacron_agent_core::{DestinationReadiness, TaskOutcome, VmTask};
+use novacron_protocol::VmId;
+use novacron_protocol::migration::{MigrationRole, MigrationTarget};
+
+use super::{AgentWork, Machine};
+
+const PREPARE_POLL: Duration = Duration::from_millis(250);
+/// Number of prepare requests after which the source aborts the migration.
+const PREPARE_TRIES_MAX: u32 = 40;
+const TRANSFER_MAX: Duration = Duration::from_secs(5);
+
+/// The next step of a migration source.
+#[derive(Debug)]
+pub struct MigrationWork {
+    vm: VmId,
+    pub target: MigrationTarget,
+    step: SourceStep,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum SourceStep {
+    Prepare {
+        tries: u32,
+    },
+    /// The transfer ends. It fails if the destination's agent has restarted since it began.
+    Transfer {
+        destination_incarnation: u32,
+    },
+    Confirm,
+}
+
+impl MigrationWork {
+    /// Returns the first step of `task`, or `None` if the task involves no other host.
+    pub(super) fn of(task: &VmTask) -> Option<Self> {
+        let (desired, step) = match task {
+            VmTask::Migrate(desired) => (desired, SourceStep::Prepare { tries: 0 }),
+            VmTask::Confirm(desired) => (desired, SourceStep::Confirm),
+            _ => return None,
+        };
+        match &desired.migration_role {
+            MigrationRole::Source(target)
+            | MigrationRole::Cancelling(target)
+            | MigrationRole::HandedOver(target) => {
+                Some(Self { vm: desired.id, target: target.clone(), step })
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Machine {
+    /// Runs one step of an outgoing migration, and returns the next step with its duration.
+    /// `destination` is `None` if the network separates the two hosts.
+    pub fn migrate(
+        &mut self,
+        now: Duration,
+        work: MigrationWork,
+        destination: Option<&mut Self>,
+    ) -> Option<(Duration, AgentWork)> {
+        let (vm, attempt) = (work.vm, work.target.attempt);
+        let core = &mut self.agent.as_mut()?.core;
+        let role = MigrationRole::Source(work.target.clone());
+        let is_wanted = core.vm(vm).is_some_and(|(desired, _)| desired.migration_role == role);
+        let destination = destination.and_then(|it| {
+            Some((&mut it.agent.as_mut()?.core, &mut it.hypervisor, it.incarnation))
+        });
+        let abort = |reason: &str| TaskOutcome::Rejected(reason.to_owned());
+        let step = work.step;
+        let next = |takes, step| Some((takes, AgentWork::Migrate(MigrationWork { step, ..work })));
+        let outcome = match (step, destination) {
+            (SourceStep::Confirm, Some((peer, ..))) => {
+                peer.handle_handover(now, vm, self.id, attempt);
+                TaskOutcome::Done
+            }
+            // The control plane relays the handover.
+            (SourceStep::Confirm, None) => TaskOutcome::Done,
+            _ if self.hypervisor.domains().is_none() => TaskOutcome::Unreachable,
+            _ if self.hypervisor.has_migrated(vm) => TaskOutcome::Done,
+            _ if !is_wanted => abort("the migration was cancelled"),
+            (_, None) => abort("the destination is unreachable"),
+            (SourceStep::Prepare { tries }, Some((peer, _, destination_incarnation))) => {
+                match peer.handle_prepare_migration(now, vm, self.id, attempt) {
+                    DestinationReadiness::Ready => {
+                        let takes = self.rng.duration(PREPARE_POLL..TRANSFER_MAX);
+                        return next(takes, SourceStep::Transfer { destination_incarnation });
+                    }
+                    _ if tries == PREPARE_TRIES_MAX => abort("the destination is not ready"),
+                    _ => return next(PREPARE_POLL, SourceStep::Prepare { tries: tries + 1 }),
+                }
+            }
+            (SourceStep::Transfer { destination_incarnation }, Some((peer, to, incarnation))) => {
+                if incarnation == destination_incarnation && self.hypervisor.transfer(vm, to) {
+                    peer.handle_domain_event(now, vm);
+                    TaskOutcome::Done
+                } else {
+                    abort("the transfer failed")
+                }
+            }
+        };
+        core.handle_task_done(now, vm, outcome);
+        None
+    }
+}
