@@ -205,7 +205,7 @@ bench-scale: ## Measure members with 5,000 connected hosts and 50,000 VMs; QUICK
 
 .PHONY: bench-scheduler
 bench-scheduler: ## Compare placement and rebalancing with simple schedulers; DATA=DIR, QUICK=1
-	@packaging/setup.sh build
+	@packaging/setup.sh build $(if $(DATA),hbal)
 	$(CARGO) build --release --package novacron-bench
 	target/release/novacron-bench scheduler $(if $(DATA),--data "$(DATA)") $(if $(CASES),--only $(CASES)) \
 		$(if $(QUICK),--quick)

@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
-use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
 use novacron_protocol::limits::POOLS_PER_HOST_MAX;
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::vm::LocalName;
 use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::hypervisor::topology::{self, DedicatedConfig, TopologyError};
 use crate::fencing::daemon::is_watchdog;
+use crate::hypervisor::topology::{self, DedicatedConfig, TopologyError};
 use crate::hypervisor::{Acceleration, HostInfo};
 
 /// Contents of `agent.toml`. Only `data_dir` is required.
@@ -212,10 +212,16 @@ impl Config {
     /// Returns the vCPUs, memory and default-pool disk space available to VMs, excluding the
     /// resources reserved for the host OS and the `dedicated` CPUs and hugepages.
     pub fn capacity(&self, host_info: &HostInfo, dedicated: &DedicatedInventory) -> HostCapacity {
-        let cpus = host_info.cpus.0.saturating_sub(self.reserve.cpus).saturating_sub(dedicated.cpu_count());
+        let cpus = host_info
+            .cpus
+            .0
+            .saturating_sub(self.reserve.cpus)
+            .saturating_sub(dedicated.cpu_count());
         HostCapacity {
             cpus: VcpuCount(cpus.saturating_mul(self.cpu_overcommit)),
-            memory: host_info.memory.saturating_sub(self.reserve.memory + dedicated.hugepage_memory()),
+            memory: host_info
+                .memory
+                .saturating_sub(self.reserve.memory + dedicated.hugepage_memory()),
             disk: host_info.disk.unwrap_or_default().saturating_sub(self.reserve.disk),
         }
     }

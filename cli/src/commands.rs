@@ -11,6 +11,7 @@ pub(crate) mod member;
 pub(crate) mod metrics;
 pub(crate) mod operation;
 mod resource;
+mod scheduling;
 pub(crate) mod vm;
 pub(crate) mod volume;
 
@@ -46,6 +47,9 @@ enum Command {
     /// Manage virtual machines
     #[command(subcommand)]
     Vm(vm::VmCommand),
+    /// Manage instance groups: identical VMs with health checks, updates and autoscaling
+    #[command(subcommand)]
+    Group(scheduling::group::GroupCommand),
     /// Manage detached volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -58,6 +62,10 @@ enum Command {
     /// Control automatic VM failover (high availability)
     #[command(subcommand)]
     Ha(cluster::ha::HaCommand),
+    /// Simulate the failure of a host, rack or site, or the creation of VMs
+    WhatIf(scheduling::capacity::WhatIfArgs),
+    /// Report the resources that projects reserved, and their cost
+    Usage(scheduling::capacity::UsageArgs),
     /// Manage control-plane members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -113,6 +121,12 @@ enum Command {
     Audit(identity::audit::AuditCommand),
     /// Show the VMs or hosts that use the most resources
     Top(metrics::top::TopArgs),
+    /// Forecast the demand of VMs and hosts, and the cluster's capacity
+    #[command(subcommand)]
+    Forecast(scheduling::forecast::ForecastCommand),
+    /// Migrate VMs to relieve, balance or empty hosts
+    #[command(subcommand)]
+    Rebalance(scheduling::rebalance::RebalanceCommand),
     /// List metrics and query their history
     #[command(subcommand)]
     Metrics(metrics::query::MetricsCommand),
@@ -178,10 +192,14 @@ impl Command {
     fn run(self, invocation: &Invocation) -> CliResult {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
+            Self::Group(command) => scheduling::group::run(invocation, command),
             Self::Volume(command) => volume::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),
+            Self::Rebalance(command) => scheduling::rebalance::run(invocation, command),
             Self::Ha(command) => cluster::ha::run(invocation, command),
+            Self::WhatIf(args) => scheduling::capacity::what_if(invocation, &args),
+            Self::Usage(args) => scheduling::capacity::usage(invocation, &args),
             Self::Member(command) => member::run(invocation, command),
             Self::Cluster(command) => cluster::run(invocation, command),
             Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
@@ -201,6 +219,7 @@ impl Command {
             Self::Operation(command) => operation::run(invocation, command),
             Self::Audit(command) => identity::audit::run(invocation, command),
             Self::Top(args) => metrics::top::run(invocation, &args),
+            Self::Forecast(command) => scheduling::forecast::run(invocation, command),
             Self::Metrics(command) => metrics::query::run(invocation, command),
             Self::Alert(command) => metrics::alert::run(invocation, command),
             Self::Event(command) => cluster::event::run(invocation, command),

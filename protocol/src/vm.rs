@@ -6,9 +6,9 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
-use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
+use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::replica::DesiredReplica;
 use crate::{Generation, Millis, Name, Timestamp, VmId};

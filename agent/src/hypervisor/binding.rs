@@ -2,7 +2,9 @@
 //! destination. See "CPU Tuning" and "NUMA Node Tuning" in libvirt's "Domain XML format".
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::scheduling::dedicated::{CpuSet, DedicatedInventory, HugepageSize, NumaNode};
+use novacron_protocol::scheduling::dedicated::{
+    CpuSet, DedicatedInventory, HugepageSize, NumaNode,
+};
 use novacron_protocol::vm::DesiredVm;
 use roxmltree::{Document, Node};
 use serde::{Deserialize, Serialize};
@@ -29,13 +31,21 @@ impl HostBinding {
     pub(crate) fn of(vm: &DesiredVm, inventory: &DedicatedInventory) -> Self {
         let shared = |only: Option<u16>| -> CpuSet {
             let is_selected = |node: &&NumaNode| only.is_none_or(|id| node.id == id);
-            inventory.nodes.iter().filter(is_selected).flat_map(|it| it.shared_cpus.cpus()).collect()
+            inventory
+                .nodes
+                .iter()
+                .filter(is_selected)
+                .flat_map(|it| it.shared_cpus.cpus())
+                .collect()
         };
         let shares = vm.dedicated.as_ref().map(|it| it.nodes.as_slice()).unwrap_or_default();
         let mut vcpus = Vec::new();
         for share in shares {
             vcpus.extend((0..vm.spec.cpus.0 as usize / shares.len()).map(|at| {
-                share.cpus.get(at).map_or_else(|| shared(Some(share.node)), |cpu| CpuSet::from_iter([*cpu]))
+                share
+                    .cpus
+                    .get(at)
+                    .map_or_else(|| shared(Some(share.node)), |cpu| CpuSet::from_iter([*cpu]))
             }));
         }
         Self {
@@ -106,7 +116,8 @@ impl HostBinding {
         let memory = (memory.0 / count as u64).to_string();
         xml.open("numa", &[]);
         for cell in 0..count {
-            let (id, cpus) = (cell.to_string(), format!("{}-{}", cell * vcpus, (cell + 1) * vcpus - 1));
+            let (id, cpus) =
+                (cell.to_string(), format!("{}-{}", cell * vcpus, (cell + 1) * vcpus - 1));
             xml.empty("cell", &[("id", &id), ("cpus", &cpus), ("memory", &memory), ("unit", "b")]);
         }
         xml.close("numa");
@@ -130,7 +141,9 @@ impl HostBinding {
         let index = |name: &str| old.attribute(name)?.parse::<usize>().ok();
         let mut xml = XmlWriter::default();
         match (old.parent()?.tag_name().name(), old.tag_name().name()) {
-            ("domain" | "inactiveDomain", "vcpu") if self.shared_cpus.is_some() || old.has_attribute("cpuset") => {
+            ("domain" | "inactiveDomain", "vcpu")
+                if self.shared_cpus.is_some() || old.has_attribute("cpuset") =>
+            {
                 self.render_vcpu(&mut xml, old.attribute("current"), old.text()?);
             }
             ("cputune", "vcpupin") => {

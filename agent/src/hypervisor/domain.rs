@@ -10,8 +10,8 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
-use crate::hypervisor::binding::HostBinding;
 use crate::disk::link::DiskFormat;
+use crate::hypervisor::binding::HostBinding;
 
 /// Input for rendering a domain's XML.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -185,8 +185,8 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
         }
         None if domain_type == DomainType::Kvm => xml.open("cpu", &[("mode", "host-model")]),
         None if spec.platform.topology.is_some() || !spec.binding.nodes.is_empty() => {
- xml.open("cpu", &[]);
-}
+            xml.open("cpu", &[]);
+        }
         None => return,
     }
     if let Some(topology) = spec.platform.topology
@@ -577,12 +577,14 @@ mod tests {
             functions: addresses.iter().map(|it| it.parse().unwrap()).collect(),
             node: None,
         };
-        let pci_devices = vec![device(&["0000:3b:00.0", "0000:3b:00.1"]), device(&["0001:af:10.4"])];
+        let pci_devices =
+            vec![device(&["0000:3b:00.0", "0000:3b:00.1"]), device(&["0001:af:10.4"])];
         let spec = DomainSpec { pci_devices, ..bound("0-1", ["2", "9"], [0, 1]) };
         insta::assert_snapshot!("dedicated", rendered(&spec, DomainType::Kvm));
         let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
         let xml = render(&spec, DomainType::Test);
-        let domain = libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
+        let domain =
+            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
         let snapshot = format!("<snapshot>{}</snapshot>", domain.xml_desc(0).unwrap());
         domain.undefine().unwrap();
         assert!(spec.binding.matches_snapshot(&snapshot), "{snapshot}");

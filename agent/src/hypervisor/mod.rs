@@ -4,7 +4,6 @@
 //! block and must not be made on an async thread. Drivers hold no desired state: each call reads or
 //! changes domains directly.
 
-pub mod topology;
 pub mod binding;
 mod definition;
 pub mod domain;
@@ -16,6 +15,7 @@ pub(crate) mod nic_mapping;
 pub(crate) mod path_map;
 mod platform;
 pub mod simulated;
+pub mod topology;
 pub mod workers;
 pub(crate) mod xml;
 

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::str::FromStr;
 
-use novacron_protocol::limits::{DEVICES_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, POOLS_PER_HOST_MAX};
+use novacron_protocol::limits::{
+    DEVICES_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, POOLS_PER_HOST_MAX,
+};
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedInventory, HostPciAddress, HugepageSize, NumaNode, PciDevice,
 };
@@ -32,7 +34,9 @@ pub enum TopologyError {
     NoSharedCpu,
     #[error("dedicated.devices lists {0} twice, or together with another function of its device")]
     DuplicateDevice(HostPciAddress),
-    #[error("dedicated.devices exceeds {POOLS_PER_HOST_MAX} pools or {DEVICES_PER_HOST_MAX} functions")]
+    #[error(
+        "dedicated.devices exceeds {POOLS_PER_HOST_MAX} pools or {DEVICES_PER_HOST_MAX} functions"
+    )]
     TooManyDevices,
 }
 
@@ -60,7 +64,8 @@ pub fn read(sys: &Path, config: &DedicatedConfig) -> Result<DedicatedInventory, 
     // The kernel lists nodes in the same format as CPUs.
     let online: CpuSet = parse(&system.join("node/online")).unwrap_or_default();
     let ids = online.cpus().take(NUMA_NODES_PER_HOST_MAX);
-    let nodes = ids.map(|id| read_node(&system, id, &config.cpus)).collect::<Result<Vec<_>, _>>()?;
+    let nodes =
+        ids.map(|id| read_node(&system, id, &config.cpus)).collect::<Result<Vec<_>, _>>()?;
     let found: CpuSet = nodes.iter().flat_map(|node| &node.cores).flat_map(CpuSet::cpus).collect();
     if let Some(cpu) = config.cpus.cpus().find(|cpu| !found.contains(*cpu)) {
         return Err(TopologyError::UnknownCpu(cpu));
@@ -73,7 +78,9 @@ pub fn read(sys: &Path, config: &DedicatedConfig) -> Result<DedicatedInventory, 
         let mut usable = Vec::new();
         for &address in addresses {
             match read_device(sys, address) {
-                Ok(device) if device.functions.iter().all(|it| seen.insert(*it)) => usable.push(device),
+                Ok(device) if device.functions.iter().all(|it| seen.insert(*it)) => {
+                    usable.push(device)
+                }
                 Ok(_) => return Err(TopologyError::DuplicateDevice(address)),
                 Err(error) => tracing::warn!(%pool, %address, %error, "cannot offer PCI device"),
             }
@@ -119,10 +126,14 @@ fn read_node(system: &Path, id: u16, dedicated: &CpuSet) -> Result<NumaNode, Top
 /// Reads a device with all functions in its IOMMU group, which VFIO gives to one guest as a whole.
 fn read_device(sys: &Path, address: HostPciAddress) -> Result<PciDevice, DeviceError> {
     let file = |of: HostPciAddress, name: &str| sys.join(format!("bus/pci/devices/{of}/{name}"));
-    let is_bridge = |it| parse::<String>(&file(it, "class")).is_some_and(|class| class.starts_with(BRIDGE_CLASS));
-    let group = file(address, "iommu_group/devices").read_dir().map_err(|_| DeviceError::NoIommuGroup)?;
+    let is_bridge = |it| {
+        parse::<String>(&file(it, "class")).is_some_and(|class| class.starts_with(BRIDGE_CLASS))
+    };
+    let group =
+        file(address, "iommu_group/devices").read_dir().map_err(|_| DeviceError::NoIommuGroup)?;
     let members = group.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let functions: BTreeSet<HostPciAddress> = members.filter(|it| !is_bridge(*it)).chain([address]).collect();
+    let functions: BTreeSet<HostPciAddress> =
+        members.filter(|it| !is_bridge(*it)).chain([address]).collect();
     for &member in &functions {
         if (HostPciAddress { function: address.function, ..member }) != address {
             return Err(DeviceError::NotIsolated(member));
@@ -132,7 +143,10 @@ fn read_device(sys: &Path, address: HostPciAddress) -> Result<PciDevice, DeviceE
         }
     }
     // An unknown node is -1, which does not parse.
-    Ok(PciDevice { functions: functions.into_iter().collect(), node: parse(&file(address, "numa_node")) })
+    Ok(PciDevice {
+        functions: functions.into_iter().collect(),
+        node: parse(&file(address, "numa_node")),
+    })
 }
 
 fn parse<T: FromStr>(file: &Path) -> Option<T> {

@@ -22,8 +22,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::cache::{CacheEntry, MigrationCache, extension};
 use super::snapshots;
 use super::socket_dir::SocketDir;
-use crate::hypervisor::binding::HostBinding;
 use crate::blocking;
+use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping};
 use crate::migration::tunnel;
@@ -549,7 +549,11 @@ mod tests {
         let event_loop = async {
             while let Some((_, MigrationQuery::Prepare(response_tx))) = requests_rx.recv().await {
                 response_tx
-                    .send((states.next().unwrap_or(DestinationReadiness::Preparing), Vec::new(), HostBinding::default()))
+                    .send((
+                        states.next().unwrap_or(DestinationReadiness::Preparing),
+                        Vec::new(),
+                        HostBinding::default(),
+                    ))
                     .unwrap();
             }
         };

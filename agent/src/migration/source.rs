@@ -38,8 +38,8 @@ use super::estimate::ConvergenceEstimator;
 use super::snapshots::OutgoingSnapshots;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
-use crate::hypervisor::binding::HostBinding;
 use crate::blocking;
+use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
     SnapshotMetadata,
@@ -244,9 +244,16 @@ impl MigrationSource {
         let adopted = self.vms.linked_disk_paths(desired, &remote);
         path_map.extend(adopted.map_err(|error| error.to_string())?);
         let (dir, nics) = (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &remote));
-        let binding = HostBinding::from_entries(&remote).ok_or("the destination sent no CPU binding")?;
-        let route =
-            MigrationRoute { dir, path_map, nics, binding, disks: spec.disks, multifd: self.multifd };
+        let binding =
+            HostBinding::from_entries(&remote).ok_or("the destination sent no CPU binding")?;
+        let route = MigrationRoute {
+            dir,
+            path_map,
+            nics,
+            binding,
+            disks: spec.disks,
+            multifd: self.multifd,
+        };
         let disks = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
         let entry = self.migration_cache.begin(vm, disks.map(|disk| disk.path.clone()).collect());
         let tunnel =

@@ -215,7 +215,8 @@ impl Agent {
         match query {
             MigrationQuery::Prepare(response_tx) => {
                 let readiness = self.core.handle_prepare_migration(now, vm, from, attempt);
-                let local = self.core.vm(vm).map(|(it, _)| (layout::nics(it), self.files.binding(it)));
+                let local =
+                    self.core.vm(vm).map(|(it, _)| (layout::nics(it), self.files.binding(it)));
                 let (nics, binding) = local.unwrap_or_default();
                 // The requester may have disconnected.
                 let _ = response_tx.send((readiness, nics, binding));
@@ -431,8 +432,10 @@ impl Agent {
     }
 
     fn inventory_of(&self, host_info: HostInfo, uplink: &Uplink) -> HostInventory {
-        let (mut capacity, mut pools) =
-            (self.config.capacity(&host_info, self.files.topology()), self.config.pool_capacities(&host_info));
+        let (mut capacity, mut pools) = (
+            self.config.capacity(&host_info, self.files.topology()),
+            self.config.pool_capacities(&host_info),
+        );
         if let Some(reported) = &self.inventory {
             capacity.disk = capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
             for (name, disk_space) in &mut pools {

@@ -21,18 +21,18 @@ use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{
     CdDrive, CloudInit, DataDisk, DesiredVm, DiskRetention, Nic, OsProfile,
 };
 use novacron_protocol::{Name, VmId};
 
-use crate::hypervisor::binding::HostBinding;
 use crate::disk::{DiskCopy, StorageError, StorageResult, link, qemu_img};
 use crate::files::make_dir;
+use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::storage::cloud_init;
 use crate::storage::images::ImageStore;
@@ -78,7 +78,12 @@ impl VmFiles {
         make_dir(&dir)?;
         let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
-        Ok(Self { dirs, volumes, swtpm_dir: Path::new(firmware::SWTPM_DIR).into(), topology: Arc::default() })
+        Ok(Self {
+            dirs,
+            volumes,
+            swtpm_dir: Path::new(firmware::SWTPM_DIR).into(),
+            topology: Arc::default(),
+        })
     }
 
     /// Sets the NUMA nodes and dedicated CPUs against which domain specs are resolved.

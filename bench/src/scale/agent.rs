@@ -16,7 +16,8 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
 use novacron_protocol::{DialAddress, Generation, MemberId, Millis, Term, VmId};
 use novacron_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, KeyRequest, LinkEvent, Links, Session,
+    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, KeyRequest, LinkEvent, Links,
+    Session,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -172,7 +173,8 @@ impl SimulatedAgent {
 
     fn handle_lease(&mut self, sent: Millis) {
         let (counters, now) = (&self.fleet.counters, self.fleet.now().0);
-        let (before, restarted) = (self.renewed_at.replace(sent), counters.restarted_ms.load(Relaxed));
+        let (before, restarted) =
+            (self.renewed_at.replace(sent), counters.restarted_ms.load(Relaxed));
         if let Some(before) = before.filter(|_| self.holds_lease) {
             counters.lease_age_max_ms.fetch_max(now - before.0, Relaxed);
         }

@@ -84,7 +84,8 @@ impl ScaleRun {
         }
         let admin = Arc::new(AdminContext::read(data, leader.api)?);
         let connected_at = Instant::now();
-        let run = Self { _agents: agents, clients, cluster, fleet, admin, hosts, connected_at, term };
+        let run =
+            Self { _agents: agents, clients, cluster, fleet, admin, hosts, connected_at, term };
         run.wait_connected()?;
         run.log("connected")?;
         Ok(run)
@@ -161,7 +162,11 @@ impl ScaleRun {
         self.log("idle")
     }
 
-    pub(super) fn list_under_writes(&mut self, section: &mut Section<'_>, seconds: u64) -> Result<()> {
+    pub(super) fn list_under_writes(
+        &mut self,
+        section: &mut Section<'_>,
+        seconds: u64,
+    ) -> Result<()> {
         let lasting = Duration::from_secs(seconds);
         lists::measure(section, &self.cluster, &self.admin, lasting)?;
         self.add_stability(section, "under_load")?;

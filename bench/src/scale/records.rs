@@ -53,16 +53,16 @@ pub(super) async fn register(dialer: &Dialer, leader: SocketAddr, hosts: u32) ->
         joins.spawn(async move {
             for number in (first..=hosts).step_by(FILLERS) {
                 let (host, name) = (host_id(number), format!("h{number}"));
-    let join = Redemption {
-        token,
-        secret: SECRET,
-        role: JoinRole::Host,
-        key: Digest::of(name.as_bytes()),
-        name: name.parse()?,
-        host,
-        member: None,
-    };
-    apply(&client, Command::Cluster(ClusterCommand::Redeem(join))).await?;
+                let join = Redemption {
+                    token,
+                    secret: SECRET,
+                    role: JoinRole::Host,
+                    key: Digest::of(name.as_bytes()),
+                    name: name.parse()?,
+                    host,
+                    member: None,
+                };
+                apply(&client, Command::Cluster(ClusterCommand::Redeem(join))).await?;
             }
             Ok(client)
         });
@@ -124,11 +124,7 @@ pub(crate) async fn fill(
     Ok(placement)
 }
 
-async fn fill_host(
-    client: &Quic,
-    image: ImageId,
-    number: u32,
-) -> Result<Vec<VmId>> {
+async fn fill_host(client: &Quic, image: ImageId, number: u32) -> Result<Vec<VmId>> {
     let (host, name) = (host_id(number), format!("h{number}"));
     let capacity =
         HostCapacity { cpus: VcpuCount(256), memory: ByteCount::tib(1), disk: ByteCount::tib(16) };

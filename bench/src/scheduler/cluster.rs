@@ -54,7 +54,11 @@ impl Cluster {
         cluster.apply(ClusterCommand::Initialise {
             cluster: ClusterId::from_uuid(id),
             name: "bench".parse()?,
-            member: Manifest::new(MemberId(1), "m1".parse()?, MemberSpec { addresses, key: SECRET }),
+            member: Manifest::new(
+                MemberId(1),
+                "m1".parse()?,
+                MemberSpec { addresses, key: SECRET },
+            ),
             admin: NewUser { id: UserId::from_uuid(id), name: "admin".parse()?, secret: SECRET },
         })?;
         for number in 0..IMAGES {

@@ -70,7 +70,8 @@ pub(super) fn run_mix(report: &mut Report, quick: bool, seed: u32) -> Result<()>
         for (number, &(cpus, gib)) in types.iter().cycle().take(hosts).enumerate() {
             cluster.add_host(inventory(number, cpus, ByteCount::gib(gib))?)?;
         }
-        for ((system, label), goal) in SYSTEMS.into_iter().zip([None, None, Some(80.0), Some(93.0)]) {
+        for ((system, label), goal) in SYSTEMS.into_iter().zip([None, None, Some(80.0), Some(93.0)])
+        {
             let run = |run| {
                 let mut mix = CloudMix::new(seed.wrapping_add(run));
                 fill(cluster.clone(), system, std::iter::repeat_with(|| mix.next_spec()))

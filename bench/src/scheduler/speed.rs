@@ -133,7 +133,12 @@ fn app_spec(mix: &mut CloudMix, name: &str) -> Result<VmSpec> {
         2 => spec.placement.affinity.push(rule(FailureDomain::Site, Some(50))),
         3 => {
             let topology = FailureDomain::Rack;
-            spec.placement.spread.push(SpreadRule { selector, topology, max_skew: 1, weight: None });
+            spec.placement.spread.push(SpreadRule {
+                selector,
+                topology,
+                max_skew: 1,
+                weight: None,
+            });
         }
         _ => spec.host_labels = Labels::from_pairs(["disks=nvme"])?,
     }

@@ -4,6 +4,7 @@ mod batch;
 mod cloud_init;
 mod console;
 mod create;
+mod dedicated;
 mod disk;
 mod edit;
 mod export;
@@ -14,7 +15,7 @@ pub(crate) mod local;
 mod rename;
 mod screenshot;
 mod snapshot;
-mod spec_file;
+pub(crate) mod spec_file;
 mod view;
 
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ use novacron_protocol::api::vm::{
 use novacron_protocol::vm::GuestIdentity;
 use novacron_protocol::{Millis, Name};
 use serde_json::Value;
-pub(super) use spec_file::complete_spec;
+pub(super) use spec_file::{SpecFile, complete_spec};
 pub(super) use view::change_table;
 
 use super::metrics;

@@ -11,6 +11,7 @@ mod image;
 mod lifecycle;
 mod member;
 mod operation;
+mod scheduling;
 mod token;
 mod transaction;
 mod user;
@@ -60,10 +61,13 @@ impl State {
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }
-        let applied = Transaction::new(self, &envelope.actor)
+        let mut tx = Transaction::new(self, &envelope.actor)
             .in_project(envelope.project.clone())
-            .in_trace(envelope.trace)
-            .execute(&envelope.command);
+            .in_trace(envelope.trace);
+        let applied = tx.execute(&envelope.command);
+        if applied.is_ok() {
+            tx.update_accounts(&envelope.command);
+        }
         if let Some(key) = &envelope.request {
             self.requests.record(key, applied.clone());
         }
@@ -95,8 +99,10 @@ impl Transaction<'_> {
             Command::Alert(command) => Ok(self.execute_alert(command)),
             Command::Audit(command) => self.execute_audit(command),
             Command::Cluster(command) => self.execute_cluster(command),
+            Command::Group(command) => self.execute_group(command),
             Command::Host(command) => self.execute_host(command),
             Command::Login(command) => self.execute_login(command),
+            Command::Rebalance(command) => self.execute_rebalance(command),
             Command::Pki(command) => self.execute_pki(command),
             Command::Vm(command) => self.execute_vm(command),
             Command::Key(command) => self.execute_key(command),
@@ -179,6 +185,9 @@ impl Transaction<'_> {
             C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),
             C::Place { vm, host } => self.place(*vm, *host),
+            C::Preempt { vm, host, victims } => self.preempt(*vm, *host, victims),
+            C::FinishPreemption { vm, host } => self.finish_preemption(*vm, *host),
+            C::RestartPreempted { vm } => self.restart_preempted(*vm),
             C::PlaceReplica { vm, host } => self.place_replica(*vm, *host),
             C::AdoptOverride { host, vm, request } => self.adopt_override(*host, *vm, request),
             C::RecordGuestAccess { vm, action } => self.record_guest_access(*vm, action),

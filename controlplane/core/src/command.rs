@@ -11,10 +11,12 @@ mod alert;
 mod audit;
 mod cluster;
 mod envelope;
+mod group;
 mod host;
 mod key;
 mod login;
 mod pki;
+mod rebalance;
 mod vm;
 
 use novacron_protocol::storage::image::ImageBoot;
@@ -29,10 +31,12 @@ pub use self::alert::AlertCommand;
 pub use self::audit::AuditCommand;
 pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
+pub use self::group::GroupCommand;
 pub use self::host::{FailoverScope, HostCommand};
 pub use self::key::{KeyCommand, ResealedValue};
 pub use self::login::{FirstCredential, LoginCommand, LoginProof, NewLogin, NewUser};
 pub use self::pki::PkiCommand;
+pub use self::rebalance::RebalanceCommand;
 pub use self::vm::{NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
 pub use crate::resources::vm::action::VmAction;
@@ -57,6 +61,8 @@ pub enum Command {
     Key(KeyCommand),
     Audit(AuditCommand),
     Alert(AlertCommand),
+    Rebalance(RebalanceCommand),
+    Group(GroupCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -83,6 +89,10 @@ impl Command {
         match self {
             Self::Vm(VmCommand::Create(vm) | VmCommand::Adopt { vm, .. }) => is_plain(&vm.spec),
             Self::Vm(VmCommand::SetSpec { spec, .. }) => is_plain(spec),
+            Self::Create(AnyManifest::InstanceGroup(group))
+            | Self::Update { manifest: AnyManifest::InstanceGroup(group), .. } => {
+                is_plain(&group.spec.template)
+            }
             Self::Host(HostCommand::ResyncVms { held, .. }) => {
                 held.iter().any(|(vm, _)| is_plain(&vm.spec))
             }
@@ -104,6 +114,17 @@ impl Command {
                 | AlertCommand::Overflow { .. }
                 | AlertCommand::Delivered { .. }
                 | AlertCommand::Failed { .. },
+            )
+            | Self::Rebalance(
+                RebalanceCommand::Configure(_)
+                | RebalanceCommand::Start { .. }
+                | RebalanceCommand::Advance
+                | RebalanceCommand::Cancel,
+            ) => Version::FIRST,
+            Self::Group(
+                GroupCommand::Reconcile { .. }
+                | GroupCommand::SetHealth { .. }
+                | GroupCommand::Scale { .. },
             ) => Version::FIRST,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
@@ -132,7 +153,7 @@ macro_rules! impl_from {
     )*};
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
-impl_from!(Key(KeyCommand));
+impl_from!(Key(KeyCommand), Rebalance(RebalanceCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 
 /// Raft commands that register VM boot images and track where their data is stored.

@@ -1,18 +1,18 @@
 //! Controllers that run on the Raft leader. Each compares the replicated state with its
 //! observations of hosts or members, and returns commands to propose.
 
-pub mod group;
-pub mod what_if;
-mod preemption;
 pub mod alert;
 pub mod autopilot;
 pub mod ca_rotation;
 pub mod fleet;
+pub mod group;
 pub mod lease;
 mod liveness;
 pub mod locked_keys;
 pub mod membership;
 mod placement;
-mod replica;
+mod preemption;
 pub mod rebalance;
+mod replica;
 pub mod upgrade;
+pub mod what_if;

@@ -10,6 +10,7 @@ pub mod image;
 pub mod member;
 pub mod operation;
 pub mod restore;
+pub mod scheduling;
 pub mod token;
 pub mod user;
 pub mod vm;
@@ -47,6 +48,11 @@ macro_rules! registry {
             AlertRule(alert_rules: alert::AlertRuleSpec),
             Silence(silences: alert::SilenceSpec),
             Receiver(receivers: alert::ReceiverSpec),
+            InstanceGroup(instance_groups: scheduling::group::InstanceGroupSpec),
+            HostGroup(host_groups: novacron_protocol::scheduling::host_group::HostGroupSpec),
+            SchedulingPolicy(
+                scheduling_policies: novacron_protocol::scheduling::policy::SchedulingPolicySpec
+            ),
         }
     };
 }
@@ -143,13 +149,14 @@ impl ResourceKind {
             Self::Member => AccessKind::Members,
             Self::Host => AccessKind::Hosts,
             Self::Image => AccessKind::Images,
-            Self::Vm => AccessKind::Vms,
+            Self::Vm | Self::InstanceGroup => AccessKind::Vms,
             Self::Operation => AccessKind::Operations,
             Self::Project => AccessKind::Projects,
             Self::Role => AccessKind::Roles,
             Self::Binding => AccessKind::Bindings,
             Self::Secret => AccessKind::Secrets,
             Self::AlertRule | Self::Silence => AccessKind::Alerts,
+            Self::HostGroup | Self::SchedulingPolicy => AccessKind::Scheduling,
             Self::Receiver => AccessKind::Receivers,
             Self::Token => AccessKind::JoinTokens,
             Self::User | Self::Login | Self::ApiToken => AccessKind::Users,

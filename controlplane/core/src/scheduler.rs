@@ -4,8 +4,7 @@
 //! integers so that all members agree. [`explain`] does both for every host. [`choose`] and the
 //! leader's [`HostIndex`] reach the same choice with less work.
 
-pub(crate) mod preemption;
-pub mod reserve;
+pub(crate) mod colocation;
 pub mod dedicated;
 pub mod drain;
 pub mod failover;
@@ -13,11 +12,12 @@ pub mod filter;
 mod fit;
 mod index;
 pub mod platform;
+pub(crate) mod preemption;
+pub mod rebalance;
+pub mod reserve;
+pub mod rules;
 mod score;
 mod search;
-pub mod rebalance;
-pub mod rules;
-pub(crate) mod colocation;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -77,7 +77,8 @@ pub(crate) fn choose_except(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>)
 /// Whether some host can take `vm` now.
 pub fn is_possible(state: &State, vm: &Vm) -> bool {
     let rules = RuleSet::new(state, vm);
-    let takes = |host| rules.allows(host) && reasons_against_with(state, vm, host, &rules).is_empty();
+    let takes =
+        |host| rules.allows(host) && reasons_against_with(state, vm, host, &rules).is_empty();
     !state.may_run_already(vm) && state.hosts().any(takes)
 }
 

@@ -2,18 +2,18 @@
 //!
 //! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
-pub mod group;
-mod cost;
 mod access;
 mod alert;
+mod cost;
 pub mod credentials;
+pub mod group;
 mod idempotency;
+mod policy;
 mod project;
 pub mod sealed;
 pub mod selection;
 mod site;
 pub mod snapshot;
-mod policy;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,9 +47,9 @@ use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::operation::{Operation, OperationKey, OperationSubject};
 use crate::resources::restore::RestoreInfo;
+use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::scheduling::usage::UsageLedger;
-use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::token::Token;
 use crate::resources::user::User;
 use crate::resources::vm::migration::{Migration, Phase};

@@ -10,6 +10,7 @@ mod image;
 mod member;
 mod metrics;
 mod operation;
+mod scheduling;
 mod token;
 mod view;
 mod vm;
@@ -44,17 +45,23 @@ pub(super) fn routes() -> RouteTable {
         token::group(),
         member::group(),
         host::group(),
+        scheduling::policy::host_groups(),
+        scheduling::policy::policies(),
         identity::key::group(),
         identity::secret::group(),
         image::group(),
         image::import::group(),
         volume::group(),
         vm::group(),
+        scheduling::group::group(),
+        scheduling::capacity::group(),
         operation::group(),
         metrics::alert::group(),
         metrics::alert::silence::group(),
         metrics::alert::receiver::group(),
         metrics::alert::rule::group(),
         metrics::group(),
+        scheduling::forecast::group(),
+        scheduling::rebalance::group(),
     ])
 }

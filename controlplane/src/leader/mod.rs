@@ -3,8 +3,8 @@
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
-pub mod group;
 pub mod forecast;
+pub mod group;
 pub mod rebalance;
 pub mod resync;
 

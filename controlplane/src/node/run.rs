@@ -29,6 +29,9 @@ use crate::blobs::{self, BlobError, BlobStore};
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
 use crate::config::Config;
+use crate::leader::forecast::ForecastService;
+use crate::leader::group::GroupService;
+use crate::leader::rebalance::RebalanceService;
 use crate::leader::resync::resync;
 use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
 use crate::node::bootstrap::{self, BootstrapError};
@@ -158,6 +161,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
 
     let leader = LeaderLoop {
+        queries: queries.clone(),
         audit: audit.clone(),
         keyring: keyring.clone(),
         raft: raft.clone(),
@@ -202,6 +206,27 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         interval: Duration::from_millis(config.alerts.interval_ms),
     };
     tokio::spawn(alerts.run());
+    let groups = GroupService {
+        cluster: cluster.clone(),
+        peers: peers.clone(),
+        queries: queries.clone(),
+        clock,
+    };
+    tokio::spawn(groups.run());
+    let forecasts = ForecastService {
+        telemetry: telemetry.clone(),
+        queries: queries.clone(),
+        step: Millis(config.telemetry.forecast_step_ms),
+    };
+    tokio::spawn(forecasts.run());
+    let rebalancer = RebalanceService {
+        cluster: cluster.clone(),
+        queries: queries.clone(),
+        peers: peers.clone(),
+        keyring: keyring.clone(),
+        clock,
+    };
+    tokio::spawn(rebalancer.run());
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
     tokio::spawn(resync(cluster.clone(), peers.clone(), keyring.clone(), clock));
     let installer = TrustInstaller {

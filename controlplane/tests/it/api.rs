@@ -14,5 +14,6 @@ mod input;
 mod metrics;
 mod openapi;
 mod reading;
+mod scheduling;
 mod vms;
 mod volumes;

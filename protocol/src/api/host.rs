@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::scheduling::dedicated::DedicatedPoolView;
 use crate::api::common::time::UtcTime;
 use crate::api::resource::ResourceMeta;
 use crate::host::{Connectivity, HostCpu, HostNetworks, HostPlatform};
+use crate::scheduling::dedicated::DedicatedPoolView;
 use crate::scheduling::rules::Taint;
 use crate::vm::VmState;
 use crate::vm::unmanaged::UnmanagedDisk;

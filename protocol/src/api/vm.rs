@@ -10,6 +10,7 @@ use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::api::resource::ResourceMeta;
 use crate::limits::STOP_GRACE_MAX;
+use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::vm::{PlatformPin, StopMode, TargetState, VmSpec, VmState};
 use crate::{Labels, Millis, Name, VmId};
 
@@ -143,6 +144,12 @@ pub struct VmView {
     /// The machine version and CPU that the VM keeps on every host, once it is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
+    /// The NUMA nodes, CPUs and PCI devices that the VM has on its host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedicated: Option<DedicatedAssignment>,
+    /// Whether the VM was stopped to make room for a VM of higher priority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preempted: bool,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     pub observed: ObservedView,
@@ -258,6 +265,8 @@ pub struct VmAccepted {
 pub struct VmDryRun {
     /// The chosen host; `null` if the VM would stay pending.
     pub host: Option<HostRef>,
+    /// The price on that host; `null` unless its host group has prices.
+    pub cost: Option<crate::scheduling::cost::CostEstimate>,
     pub explanation: PlacementExplanation,
     /// Likely mistakes and side effects of the request, which do not prevent it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

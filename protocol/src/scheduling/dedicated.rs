@@ -81,7 +81,10 @@ impl DedicatedResources {
     pub(crate) fn error(&self, cpus: VcpuCount, memory: ByteCount) -> Option<(&str, String)> {
         if self.device_count() > DEVICES_PER_VM_MAX || self.devices.values().any(|it| *it == 0) {
             let limit = DEVICES_PER_VM_MAX;
-            return Some(("devices", format!("must be at least 1 per pool and at most {limit} in all")));
+            return Some((
+                "devices",
+                format!("must be at least 1 per pool and at most {limit} in all"),
+            ));
         }
         if self.numa_nodes.is_some_and(|count| !(1..=NUMA_NODES_PER_VM_MAX).contains(&count)) {
             return Some(("numa_nodes", format!("must be 1 to {NUMA_NODES_PER_VM_MAX}")));

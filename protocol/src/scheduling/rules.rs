@@ -146,7 +146,9 @@ pub enum RuleKind {
     Affinity,
     AntiAffinity,
     #[strum(to_string = "spread")]
-    Spread { max_skew: u32 },
+    Spread {
+        max_skew: u32,
+    },
 }
 
 /// A rule of any kind. `Display` names it in messages, as in `anti-affinity app=db by rack`.

@@ -11,13 +11,13 @@ use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
 use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
-use crate::scheduling::dedicated::DedicatedResources;
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
     NETWORKS_MAX, PRIORITY_MAX, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
     VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
+use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
 use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, Millis, VcpuCount};
@@ -367,7 +367,9 @@ impl VmSpec {
         if !self.dedicated.is_empty() && self.memory_max.is_some() {
             errors.push("memory_max", "cannot be combined with dedicated resources");
         }
-        if !self.dedicated.devices.is_empty() && Chipset::of(self.machine.as_ref()) == Chipset::I440fx {
+        if !self.dedicated.devices.is_empty()
+            && Chipset::of(self.machine.as_ref()) == Chipset::I440fx
+        {
             errors.push("dedicated/devices", "needs a PCIe machine, such as `q35`");
         }
     }

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::scheduling::dedicated::DedicatedInventory;
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
-use crate::limits::{CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, 
-    CAP_MIN, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, NETWORKS_PER_HOST_MAX, PLATFORM_NAMES_MAX,
+use crate::limits::{
+    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX,
+    NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
     POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
     VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
+use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
 use crate::wire::join::MemberAddress;

@@ -396,6 +396,8 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             name,
             project: None,
             domain_name: None,
+            dedicated: None,
+            preempted: false,
             pin: Some(samples::pin()),
             revision,
             target,

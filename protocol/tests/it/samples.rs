@@ -26,7 +26,7 @@ use novacron_protocol::vm::{
     TargetState, VmSnapshot, VmSpec, VmState,
 };
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::agent::{ReconnectWindow, FromAgent, Heartbeat, HostReport, ToAgent};
+use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
 use novacron_protocol::wire::call::{
     CallRejection, CallRequest, CallResponse, DestinationStatus, HostState, ProposalResult,
 };

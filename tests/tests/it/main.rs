@@ -16,6 +16,7 @@ mod migration;
 mod networks;
 mod replication;
 mod restore;
+mod scheduling;
 mod states;
 mod telemetry;
 mod vm_operations;

@@ -115,12 +115,12 @@ impl Outbox {
         else {
             return Err(full);
         };
-        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }.into()).map_err(|refused| {
-            match refused {
+        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }.into()).map_err(
+            |refused| match refused {
                 mpsc::error::TrySendError::Full(_) => full,
                 mpsc::error::TrySendError::Closed(_) => self.connection.ended().unwrap_or(full),
-            }
-        })?;
+            },
+        )?;
         sender.waiting += 1;
         Ok(())
     }

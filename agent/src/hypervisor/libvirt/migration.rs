@@ -165,7 +165,7 @@ impl MigrationDriver for Libvirt {
     fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String> {
         let xml = path_map::translate(xml, &route.path_map);
         nic_mapping::replug(&xml, network::default_name(self.bridge.as_ref()), &route.nics)
-                .and_then(|xml| route.binding.rewrite(&xml))
+            .and_then(|xml| route.binding.rewrite(&xml))
             .map_err(|error| HypervisorError::Refused(error.to_string()))
     }
 

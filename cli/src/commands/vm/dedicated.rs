@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn repeated_devices_add_up_and_other_fields_of_the_file_stay() {
         let devices = ["gpu", "nic", "gpu=2"].map(|text| parse_device(text).unwrap()).into();
-        let args = DedicatedArgs { dedicated_cpus: false, hugepages: None, numa_nodes: None, devices };
+        let args =
+            DedicatedArgs { dedicated_cpus: false, hugepages: None, numa_nodes: None, devices };
         let mut spec = json!({ "dedicated": { "cpus": true } });
         args.add_to(spec.as_object_mut().unwrap());
         assert_eq!(spec["dedicated"], json!({ "cpus": true, "devices": { "gpu": 3, "nic": 1 } }));

@@ -14,9 +14,9 @@ use novacron_protocol::{Generation, HostId};
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::{ResourceId, ResourceKind};
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostLocation, HostSpec};
+use crate::resources::{ResourceId, ResourceKind};
 use crate::store::Manifest;
 
 impl Lifecycle for HostSpec {

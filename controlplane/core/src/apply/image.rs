@@ -31,7 +31,8 @@ impl Lifecycle for ImageSpec {
         let uses = |spec: &VmSpec| {
             spec.image == Some(id) || spec.cdroms.iter().any(|drive| drive.image == Some(id))
         };
-        if let Some(group) = tx.resources.instance_groups.iter().find(|it| uses(&it.spec.template)) {
+        if let Some(group) = tx.resources.instance_groups.iter().find(|it| uses(&it.spec.template))
+        {
             return Err(conflict!("{group} uses {image}"));
         }
         let has_data = |vm: &&Vm| vm.status.target != TargetState::Absent || vm.status.keeps_disks;

@@ -239,6 +239,9 @@ impl State {
             },
         };
         let Some(host) = self.host_of(vm) else {
+            if let Some(victim) = self.victims_of(vm.meta.id).next() {
+                return format!("{victim} is being preempted to make room");
+            }
             return match scheduler::is_possible(self, vm) {
                 true => "a host is being chosen".to_owned(),
                 false => {

@@ -82,6 +82,7 @@ impl Transaction<'_> {
         let status =
             StoredVmStatus { domain_name, boot, media, target, ..StoredVmStatus::default() };
         let vm = Vm { status, ..self.new_object(manifest) }.measured();
+        self.check_rules(&vm)?;
         self.check_vm_quota(&vm, ByteCount::ZERO)?;
         Ok(vm)
     }
@@ -117,8 +118,10 @@ impl Transaction<'_> {
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
             return Err(conflict!("cannot snapshot {vm}: it has no disk"));
         }
+        self.check_preemption(vm, action)?;
         let (name, intent) = (vm.meta.name.clone(), ActionIntent::of(action, vm));
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;
+        self.update_preemption(id, action);
         self.update_vm(id, |status| {
             status.restarts += u32::from(matches!(action, VmAction::Restart(_)));
             status.actions += u32::from(intent.one_shot.is_some());
@@ -194,6 +197,7 @@ impl Transaction<'_> {
         });
         let usage = self.vm(id)?.usage();
         self.reserve(host_id, &usage);
+        self.assign_dedicated(id, host_id);
         self.touch(id);
         self.touch_replica_hosts(id);
         copied_at
@@ -213,7 +217,12 @@ impl Transaction<'_> {
         let vm = self.vm(id).filter(|vm| vm.status.host == Some(host_id));
         let vm = vm.ok_or_else(|| Rejection::not_found(format!("VM {id} on host {host_id}")))?;
         let message = format!("{vm} was set to {} by a local override", request.target);
-        if vm.accepts_override(request) {
+        if vm.accepts_override(request) && vm.status.preemption.is_some() {
+            let message = format!("{message}; it stays stopped because it was preempted");
+            self.emit(EventKind::VmOverridden, ResourceId::Vm(id), message);
+            // A new revision ends the override.
+            self.touch(id);
+        } else if vm.accepts_override(request) {
             self.emit(EventKind::VmOverridden, ResourceId::Vm(id), message);
             self.retarget(id, request.target, request.stop_mode);
         } else if request.target != vm.status.target {
@@ -253,6 +262,7 @@ impl Transaction<'_> {
     /// Releases a VM's reserved resources on a host and marks the host's desired state as changed.
     pub(crate) fn leave_host(&mut self, host_id: HostId, usage: ResourceUsage) {
         self.release(host_id, &usage);
+        self.vacated.push(host_id);
         self.touch_host(host_id);
     }
 
@@ -265,6 +275,7 @@ impl Transaction<'_> {
         self.change_replicas(id, ReplicaSet::remove_all);
         self.release_leftovers(id);
         let Some(vm) = self.resources.vms.remove(id) else { return };
+        self.changed.push(ResourceId::Vm(id));
         if let Some(host_id) = vm.status.host {
             self.leave_host(host_id, vm.usage());
         }

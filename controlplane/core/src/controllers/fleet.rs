@@ -14,18 +14,18 @@ use novacron_protocol::vm::{ObservedVm, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
-use crate::controllers::preemption::PreemptionController;
 use crate::command::{Command, HostCommand, OperationCommand, VmCommand};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
 use crate::controllers::placement::VmPlacer;
+use crate::controllers::preemption::PreemptionController;
 use crate::controllers::replica::ReplicaPlacer;
 use crate::forecast::Forecasts;
 use crate::resources::host::{Host, HostKey, HostSpec};
 use crate::resources::vm::VmReport;
 use crate::scheduler::drain::{self, DrainStep};
-use crate::scheduler::{failover};
+use crate::scheduler::failover;
 use crate::state::State;
 use crate::store::Store;
 
@@ -184,13 +184,17 @@ impl FleetController {
 
     /// The time at which `reconcile` must run even without new messages or state changes.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let disconnected =
-            state.hosts_with(&HostKey::Unreachable).filter(|host| host.status.connectivity == Connectivity::Disconnected);
+        let disconnected = state
+            .hosts_with(&HostKey::Unreachable)
+            .filter(|host| host.status.connectivity == Connectivity::Disconnected);
         let lost = disconnected
             .map(|host| self.lost_at(host.meta.id))
             .filter(|at| *at > self.reconciled_at)
             .min();
-        [self.liveness.poll_timeout(), self.preemption.poll_timeout(), lost].into_iter().flatten().min()
+        [self.liveness.poll_timeout(), self.preemption.poll_timeout(), lost]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the earliest time at which the VMs of `host` may fail over. By then the host's
@@ -297,7 +301,9 @@ impl FleetController {
     /// `--local`.
     fn new_overrides(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
-        for (&host, report) in self.overriding.iter().filter_map(|id| self.reports.get_key_value(id)) {
+        for (&host, report) in
+            self.overriding.iter().filter_map(|id| self.reports.get_key_value(id))
+        {
             for &(id, request) in &report.overrides {
                 let Some(vm) = state.vm(id).filter(|vm| vm.status.host == Some(host)) else {
                     continue;

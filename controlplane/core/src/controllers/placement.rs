@@ -82,7 +82,8 @@ impl VmPlacer {
 
     fn place(&mut self, vm: &Vm, refusals: &mut VecDeque<PlacementRequest>) -> Option<Command> {
         let is_repeated = !refusals.is_empty()
-            && PlacementRequest::of(self.index.state(), vm).is_some_and(|it| refusals.contains(&it));
+            && PlacementRequest::of(self.index.state(), vm)
+                .is_some_and(|it| refusals.contains(&it));
         if !is_repeated {
             if let Some(host) = self.index.choose(vm, &self.withheld) {
                 self.index.assume_placed(vm.meta.id, host);
@@ -143,4 +144,5 @@ fn occupies_the_same(old: &Vm, new: &Vm) -> bool {
     old.spec == new.spec
         && (old.status.host, old.status.target) == (new.status.host, new.status.target)
         && old.status.migration == new.status.migration
+        && old.status.dedicated == new.status.dedicated
 }

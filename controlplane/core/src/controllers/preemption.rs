@@ -49,7 +49,8 @@ impl PreemptionController {
         }
         self.next_pass = now + INTERVAL;
         if self.queue.is_empty() {
-            let mut vms: Vec<&Vm> = pending().filter(|vm| !locked_keys.are_needed_by(&vm.spec)).collect();
+            let mut vms: Vec<&Vm> =
+                pending().filter(|vm| !locked_keys.are_needed_by(&vm.spec)).collect();
             vms.sort_by_key(|vm| (vm.spec.priority, Reverse(vm.meta.id)));
             self.queue = vms.iter().map(|vm| vm.meta.id).collect();
             self.examined = Some(state.applied);
@@ -106,7 +107,8 @@ fn restarts(state: &State, mut busy: BTreeSet<HostId>) -> Vec<Command> {
     let restart = |vm: &Vm| {
         let host = state.host_of(vm).filter(is_open)?;
         let fits = preemption::reasons_against_restart(state, vm).is_empty();
-        (fits && busy.insert(host.meta.id)).then(|| VmCommand::RestartPreempted { vm: vm.meta.id }.into())
+        (fits && busy.insert(host.meta.id))
+            .then(|| VmCommand::RestartPreempted { vm: vm.meta.id }.into())
     };
     waiting.into_iter().filter_map(restart).take(RESTARTS_PER_PASS).collect()
 }

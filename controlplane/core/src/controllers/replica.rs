@@ -46,7 +46,8 @@ impl ReplicaPlacer {
             return Vec::new();
         }
         self.next_scan = now + SCAN_INTERVAL;
-        let since = plan.hosts_with(&HostKey::Unreachable).chain(plan.hosts_with(&HostKey::Cordoned));
+        let since =
+            plan.hosts_with(&HostKey::Unreachable).chain(plan.hosts_with(&HostKey::Cordoned));
         self.since = since
             .map(|host| (host.meta.id, self.since.get(&host.meta.id).copied().unwrap_or(now)))
             .collect();

@@ -94,6 +94,27 @@ pub enum EventKind {
     /// Automatic failover was resumed.
     #[strum(to_string = "ha.armed")]
     HaArmed,
+    /// The rebalancer's settings changed.
+    #[strum(to_string = "rebalance.configured")]
+    RebalanceConfigured,
+    /// The rebalancer started a plan.
+    #[strum(to_string = "rebalance.started")]
+    RebalanceStarted,
+    /// All migrations of a plan completed.
+    #[strum(to_string = "rebalance.finished")]
+    RebalanceFinished,
+    /// A plan ended early. `novacron rebalance status` gives the cause.
+    #[strum(to_string = "rebalance.stopped")]
+    RebalanceStopped,
+    /// The rebalancer started to migrate a VM.
+    #[strum(to_string = "vm.rebalancing")]
+    VmRebalancing,
+    /// N+1 capacity is enabled, but an HA VM has no standby host.
+    #[strum(to_string = "ha.capacity-lost")]
+    FailoverCapacityLost,
+    /// No HA VM lacks a standby host any longer.
+    #[strum(to_string = "ha.capacity-restored")]
+    FailoverCapacityRestored,
     /// A data key was created, for the first encrypted value or by a rotation.
     #[strum(to_string = "key.added")]
     KeyAdded,
@@ -140,6 +161,15 @@ pub enum EventKind {
     /// A change to a volume on a host was requested.
     #[strum(to_string = "host.volume-changed")]
     VolumeChanged,
+    /// The autoscaler changed the size of an instance group.
+    #[strum(to_string = "instance-group.scaled")]
+    GroupScaled,
+    /// An instance of a group became healthy, unhealthy or unreachable.
+    #[strum(to_string = "instance-group.health-changed")]
+    GroupHealthChanged,
+    /// An instance group cannot create or remove an instance, for example because of a quota.
+    #[strum(to_string = "instance-group.blocked")]
+    GroupBlocked,
     /// A new member joined with a token.
     #[strum(to_string = "member.joined")]
     MemberJoined,
@@ -198,6 +228,9 @@ pub enum EventKind {
     /// A host kept the disks of an old copy or an unused replica of a VM.
     #[strum(to_string = "vm.disks-kept")]
     VmDisksKept,
+    /// A VM is being stopped to make room for one of higher priority.
+    #[strum(to_string = "vm.preempted")]
+    VmPreempted,
     /// A host was chosen for a VM's disk replica.
     #[strum(to_string = "vm.replica-placed")]
     VmReplicaPlaced,

@@ -12,7 +12,8 @@ use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmSpec, VmState};
 use novacron_protocol::{
-    ByteCount, Digest, Generation, HostId, Labels, Name, ObjectId, OperationId, Timestamp, VcpuCount, VmId, VolumeId,
+    ByteCount, Digest, Generation, HostId, Labels, Name, ObjectId, OperationId, Timestamp,
+    VcpuCount, VmId, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,11 @@ impl Spec for HostSpec {
             host.domain(FailureDomain::Rack).map(|id| HostKey::Domain(FailureDomain::Rack, id)),
             host.domain(FailureDomain::Site).map(|id| HostKey::Domain(FailureDomain::Site, id)),
             host.status.group.map(|group| HostKey::Group(group.id)),
-            host.status.inventory.as_ref().and_then(|it| it.platform.clone()).map(HostKey::Platform),
+            host.status
+                .inventory
+                .as_ref()
+                .and_then(|it| it.platform.clone())
+                .map(HostKey::Platform),
         ];
         let leftovers = host.status.leftovers.iter().map(|vm| HostKey::Leftover(vm.id));
         keys.into_iter().flatten().chain(leftovers).collect()

@@ -56,7 +56,11 @@ impl Spec for OperationSpec {
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
         match operation.is_open() {
-            true => vec![OperationKey::Open, OperationKey::OpenOn(operation.spec.subject), OperationKey::due(operation.spec.deadline)],
+            true => vec![
+                OperationKey::Open,
+                OperationKey::OpenOn(operation.spec.subject),
+                OperationKey::due(operation.spec.deadline),
+            ],
             false => vec![OperationKey::Finished(operation.meta.generation)],
         }
     }

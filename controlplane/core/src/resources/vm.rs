@@ -2,6 +2,7 @@
 
 pub mod action;
 pub mod migration;
+pub mod preemption;
 pub mod replica;
 
 use std::sync::Arc;
@@ -11,18 +12,23 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DesiredVm, DiskOrigin, DiskRetention, LocalOverride, MacAddress, ObservedVm, OneShotAction,
     OneShotKind, PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{ByteCount, Generation, HostId, Name, Timestamp, VmId, VolumeId};
+use novacron_protocol::{
+    ByteCount, Generation, HostId, Name, ObjectId, Timestamp, VcpuCount, VmId, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 
 use self::migration::Migration;
+use self::preemption::Preemption;
 use self::replica::ReplicaSet;
 use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::scheduling::group::GroupMembership;
 use crate::store::{Manifest, Object, Spec};
 
 /// A virtual machine.
@@ -46,9 +52,20 @@ impl Spec for VmSpec {
         ]
         .into_iter()
         .chain(vm.hosts().map(VmKey::Host))
+        .chain(vm.spec.placement.symmetric_rules().filter_map(|rule| {
+            Some(VmKey::selecting(&vm.meta.project, rule.selector.iter().next()?))
+        }))
         .chain(vm.status.domain_name.clone().map(VmKey::DomainName))
+        .chain(vm.status.group.as_ref().map(|membership| VmKey::Group(membership.group)))
         .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
         .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
+        .chain(
+            (vm.spec.placement.preempt && vm.status.host.is_none())
+                .then_some(VmKey::PendingPreemptor),
+        )
+        .chain(vm.spec.placement.preemptible.then(|| VmKey::Preemptible(vm.meta.project.clone())))
+        .chain(vm.status.preemption.as_ref().map(|_| VmKey::Preempted))
+        .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
         .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
         .collect()
@@ -65,6 +82,13 @@ pub enum VmKey {
     Unplaced,
     Replicated,
     ReplicaHost(HostId),
+    /// Indexes unplaced VMs that may preempt others.
+    PendingPreemptor,
+    /// Indexes VMs that allow their preemption, by project.
+    Preemptible(Name),
+    Preempted,
+    /// Indexes VMs that are being preempted, by the VM that waits for their resources.
+    VictimOf(VmId),
     /// Indexes VMs by configured or generated MAC address. Not unique, because adopted libvirt
     /// domains may share an address.
     MacAddress(MacAddress),
@@ -72,8 +96,18 @@ pub enum VmKey {
     /// are grouped under `web`.
     NameStem(Name, Arc<str>),
     Project(Name),
+    /// Indexes VMs by project and the first label of each affinity and anti-affinity selector.
+    Selecting(Box<str>),
     /// Indexes VMs by [`StoredVmStatus::domain_name`].
     DomainName(Name),
+    /// Indexes VMs by their instance group.
+    Group(ObjectId),
+}
+
+impl VmKey {
+    pub(crate) fn selecting(project: &Name, (key, value): (&str, &str)) -> Self {
+        Self::Selecting([key, value, project.as_str()].join(" ").into())
+    }
 }
 
 /// Builds a VM's manifest, copying the labels from the spec into the resource metadata.
@@ -144,6 +178,9 @@ pub struct StoredVmStatus {
     pub has_secure_boot_keys: Option<bool>,
     /// Number of migrations started, including aborted ones.
     pub attempts: u32,
+    /// When the latest migration started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub migrated_at: Option<Timestamp>,
     /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
     /// Where the host gets the data for creating the VM's disks: from an image, from another VM (a
@@ -162,6 +199,14 @@ pub struct StoredVmStatus {
     pub held_vcpus: u32,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
+    /// The instance group that created the VM and may remove it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<Box<GroupMembership>>,
+    /// The VM's dedicated resources by host. Only the entries of its current hosts are valid.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dedicated: Vec<(HostId, DedicatedAssignment)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preemption: Option<Box<Preemption>>,
 }
 
 impl StoredVmStatus {
@@ -207,6 +252,7 @@ impl Default for StoredVmStatus {
             held_memory: ByteCount::ZERO,
             has_secure_boot_keys: None,
             attempts: 0,
+            migrated_at: None,
             migration: None,
             origin: DiskOrigin::Image,
             keeps_disks: false,
@@ -214,6 +260,9 @@ impl Default for StoredVmStatus {
             detached_size: ByteCount::ZERO,
             held_vcpus: 0,
             replicas: ReplicaSet::default(),
+            group: None,
+            dedicated: Vec::new(),
+            preemption: None,
         }
     }
 }
@@ -401,17 +450,38 @@ impl Vm {
 
     /// Returns the host resources reserved for the VM. Each disk reserves its full virtual size. If
     /// the VM's memory size was reduced, the old size stays reserved until the reduction takes
-    /// effect.
+    /// effect. Pinned CPUs and hugepages are not counted, because they come from separate pools.
     pub fn usage(&self) -> ResourceUsage {
-        let spec = &self.spec;
-
+        let ((cpus, memory), dedicated) = (self.size(), &self.spec.dedicated);
+        let released = self.is_released();
         ResourceUsage {
             vms: 1,
-            cpus: spec.cpus.max(spec.cpus_max.unwrap_or_default()),
-            memory: spec.memory_limit().max(self.status.held_memory),
+            cpus: if released || dedicated.cpus { VcpuCount(0) } else { cpus },
+            memory: if released || dedicated.hugepages.is_some() {
+                ByteCount::ZERO
+            } else {
+                memory
+            },
+            devices: if released { 0 } else { dedicated.device_count() },
             desired_set_bytes: self.status.entry_bytes,
             ..self.disk_usage()
         }
+    }
+
+    /// Returns the most vCPUs and memory that the guest can use, whether shared or dedicated.
+    pub fn size(&self) -> (VcpuCount, ByteCount) {
+        let cpus = self.spec.cpus.max(self.spec.cpus_max.unwrap_or_default());
+        (cpus, self.spec.memory_limit().max(self.status.held_memory))
+    }
+
+    /// Whether the VM needs dedicated resources on its host.
+    pub(crate) fn needs_assignment(&self) -> bool {
+        !self.spec.dedicated.is_empty() && !self.is_released()
+    }
+
+    /// Returns the VM's dedicated resources on `host`, which must be its host or migration peer.
+    pub fn assignment_on(&self, host: HostId) -> Option<&DedicatedAssignment> {
+        self.status.dedicated.iter().find(|(its, _)| *its == host).map(|(_, assigned)| assigned)
     }
 
     /// Recomputes [`StoredVmStatus::entry_bytes`], the cached maximum size of the VM's encoded
@@ -420,7 +490,8 @@ impl Vm {
     pub(crate) fn measured(mut self) -> Self {
         let images = self.status.boot.iter().chain(&self.status.media);
         let images: usize = images.map(ImageBoot::encoded_len_max).sum();
-        let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images;
+        let assignment = self.spec.dedicated.assignment_len_max(self.spec.cpus);
+        let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images + assignment;
         self.status.entry_bytes = ByteCount(bytes as u64);
         self
     }
@@ -484,6 +555,13 @@ impl Vm {
             restarts: self.status.restarts,
             spec: self.spec.clone(),
             pin: self.status.pin.clone(),
+            dedicated: self
+                .status
+                .host
+                .and_then(|it| self.assignment_on(it))
+                .cloned()
+                .map(Box::new),
+            preempted: self.is_released(),
             boot: self.status.boot.clone(),
             media: self.status.media.clone(),
             migration_role: MigrationRole::Resident,

@@ -56,7 +56,12 @@ pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
     }
     let pairs = totals.into_iter().zip(amounts(&free(state, host, None)));
     pairs
-        .map(|((resource, node, total), (_, _, free))| DedicatedPoolView { resource, node, total, free })
+        .map(|((resource, node, total), (_, _, free))| DedicatedPoolView {
+            resource,
+            node,
+            total,
+            free,
+        })
         .filter(|pool| pool.total > 0)
         .collect()
 }
@@ -121,12 +126,16 @@ fn free(state: &State, host: &Host, except: Option<VmId>) -> DedicatedInventory 
     free
 }
 
-fn choose(spec: &VmSpec, free: &DedicatedInventory) -> Result<DedicatedAssignment, DedicatedShortage> {
+fn choose(
+    spec: &VmSpec,
+    free: &DedicatedInventory,
+) -> Result<DedicatedAssignment, DedicatedShortage> {
     let nodes = choose_nodes(spec, free)?;
     let mut devices = Vec::new();
     for (pool, &wanted) in &spec.dedicated.devices {
         let missing = || DedicatedShortage::PoolMissing(pool.clone());
-        let mut offered: Vec<&PciDevice> = free.devices.get(pool).ok_or_else(missing)?.iter().collect();
+        let mut offered: Vec<&PciDevice> =
+            free.devices.get(pool).ok_or_else(missing)?.iter().collect();
         if offered.len() < wanted as usize {
             return Err(DedicatedShortage::Devices { pool: pool.clone(), wanted });
         }
@@ -139,11 +148,15 @@ fn choose(spec: &VmSpec, free: &DedicatedInventory) -> Result<DedicatedAssignmen
 /// Prefers nodes with the requested devices. Among those, pinned VMs take the fullest node that
 /// fits, which keeps room for large ones. Unpinned VMs take the emptiest, because they compete for
 /// its CPUs.
-fn choose_nodes(spec: &VmSpec, free: &DedicatedInventory) -> Result<Vec<NodeAssignment>, DedicatedShortage> {
+fn choose_nodes(
+    spec: &VmSpec,
+    free: &DedicatedInventory,
+) -> Result<Vec<NodeAssignment>, DedicatedShortage> {
     let (request, nodes) = (&spec.dedicated, spec.dedicated.node_count());
     let Some(cpus) = spec.cpus.0.checked_div(nodes) else { return Ok(Vec::new()) };
     let memory = ByteCount(spec.memory.0 / u64::from(nodes));
-    let cpus_of = |node: &NumaNode| if request.cpus { node.cpu_count() } else { node.shared_cpus.count() };
+    let cpus_of =
+        |node: &NumaNode| if request.cpus { node.cpu_count() } else { node.shared_cpus.count() };
     let mut fitting: Vec<&NumaNode> = free.nodes.iter().filter(|it| cpus_of(it) >= cpus).collect();
     if fitting.len() < nodes as usize {
         return Err(match request.cpus {
@@ -164,7 +177,11 @@ fn choose_nodes(spec: &VmSpec, free: &DedicatedInventory) -> Result<Vec<NodeAssi
             offered.filter(|device| device.node == Some(node.id)).take(*wanted as usize).count()
         });
         let free_cpus = request.cpus.then(|| node.cpu_count());
-        (Reverse(local_devices.sum::<usize>()), free_cpus, Reverse(node.memory_in(request.hugepages)))
+        (
+            Reverse(local_devices.sum::<usize>()),
+            free_cpus,
+            Reverse(node.memory_in(request.hugepages)),
+        )
     });
     let pinned = if request.cpus { cpus as usize } else { 0 };
     let share = |node: &NumaNode| {

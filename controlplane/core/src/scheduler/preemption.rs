@@ -44,7 +44,11 @@ pub(crate) fn is_candidate(state: &State, vm: &Vm, victim: &Vm) -> bool {
 
 /// Chooses a host for `vm` and the VMs to stop there. Minimizes the highest priority among the
 /// victims, then their number. Returns `None` if no preemption helps.
-pub(crate) fn choose(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>) -> Option<(HostId, Vec<VmId>)> {
+pub(crate) fn choose(
+    state: &State,
+    vm: &Vm,
+    excluded: &BTreeSet<HostId>,
+) -> Option<(HostId, Vec<VmId>)> {
     let mut by_host: BTreeMap<HostId, Vec<&Vm>> = BTreeMap::new();
     let preemptible = state.resources.vms.with_key(&VmKey::Preemptible(vm.meta.project.clone()));
     for victim in preemptible.filter(|victim| is_candidate(state, vm, victim)) {
@@ -54,7 +58,8 @@ pub(crate) fn choose(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>) -> Opt
     }
     let mut hosts = Vec::from_iter(by_host);
     hosts.sort_by_cached_key(|(_, vms)| vms.iter().map(|it| it.spec.priority).min());
-    let options = hosts.into_iter().filter_map(|(host, vms)| Some((host, victims_on(state, vm, host, vms)?)));
+    let options =
+        hosts.into_iter().filter_map(|(host, vms)| Some((host, victims_on(state, vm, host, vms)?)));
     let (host, victims) = options
         .take(HOSTS_COMPARED_MAX)
         .min_by_key(|(_, vms)| (vms.iter().map(|it| it.spec.priority).max(), vms.len()))?;
@@ -62,10 +67,16 @@ pub(crate) fn choose(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>) -> Opt
 }
 
 /// Returns a minimal subset of `candidates` without which `vm` fits on `host`.
-fn victims_on<'a>(state: &State, vm: &Vm, host: HostId, mut candidates: Vec<&'a Vm>) -> Option<Vec<&'a Vm>> {
+fn victims_on<'a>(
+    state: &State,
+    vm: &Vm,
+    host: HostId,
+    mut candidates: Vec<&'a Vm>,
+) -> Option<Vec<&'a Vm>> {
     // Rule out most hosts without copying any state.
     let known = state.host(host)?;
-    let rest = candidates.iter().fold(known.status.allocated.clone(), |rest, it| rest.minus(&it.usage()));
+    let rest =
+        candidates.iter().fold(known.status.allocated.clone(), |rest, it| rest.minus(&it.usage()));
     if !filter::reasons_against_start(vm, known, &rest).is_empty() {
         return None;
     }
@@ -135,7 +146,8 @@ impl State {
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let (before, was_released) = (vm.usage(), vm.is_released());
         vm.status.preemption = preemption.map(Box::new);
-        let (after, host) = (vm.usage(), vm.status.host.filter(|_| was_released != vm.is_released()));
+        let (after, host) =
+            (vm.usage(), vm.status.host.filter(|_| was_released != vm.is_released()));
         self.resources.vms.put(self.applied, vm);
         if let Some(host) = host {
             self.release(host, &before);

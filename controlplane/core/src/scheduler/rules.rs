@@ -372,7 +372,10 @@ pub fn violations(state: &State) -> Vec<RuleViolation> {
 }
 
 /// Like [`violations`], for some `vms`. A rule is reported for the VM that has it.
-pub fn violations_of<'a>(state: &'a State, vms: impl Iterator<Item = &'a Vm>) -> Vec<RuleViolation> {
+pub fn violations_of<'a>(
+    state: &'a State,
+    vms: impl Iterator<Item = &'a Vm>,
+) -> Vec<RuleViolation> {
     let mut all = Vec::new();
     // VMs with the same rule share its term, or the time would be quadratic in their number.
     let mut terms = BTreeMap::new();
@@ -381,7 +384,8 @@ pub fn violations_of<'a>(state: &'a State, vms: impl Iterator<Item = &'a Vm>) ->
         let violation = |conflict| RuleViolation { vm: vm.meta.id, host: host.meta.id, conflict };
         all.extend(taint_conflicts(vm, host).map(violation));
         for rule in vm.spec.placement.rules().filter(RuleRef::is_hard) {
-            let labels = [rule.selector, &vm.spec.host_labels].map(|it| it.iter().collect::<Vec<_>>());
+            let labels =
+                [rule.selector, &vm.spec.host_labels].map(|it| it.iter().collect::<Vec<_>>());
             let tolerations = &vm.spec.placement.tolerations;
             let key = (labels, &vm.meta.project, rule.kind, rule.topology, tolerations);
             let term = terms.entry(key).or_insert_with(|| {

@@ -149,9 +149,11 @@ impl State {
                     swap(vm.spec.cloud_init.sealed_user_data.as_mut());
                 }
             }),
-            Some(ResourceId::InstanceGroup(id)) => rewrite(&mut all.instance_groups, id, |spec, _| {
-                swap(spec.template.cloud_init.sealed_user_data.as_mut());
-            }),
+            Some(ResourceId::InstanceGroup(id)) => {
+                rewrite(&mut all.instance_groups, id, |spec, _| {
+                    swap(spec.template.cloud_init.sealed_user_data.as_mut());
+                })
+            }
             Some(ResourceId::Secret(id)) => {
                 rewrite(&mut all.secrets, id, |spec, _| swap(Some(&mut spec.value)));
             }

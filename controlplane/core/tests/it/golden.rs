@@ -7,9 +7,10 @@ use std::fmt::Write as _;
 
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
-    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, HostCommand, ImageCommand,
-    KeyCommand, LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser, OperationCommand,
-    PkiCommand, Redemption, RequestKey, ResealedValue, StartPolicy, VmAction, VmCommand,
+    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, GroupCommand, HostCommand,
+    ImageCommand, KeyCommand, LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser,
+    OperationCommand, PkiCommand, RebalanceCommand, Redemption, RequestKey, ResealedValue,
+    StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
@@ -34,6 +35,8 @@ use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
+use novacron_protocol::scheduling::group::InstanceHealth;
+use novacron_protocol::scheduling::rebalance::RebalancerSettings;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
@@ -225,6 +228,12 @@ samples!(commands: Command {
     "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
     "rename": Command::Vm(VmCommand::Rename { .. }) =>
         Command::Vm(VmCommand::Rename { vm: vm(1), name: name("web-2"), expected: None }),
+    "preempt": Command::Vm(VmCommand::Preempt { .. })
+        => Command::Vm(VmCommand::Preempt { vm: vm(1), host: host(1), victims: vec![vm(2)] }),
+    "finish-preemption": Command::Vm(VmCommand::FinishPreemption { .. })
+        => Command::Vm(VmCommand::FinishPreemption { vm: vm(1), host: host(1) }),
+    "restart-preempted": Command::Vm(VmCommand::RestartPreempted { .. })
+        => Command::Vm(VmCommand::RestartPreempted { vm: vm(1) }),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
         vm: vm(1),
@@ -270,6 +279,26 @@ samples!(commands: Command {
             status: ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
         }],
     }),
+    "group-reconcile": Command::Group(GroupCommand::Reconcile { .. }) =>
+        Command::Group(GroupCommand::Reconcile { group: ObjectId::from_uuid(id(3)) }),
+    "group-health": Command::Group(GroupCommand::SetHealth { .. }) =>
+        Command::Group(GroupCommand::SetHealth {
+            vm: vm(1),
+            health: InstanceHealth::Healthy,
+            reason: "it is running".to_owned(),
+            expected: LogIndex(7),
+        }),
+    "group-scale": Command::Group(GroupCommand::Scale { .. }) =>
+        Command::Group(GroupCommand::Scale {
+            group: ObjectId::from_uuid(id(3)),
+            to: 4,
+            reason: "cpu is at 90 %".to_owned(),
+            expected: LogIndex(7),
+        }),
+    "rebalance-configure": Command::Rebalance(RebalanceCommand::Configure(_)) => RebalanceCommand::Configure(RebalancerSettings::default()).into(),
+    "rebalance-start": Command::Rebalance(RebalanceCommand::Start { .. }) => RebalanceCommand::Start { moves: Vec::new(), is_automatic: true }.into(),
+    "rebalance-advance": Command::Rebalance(RebalanceCommand::Advance) => RebalanceCommand::Advance.into(),
+    "rebalance-cancel": Command::Rebalance(RebalanceCommand::Cancel) => RebalanceCommand::Cancel.into(),
     "upgrade": Command::Cluster(ClusterCommand::Upgrade { .. }) => Command::Cluster(ClusterCommand::Upgrade { to: Version(7) }),
 });
 
@@ -413,6 +442,7 @@ samples!(event_kinds: EventKind {
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
     "vm.forced-off": EventKind::VmForcedOff => EventKind::VmForcedOff,
+    "vm.preempted": EventKind::VmPreempted => EventKind::VmPreempted,
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
@@ -422,6 +452,8 @@ samples!(event_kinds: EventKind {
     "key.added": EventKind::KeyAdded => EventKind::KeyAdded,
     "key.retired": EventKind::KeyRetired => EventKind::KeyRetired,
     "ha.armed": EventKind::HaArmed => EventKind::HaArmed,
+    "ha.capacity-lost": EventKind::FailoverCapacityLost => EventKind::FailoverCapacityLost,
+    "ha.capacity-restored": EventKind::FailoverCapacityRestored => EventKind::FailoverCapacityRestored,
     "host.drained": EventKind::HostDrained => EventKind::HostDrained,
     "host.drain-stopped": EventKind::HostDrainStopped => EventKind::HostDrainStopped,
     "vm.guest-accessed": EventKind::VmGuestAccessed => EventKind::VmGuestAccessed,
@@ -429,6 +461,14 @@ samples!(event_kinds: EventKind {
     "vm.overridden": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
+    "instance-group.scaled": EventKind::GroupScaled => EventKind::GroupScaled,
+    "instance-group.health-changed": EventKind::GroupHealthChanged => EventKind::GroupHealthChanged,
+    "instance-group.blocked": EventKind::GroupBlocked => EventKind::GroupBlocked,
+    "rebalance.configured": EventKind::RebalanceConfigured => EventKind::RebalanceConfigured,
+    "rebalance.started": EventKind::RebalanceStarted => EventKind::RebalanceStarted,
+    "rebalance.finished": EventKind::RebalanceFinished => EventKind::RebalanceFinished,
+    "rebalance.stopped": EventKind::RebalanceStopped => EventKind::RebalanceStopped,
+    "vm.rebalancing": EventKind::VmRebalancing => EventKind::VmRebalancing,
     "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
 });
 

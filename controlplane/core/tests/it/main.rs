@@ -18,4 +18,5 @@ mod reference;
 mod replicas;
 mod resources;
 mod restore;
+mod scheduling;
 mod upgrade;

@@ -1,11 +1,11 @@
 //! Tests of scheduling.
 
-mod preemption;
-mod usage;
 mod capacity;
 mod dedicated;
-mod groups;
 mod forecast;
-mod rules;
-mod rebalance;
+mod groups;
 mod placement;
+mod preemption;
+mod rebalance;
+mod rules;
+mod usage;

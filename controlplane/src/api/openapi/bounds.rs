@@ -30,7 +30,9 @@ const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
 
 /// Adds bounds to the document's `components.schemas`.
 pub(super) fn bound_schemas(schemas: &mut Value) {
-    for (targets, keywords) in vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()).chain(group_bounds()) {
+    for (targets, keywords) in
+        vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()).chain(group_bounds())
+    {
         for target in targets.split(' ') {
             let pointer = format!("/{}", target.replace('.', "/properties/"));
             let derived = schemas.pointer(&pointer).map(|schema| inlined(schema, schemas));

@@ -64,7 +64,7 @@ fn doctor_view(ctx: &RequestContext, state: &State) -> Result<DoctorView, ApiErr
         findings.extend(doctor::members(&members.collect::<Vec<_>>()));
     }
     if may_read(AccessKind::Hosts) {
-        let hosts: Vec<_> = state.hosts().map(view::host).collect();
+        let hosts: Vec<_> = state.hosts().map(|host| view::host(state, host)).collect();
         findings.extend(doctor::hosts(&hosts));
         findings.push(doctor::releases("this member", &[&cluster], &hosts));
     }

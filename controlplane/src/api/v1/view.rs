@@ -11,6 +11,7 @@ use novacron_controlplane_core::resources::operation::{
 };
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
+use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::store::Metadata;
 use novacron_protocol::api::event::{EventView, ObjectView};
 use novacron_protocol::api::ha::HaView;
@@ -44,6 +45,8 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         spec: vm.spec.redacted(),
         target: vm.status.target,
         pin: vm.status.pin.clone(),
+        dedicated: vm.status.host.and_then(|host| vm.assignment_on(host)).cloned(),
+        preempted: vm.status.preemption.is_some(),
         host: host.map(host_ref),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
@@ -102,20 +105,21 @@ fn observed_view(observed: ObservedState) -> ObservedView {
     }
 }
 
-pub(crate) fn host(host: &Host) -> HostView {
+pub(crate) fn host(state: &State, host: &Host) -> HostView {
     let inventory = host.status.inventory.as_ref();
     HostView {
         meta: meta(&host.meta),
         connectivity: host.status.connectivity,
         connectivity_since: host.status.connectivity_since.into(),
-        spec: HostSpec { cordon: host.spec.cordon.clone() },
+        spec: HostSpec { cordon: host.spec.cordon.clone(), taints: host.spec.taints.clone() },
         drain: host.status.drain.as_ref().map(|drain| drain.operation),
         agent_version: inventory.map(|inventory| inventory.agent_version.clone()),
         hypervisor: inventory.map(|inventory| inventory.hypervisor.clone()),
-        capacity: inventory.map(|inventory| resources(inventory.capacity)),
+        capacity: inventory.map(|_| resources(host.capacity())),
         allocated: allocated(&host.status.allocated),
         free: free(host),
         pools: pools(host),
+        dedicated: dedicated::pools(state, host),
         networks: inventory.and_then(|inventory| inventory.networks.clone()),
         cpu: inventory.map(|inventory| inventory.cpu.clone()),
         platform: host.platform().cloned(),

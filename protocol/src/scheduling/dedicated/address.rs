@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn pci_addresses_round_trip_and_are_bounded() {
-        for good in ["0000:3b:1f.7", "10000:01:00.0"] {
-            assert_eq!(good.parse::<HostPciAddress>().unwrap().to_string(), good);
+        for valid in ["0000:3b:1f.7", "10000:01:00.0"] {
+            assert_eq!(valid.parse::<HostPciAddress>().unwrap().to_string(), valid);
         }
         for bad in ["3b:00.0", "0000:3b:20.0", "0000:3b:00.8", "../x", ""] {
             assert!(bad.parse::<HostPciAddress>().is_err(), "{bad}");

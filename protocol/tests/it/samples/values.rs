@@ -1,10 +1,10 @@
 //! Field values that the sample messages share.
 
-use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::host::{
     HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, PoolCapacity, SecureBootKeys,
 };
 use novacron_protocol::migration::{MigrationRole, MigrationTarget};
+use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile, ManifestFile};
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;

@@ -45,8 +45,10 @@ mod long {
     /// Returns a `field` of the kernel's status of the first vCPU thread of `vm`.
     fn vcpu_status(lab: &Lab, host: usize, vm: &str, field: &str) -> Result<String> {
         let query = ["qemu-monitor-command", vm, r#"{"execute": "query-cpus-fast"}"#];
-        let cpus: serde_json::Value = serde_json::from_str(&virsh(&lab.hosts[host].space, &query)?)?;
-        let status = fs::read_to_string(format!("/proc/{}/status", cpus["return"][0]["thread-id"]))?;
+        let cpus: serde_json::Value =
+            serde_json::from_str(&virsh(&lab.hosts[host].space, &query)?)?;
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", cpus["return"][0]["thread-id"]))?;
         let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         Ok(value.context("the status lacks the field")?.trim().to_owned())
     }
@@ -82,7 +84,9 @@ mod long {
             run(lab, &format!("host cordon {destination}"))?;
             lab.create_vm(&format!("{BASE}name = 'plain'"))?;
             let dedicated = "dedicated = { cpus = true, hugepages = '2MiB' }";
-            lab.create_vm(&format!("{BASE}name = 'fast'\n{dedicated}\nplacement.preemptible = true"))?;
+            lab.create_vm(&format!(
+                "{BASE}name = 'fast'\n{dedicated}\nplacement.preemptible = true"
+            ))?;
             assert_bound(lab, 0, &cores[0])?;
             run(lab, "vm snapshot create fast before")?;
 

@@ -92,6 +92,7 @@ impl Transaction<'_> {
     /// receives no desired state, because the restored data may be outdated.
     pub(crate) fn start_resync(&mut self, restore: RestoreInfo) {
         self.last_restore = Some(restore);
+        self.end_rebalance(Some("the cluster was restored".to_owned()));
         for id in self.resources.vms.ids() {
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));
         }

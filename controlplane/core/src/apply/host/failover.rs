@@ -20,9 +20,9 @@ use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome};
-use crate::resources::host::HostKey;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::host::HostKey;
 use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::scheduler::colocation;

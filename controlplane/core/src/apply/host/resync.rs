@@ -20,6 +20,7 @@ use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{HostSpec, HostStatus};
 use crate::resources::vm::migration::{Migration, Phase};
+use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::store::{Manifest, default_project, name_with_id_suffix};
@@ -239,6 +240,10 @@ impl Transaction<'_> {
         vm.status = StoredVmStatus {
             domain_name: held.domain_name.clone(),
             pin: held.pin.clone(),
+            dedicated: held.dedicated.iter().map(|it| (host_id, (**it).clone())).collect(),
+            preemption: held.preempted.then(|| {
+                Box::new(Preemption { phase: PreemptionPhase::Released, restarts: false })
+            }),
             boot: held.boot.clone(),
             media: held.media.clone(),
             target: held.target,
@@ -256,6 +261,7 @@ impl Transaction<'_> {
         };
         if let Some(old) = &before {
             (vm.meta.created_at, vm.meta.owner) = (old.meta.created_at, old.meta.owner.clone());
+            vm.status.group.clone_from(&old.status.group);
             vm.status.has_secure_boot_keys = old.status.has_secure_boot_keys;
             vm.status.replicas = old.status.replicas.clone();
             vm.status.former_hosts.clone_from(&old.status.former_hosts);
@@ -279,7 +285,11 @@ impl Transaction<'_> {
             self.update_host(host, |status| status.leftovers.retain(|it| it.id != held.id));
         }
         vm.hosts().for_each(|host| self.reserve(host, &vm.usage()));
+        let receiver = vm.receiver();
         self.put(vm);
+        if let Some(receiver) = receiver {
+            self.assign_dedicated(held.id, receiver);
+        }
         // The VM's list of disk replicas comes from the backup and may be outdated. If disk
         // replication has since been disabled, clear the list. Otherwise, remove any replica on the
         // host that now runs the VM.

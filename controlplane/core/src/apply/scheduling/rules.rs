@@ -26,7 +26,8 @@ impl Transaction<'_> {
         self.check_rules(new)?;
         let Some(host) = self.host_of(old) else { return Ok(()) };
         let known = rules::broken_on(self, old, host);
-        let Some(added) = rules::broken_on(self, new, host).into_iter().find(|it| !known.contains(it))
+        let Some(added) =
+            rules::broken_on(self, new, host).into_iter().find(|it| !known.contains(it))
         else {
             return Ok(());
         };

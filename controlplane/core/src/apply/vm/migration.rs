@@ -35,9 +35,12 @@ impl Transaction<'_> {
         let migration = Migration { attempt, peer: to, revision, address, phase, auto_converge };
         self.begin_operation(operation, OperationKind::MigrateVm, OperationSubject::Vm(id))?;
         self.reserve(to, &usage);
+        self.assign_dedicated(id, to);
         self.change_migration(id, Some(migration));
+        let now = self.clock;
         self.update_vm(id, |status| {
             status.attempts = attempt;
+            status.migrated_at = Some(now);
             // A destination that hosted the VM before and still has its record would repeat the
             // revert.
             status.action.take_if(|action| matches!(action, OneShotKind::Revert(_)));

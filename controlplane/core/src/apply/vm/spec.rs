@@ -164,7 +164,8 @@ impl Transaction<'_> {
         let Some(host) = host else { return Ok(None) };
         // A running guest would keep using resources that could be given to another VM.
         if !vm.is_confirmed_off() {
-            let rejection = conflict!("cannot change the dedicated resources of {vm}: stop it first");
+            let rejection =
+                conflict!("cannot change the dedicated resources of {vm}: stop it first");
             return Err(rejection.on("dedicated"));
         }
         let shortage = scheduler::dedicated::shortage(self, edited, host);

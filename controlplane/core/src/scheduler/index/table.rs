@@ -155,7 +155,8 @@ impl HostTable {
     fn remove_vm(&mut self, state: &State, vm: &Vm, forecasts: &Forecasts) {
         self.add_load(vm, forecasts, -1);
         let Some(image) = vm.spec.image else { return };
-        let lacks_image = |host: &HostId| state.vms_on(*host).all(|it| it.spec.image != Some(image));
+        let lacks_image =
+            |host: &HostId| state.vms_on(*host).all(|it| it.spec.image != Some(image));
         for host in vm.hosts().filter(lacks_image) {
             if let (Some(at), Some(bitmap)) = (self.row_of(host), self.images.get_mut(&image)) {
                 bitmap[at / BLOCK_ROWS] &= !(1 << (at % BLOCK_ROWS));

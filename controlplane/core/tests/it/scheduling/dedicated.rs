@@ -47,7 +47,13 @@ fn pinned(gpu_count: u32) -> DedicatedResources {
 }
 
 /// Runs VM `n` with 2 GiB of memory on host `on`.
-fn run(lab: &mut Fixture, n: u128, on: u128, cpus: u32, request: DedicatedResources) -> ApplyResult {
+fn run(
+    lab: &mut Fixture,
+    n: u128,
+    on: u128,
+    cpus: u32,
+    request: DedicatedResources,
+) -> ApplyResult {
     let mut new = new_vm(n, &format!("vm-{n}"));
     (new.spec.cpus, new.spec.memory) = (VcpuCount(cpus), ByteCount::gib(2));
     new.spec.dedicated = request;
@@ -91,7 +97,11 @@ fn pinned_vms_get_whole_cores_near_their_devices() {
 #[test]
 fn hugepages_are_counted_per_node_and_size() {
     let mut lab = cluster(1);
-    let pages = |size, nodes| DedicatedResources { hugepages: Some(size), numa_nodes: Some(nodes), ..gpus(0) };
+    let pages = |size, nodes| DedicatedResources {
+        hugepages: Some(size),
+        numa_nodes: Some(nodes),
+        ..gpus(0)
+    };
     run(&mut lab, 1, 1, 2, pages(HugepageSize::OneGib, 2)).unwrap();
     assert_refused(run(&mut lab, 2, 1, 2, pages(HugepageSize::OneGib, 1)), "1GiB hugepages");
     assert_refused(run(&mut lab, 3, 1, 2, pages(HugepageSize::TwoMib, 2)), "2MiB hugepages");

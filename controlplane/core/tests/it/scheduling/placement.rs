@@ -233,7 +233,8 @@ impl RandomCluster {
     }
 
     fn relabel(&mut self, n: u128) {
-        let text = self.pick(&["", "ssd=y", "site=a,rack=1,ssd=y", "site=a,rack=2", "site=b,rack=1"]);
+        let text =
+            self.pick(&["", "ssd=y", "site=a,rack=1,ssd=y", "site=a,rack=2", "site=b,rack=1"]);
         edit_host(&mut self.lab, n, |it| it.labels = labels(text));
     }
 
@@ -244,7 +245,8 @@ impl RandomCluster {
         spec.labels = labels(self.pick(&["", "", "app=a", "app=b"]));
         for _ in 0..self.below(3) {
             let selector = labels(self.pick(&["app=a", "app=b"]));
-            let topology = self.pick(&[FailureDomain::Host, FailureDomain::Rack, FailureDomain::Site]);
+            let topology =
+                self.pick(&[FailureDomain::Host, FailureDomain::Rack, FailureDomain::Site]);
             let (weight, rules) = (self.pick(&[None, Some(3), Some(70)]), &mut spec.placement);
             match self.below(6) {
                 0 => rules.affinity.push(AffinityRule { selector, topology, weight }),
@@ -328,7 +330,9 @@ fn compare_with_brute_force(seeds: std::ops::Range<u64>) {
                 };
                 index.assume_placed(vm(n), host);
                 // Some commands get lost.
-                if world.below(8) > 0 && world.lab.apply(VmCommand::Place { vm: vm(n), host }).is_ok() {
+                if world.below(8) > 0
+                    && world.lab.apply(VmCommand::Place { vm: vm(n), host }).is_ok()
+                {
                     world.lab.report(n, VmState::Running, "").unwrap();
                     world.placed.push(n);
                     placements += 1;

@@ -135,7 +135,8 @@ fn preempted_vm_loses_its_device_and_cannot_run_without_it() {
     assert_refused(leader.lab.act(2, VmAction::Start, 1), "pool gpu lacks 1");
     assert_refused(leader.lab.act(2, VmAction::Revert(name("a")), 1), "start it first");
     let revision = leader.lab.state.vm(vm(2)).unwrap().status.revision;
-    let request = LocalOverride { target: TargetState::Running, stop_mode: StopMode::Force, revision };
+    let request =
+        LocalOverride { target: TargetState::Running, stop_mode: StopMode::Force, revision };
     leader.lab.apply(VmCommand::AdoptOverride { host: host(1), vm: vm(2), request }).unwrap();
     assert_eq!(leader.target(2), TargetState::Stopped);
 }

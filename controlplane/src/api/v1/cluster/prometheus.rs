@@ -8,10 +8,13 @@ use std::{fmt, fs};
 use axum::extract::State;
 use axum::http::StatusCode;
 use novacron_controlplane_core::resources::event::EventKind;
+use novacron_controlplane_core::scheduler::dedicated;
+use novacron_controlplane_core::scheduler::rules::violations;
 use novacron_protocol::Name;
 use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::scheduling::group::{InstanceGroupSpec, InstanceHealth};
 use novacron_transport::SessionStats;
 use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
@@ -23,6 +26,7 @@ use prometheus_client::metrics::TypedMetric;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use strum::VariantArray as _;
 
 use super::dwcp;
 use crate::api::context::SharedApi;
@@ -55,7 +59,9 @@ impl Collector for MemberCollector {
         raft_metrics(&mut out, &self.0)?;
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
+        group_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
+        rebalance_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
@@ -102,12 +108,27 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.family("novacron_hosts", "Number of hosts, by `connectivity`", hosts)?;
     let vms = state.vms().map(|vm| vm.display_status(&state.observed(vm)));
     out.family("novacron_vms", "Number of VMs, by `state`", count_by("state", VmStatus::ALL, vms))?;
+    let help = "Hard placement rules and taints that VMs break on their current hosts";
+    out.gauge("novacron_placement_violations", help, violations(&state).len())?;
     let generation = u64::from(api.authority.current().trust().epoch.generation);
     out.gauge("novacron_ca_generation", "Number of the newest cluster CA", generation)?;
     let help = "Nodes that have not completed the current phase of a CA rotation";
     out.gauge("novacron_ca_rotation_waiting", help, api.authority.waiting_for(&state).len())?;
     let help = "Number of projects whose usage has reached one of their quotas";
     out.gauge("novacron_projects_at_quota", help, state.projects_at_quota())?;
+    let help = "HA VMs that have no standby host although N+1 capacity is enabled";
+    out.gauge("novacron_ha_vms_unreserved", help, state.failover_reserve().unreserved_count())?;
+    let cost = state.usage_ledger().hourly_cost().micros() as f64 / 1e6;
+    out.gauge("novacron_cost_per_hour", "Price of all placed VMs for one hour", cost)?;
+    out.gauge("novacron_vms_preempted", "Number of preempted VMs", state.preempted().count())?;
+    let mut free = std::collections::BTreeMap::<String, u64>::new();
+    let connected = state.hosts().filter(|host| host.is_connected());
+    for pool in connected.flat_map(|host| dedicated::pools(&state, host)) {
+        *free.entry(pool.resource).or_default() += pool.free;
+    }
+    let free = free.into_iter().map(|(name, free)| ([("resource", name)], ConstGauge::new(free)));
+    let help = "Free dedicated CPUs, hugepages and PCI devices on connected hosts, by `resource`";
+    out.family("novacron_dedicated_free", help, free)?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
     let ended = state.events().operation_totals().map(|(kind, result, count)| {
@@ -134,6 +155,17 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
 }
 
+fn rebalance_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let rebalancer = state.rebalancer();
+    let help = "Migrations that the rebalancer started since the cluster was created";
+    out.single("novacron_rebalance_moves", help, &ConstCounter::new(rebalancer.moves_total))?;
+    let help = "Estimated size of the migrations that the rebalancer started";
+    out.single("novacron_rebalance_bytes", help, &ConstCounter::new(rebalancer.bytes_total.0))?;
+    let queued = rebalancer.plan.as_ref().map_or(0, |plan| plan.moves.len() - plan.started);
+    out.gauge("novacron_rebalance_queued", "Planned migrations that have not started", queued)
+}
+
 fn alert_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let state = api.cluster.state();
     let all = [AlertSeverity::Info, AlertSeverity::Warning, AlertSeverity::Critical];
@@ -154,8 +186,25 @@ fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     total("novacron_vm_forced_stops", EventKind::VmForcedOff, subject)?;
     let subject = "Old copies and replicas of VMs whose disks were kept";
     total("novacron_vm_disks_kept", EventKind::VmDisksKept, subject)?;
+    total("novacron_vm_preemptions", EventKind::VmPreempted, "Preemptions of VMs")?;
     let subject = "Expired host certificates that were replaced";
     total("novacron_host_reenrolments", EventKind::HostReenrolled, subject)
+}
+
+fn group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let groups = state.store::<InstanceGroupSpec>();
+    let blocked = groups.iter().filter(|group| group.status.problem.is_some()).count();
+    let help = "Instance groups that cannot create or remove an instance";
+    out.gauge("novacron_groups_blocked", help, blocked)?;
+    let desired: u64 = groups.iter().map(|group| u64::from(group.desired_size())).sum();
+    out.gauge("novacron_group_instances_desired", "Total size of all instance groups", desired)?;
+    let health = groups.iter().flat_map(|group| state.group_instances(group)).map(|it| it.health);
+    let counts = count_by("health", InstanceHealth::VARIANTS.iter().copied(), health);
+    out.family("novacron_group_instances", "VMs in instance groups, by `health`", counts)?;
+    let help = "Changes of size by autoscaling, since the cluster was created";
+    let scalings = ConstCounter::new(state.events().total(EventKind::GroupScaled));
+    out.single("novacron_group_scalings", help, &scalings)
 }
 
 fn login_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
@@ -206,6 +255,9 @@ fn telemetry_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
     out.gauge("novacron_telemetry_disk_bytes", "Size of the metric history", stats.disk_bytes)?;
     out.gauge("novacron_telemetry_series", "Number of series in the history", stats.series)?;
     out.gauge("novacron_telemetry_samples", "Number of samples in the history", stats.samples)?;
+    let forecasts = api.cluster.status().ready.then(|| api.queries.forecasts().len());
+    let help = "Number of VMs that have a forecast; reported only by the leader";
+    out.family("novacron_forecast_vms", help, forecasts.map(|vms| ([], ConstGauge::new(vms))))?;
     let errors = error_counts(&api.telemetry, api.exporter.receivers()).into_iter();
     let errors = errors.map(|(reason, n)| ([("reason", reason.to_owned())], ConstCounter::new(n)));
     let help = "Samples, rows and blocks that were refused or lost, by `reason`";

@@ -75,7 +75,8 @@ pub(crate) async fn drain(
     let state = &change.state;
     let open = state.operation(operation).ok_or_else(|| find::missing("operation", operation))?;
     let host = state.host(host).ok_or_else(|| find::missing("host", host))?;
-    let body = DrainAccepted { operation: view::operation(state, open), host: view::host(host) };
+    let body =
+        DrainAccepted { operation: view::operation(state, open), host: view::host(state, host) };
     Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
 }
 

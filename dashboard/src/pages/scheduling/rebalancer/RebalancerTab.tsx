@@ -49,7 +49,7 @@ function RecommendedPlan() {
   // Planning reads every VM, so it is not repeated for each event.
   const plan = useApi("/api/v1/rebalancer/plan", undefined, {
     pollMs: PLAN_POLL_MS,
-    live: ["rebalance"],
+    live: ["cluster"],
   });
   const [reviewed, setReviewed] = useState<PlannedMove[]>();
   const apply = (all: PlannedMove[]) => {

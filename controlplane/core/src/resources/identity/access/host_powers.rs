@@ -13,8 +13,10 @@ pub fn added_host_powers(old: Option<&VmSpec>, new: &VmSpec) -> impl Iterator<It
             && old.is_none_or(|old| old.networks.iter().all(|nic| network(nic) != wanted))
     });
     let adds_pool = pools(new).any(|pool| old.is_none_or(|old| pools(old).all(|it| it != pool)));
-    let adds_dedicated = !new.dedicated.is_empty() && old.is_none_or(|old| new.needs_reassignment(old));
-    let adds_device = adds_dedicated || (passes_cpu_through(new) && !old.is_some_and(passes_cpu_through));
+    let adds_dedicated =
+        !new.dedicated.is_empty() && old.is_none_or(|old| new.needs_reassignment(old));
+    let adds_device =
+        adds_dedicated || (passes_cpu_through(new) && !old.is_some_and(passes_cpu_through));
     [
         adds_network.then_some(AccessKind::HostBridges),
         adds_pool.then_some(AccessKind::HostPaths),

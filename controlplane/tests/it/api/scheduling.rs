@@ -1,0 +1,7 @@
+//! Tests of the scheduling routes.
+
+mod capacity;
+mod forecast;
+mod groups;
+mod rebalance;
+mod rules;
