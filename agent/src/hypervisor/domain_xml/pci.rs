@@ -58,8 +58,8 @@ impl PciAddress {
     }
 
     fn render_function(self, xml: &mut XmlWriter, is_multifunction: bool) {
-        let [bus, slot, function] =
-            [self.bus, self.slot, self.function].map(|it| format!("{it:#04x}"));
+        let [bus, slot] = [self.bus, self.slot].map(|it| format!("{it:#04x}"));
+        let function = format!("{:#x}", self.function);
         let mut attributes =
             vec![("type", "pci"), ("bus", &*bus), ("slot", &*slot), ("function", &*function)];
         if is_multifunction {
