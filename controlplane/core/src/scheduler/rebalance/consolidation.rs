@@ -39,7 +39,11 @@ pub(super) fn consolidate(
     for from in sources.into_iter().take(SOURCES_MAX) {
         let before = loads.model.clone();
         if can_empty(&draft.state, loads, from)
-            && draft.all_or_none(|draft| empty(draft, loads, objective, from))
+            && draft.all_or_none(|draft| {
+                empty(draft, loads, objective, from)
+                    && can_switch_off(&draft.state, loads.hosts[from])
+                    && emptied.iter().all(|host| can_switch_off(&draft.state, *host))
+            })
         {
             emptied.push(loads.hosts[from]);
         } else {
@@ -47,6 +51,11 @@ pub(super) fn consolidate(
         }
     }
     emptied
+}
+
+/// An empty host must stay on while it reserves N+1 capacity.
+fn can_switch_off(state: &State, host: HostId) -> bool {
+    state.failover_reserve.count_on(host) == 0
 }
 
 fn empty(

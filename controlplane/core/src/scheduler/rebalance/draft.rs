@@ -13,7 +13,8 @@ use crate::forecast::Forecasts;
 use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::MoveBudget;
 use crate::resources::vm::Vm;
-use crate::scheduler::filter::reasons_against_move_with;
+use crate::scheduler::filter::{can_restart, reasons_against_move_with};
+use crate::scheduler::reserve;
 use crate::scheduler::rules::{RuleSet, soft_taints};
 use crate::state::State;
 
@@ -70,6 +71,7 @@ impl<'a> DraftPlan<'a> {
         let usage = self.state.vm(id).map(Vm::usage).unwrap_or_default();
         self.state.release(planned.from.id, &usage);
         self.state.assume_placed(id, to);
+        reserve::assume_moved(&mut self.state, id, to, can_restart);
         // The cooldown keeps the plan from moving the VM twice.
         let (index, at) = (self.state.applied, self.inputs.at);
         self.state.resources.vms.modify(id, index, |_, status| status.migrated_at = Some(at));

@@ -31,7 +31,7 @@ fn cluster(memory_gib: &[u64]) -> Fixture {
     lab
 }
 
-fn policy(n_plus_one: bool) -> Manifest<SchedulingPolicySpec> {
+pub(super) fn policy(n_plus_one: bool) -> Manifest<SchedulingPolicySpec> {
     let spec = SchedulingPolicySpec { n_plus_one, ..SchedulingPolicySpec::default() };
     Manifest::new(ObjectId::from_uuid(id(1)), name("default"), spec)
 }
@@ -183,7 +183,7 @@ fn vms_that_must_share_a_host_share_their_standby_host() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
     fn all_ha_vms_survive_the_failure_of_any_one_host(

@@ -15,7 +15,7 @@ use novacron_protocol::scheduling::rebalance::{
     MoveReason, RebalanceGoal, RebalanceMode, RebalancePlan, RebalancerSettings,
 };
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
-use novacron_protocol::vm::{ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{HaPolicy, ObservedVm, VmSpec, VmState};
 use novacron_protocol::{Bitrate, ByteCount, Labels, Millis, ObjectId, VmId};
 
 use crate::fixture::{Fixture, host, id, name, new_vm, vm};
@@ -363,6 +363,16 @@ fn consolidation_waits_for_history_and_empties_whole_hosts() {
     assert_eq!(cluster.plan().watts_saved, Some(100));
     assert_eq!(cluster.run(), 2);
     assert_eq!(cluster.sample(2 * DAY_STEPS).run(), 0);
+}
+
+#[test]
+fn consolidation_does_not_empty_a_host_that_reserves_failover_capacity() {
+    let mut cluster =
+        LoadedCluster::with_specs(&[&[400], &[400]], |_, spec| spec.ha = HaPolicy::Recreate);
+    cluster.configure(|it| it.goal = RebalanceGoal::Consolidate).sample(DAY_STEPS);
+    assert_eq!(cluster.moves().len(), 1);
+    cluster.lab.apply(Command::create(super::capacity::policy(true))).unwrap();
+    assert!(cluster.moves().is_empty());
 }
 
 #[test]
