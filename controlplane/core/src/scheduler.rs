@@ -164,8 +164,10 @@ pub fn explain_with(state: &State, vm: &Vm, forecasts: &Forecasts) -> PlacementE
         let without = is_there.then(|| host.status.allocated.minus(&vm.usage()));
         let used = without.as_ref().unwrap_or(&host.status.allocated);
         let reasons = if is_there {
-            let broken = scorer.rules.reasons(host).map(FilterReason::Rule);
-            common_reasons(vm, host, used).into_iter().chain(broken).collect()
+            let mut reasons = common_reasons(vm, host, used);
+            reasons.retain(|reason| !matches!(reason, FilterReason::Rule(_)));
+            reasons.extend(rules::broken_on(state, vm, host).into_iter().map(FilterReason::Rule));
+            reasons
         } else {
             reasons_against_with(state, vm, host, &scorer.rules)
         };

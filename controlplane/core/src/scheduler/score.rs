@@ -8,6 +8,7 @@ use std::fmt;
 
 use novacron_protocol::HostId;
 use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, Strategy};
+use novacron_protocol::scheduling::rules::FailureDomain;
 use novacron_protocol::vm::TargetState;
 
 use super::fit::{ClusterShape, HostSpace, ONE, ResourceVector};
@@ -153,8 +154,9 @@ impl<'a> HostScorer<'a> {
         cluster: ClusterShape,
     ) -> Self {
         let (policy, rules) = (state.policy_of(vm), RuleSet::new(state, vm));
-        // Names are only a hint, which explicit rules and packing override.
-        let siblings = match rules.is_empty() && policy.strategy != Strategy::Pack {
+        // Names are only a hint, which rules about hosts and packing override.
+        let has_host_rule = rules.terms().iter().any(|it| it.rule.topology == FailureDomain::Host);
+        let siblings = match !has_host_rule && policy.strategy != Strategy::Pack {
             true => siblings(state, vm),
             false => BTreeMap::new(),
         };

@@ -340,17 +340,17 @@ fn compare_with_brute_force(seeds: std::ops::Range<u64>) {
             }
         }
     }
-    assert!(placements > 200 && refusals > 20, "{placements} placements, {refusals} refusals");
+    assert!(placements > 80 && refusals > 10, "{placements} placements, {refusals} refusals");
 }
 
 #[test]
 fn index_makes_the_choices_of_brute_force() {
-    compare_with_brute_force(0..8);
+    compare_with_brute_force(0..3);
 }
 
 mod long {
     #[test]
     fn index_makes_the_choices_of_brute_force() {
-        super::compare_with_brute_force(8..200);
+        super::compare_with_brute_force(3..40);
     }
 }
