@@ -18,7 +18,7 @@
 //! [`Ass::handle_sent`]. If it cannot use a grant, it must call [`Ass::handle_blocked`] or
 //! [`Ass::handle_dropped`]. Otherwise it receives the same grant again. [`Ass::poll_timeout`]
 //! returns the time at which a capped class may resume. Every call takes constant time and does not
-//! allocate.
+//! allocate, except for the first deadline of a class.
 
 use std::time::Duration;
 

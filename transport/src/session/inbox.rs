@@ -51,13 +51,20 @@ impl Inbox {
     /// Queues a received message for the application. Waits while the queue of traffic class
     /// `class` is full.
     pub(crate) async fn push(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
-        tokio::select! {
-            biased;
-            () = wait_for(&self.taken, || self.try_push(class, &frame).then_some(())) => {}
-            error = self.connection.closed() => return Err(error),
+        if !self.try_push(class, &frame) {
+            // Boxed, because every receiving task would otherwise reserve memory for this wait.
+            Box::pin(self.push_when_free(class, &frame)).await?;
         }
         self.arrived.notify_waiters();
         Ok(())
+    }
+
+    async fn push_when_free(&self, class: TrafficClass, frame: &Bytes) -> Result<(), SessionError> {
+        tokio::select! {
+            biased;
+            () = wait_for(&self.taken, || self.try_push(class, frame).then_some(())) => Ok(()),
+            error = self.connection.closed() => Err(error),
+        }
     }
 
     /// Waits for a message in any of the `wanted` traffic classes, and prefers the most urgent

@@ -74,7 +74,7 @@ impl SessionReceiver {
         let Some(byte) = first_byte(&mut stream).await else { return };
         match StreamHeader::from_byte(byte) {
             Ok(StreamHeader::Messages(class)) => self.messages(class, stream).await,
-            Ok(StreamHeader::CertificateUpdate) => self.certificate_update(stream).await,
+            Ok(StreamHeader::CertificateUpdate) => Box::pin(self.certificate_update(stream)).await,
             Ok(StreamHeader::Call(_)) | Err(_) => {
                 self.connection.protocol_violation(format_args!(
                     "unidirectional stream of unknown kind {byte:#04x}"

@@ -25,7 +25,8 @@ const MARGIN_NS: u64 = 5_000_000;
 /// offset in the sequence of all bytes ever queued in the class.
 #[derive(Debug, Clone)]
 pub(super) struct DeadlineQueue {
-    entries: [DeadlineEntry; ENTRIES_MAX],
+    /// A ring of [`ENTRIES_MAX`] entries. Empty until the first deadline, which most never get.
+    entries: Vec<DeadlineEntry>,
     head: usize,
     len: usize,
     /// End offset of the queued data that is close to its deadline. The scheduler gives this
@@ -53,7 +54,7 @@ pub(super) struct SendRate {
 impl DeadlineQueue {
     pub(super) const fn new() -> Self {
         Self {
-            entries: [DeadlineEntry { end: 0, due_ns: 0 }; ENTRIES_MAX],
+            entries: Vec::new(),
             head: 0,
             len: 0,
             ahead_to: 0,
@@ -65,6 +66,7 @@ impl DeadlineQueue {
 
     /// Adds a deadline for the message that ends at offset `end`.
     pub(super) fn push(&mut self, now_ns: u64, sent: u64, end: u64, due_ns: u64, pace: SendRate) {
+        self.entries.resize(ENTRIES_MAX, DeadlineEntry::default());
         while self.last().is_some_and(|last| last.due_ns >= due_ns) {
             self.len -= 1;
         }
