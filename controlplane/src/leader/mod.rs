@@ -117,6 +117,8 @@ struct LeaderTerm<'a> {
     hosts: Store<HostSpec>,
     /// Hosts whose record or session has changed since they were last sent their desired state.
     outdated: BTreeSet<HostId>,
+    /// The outdated hosts whose turn it is. Later changes wait, so that no host starves.
+    sending: BTreeSet<HostId>,
     /// Hosts whose desired state could not be sent. They are tried again at `retry_at`.
     deferred: BTreeSet<HostId>,
     retry_at: Instant,
@@ -159,6 +161,7 @@ impl LeaderLoop {
                 last_sent: BTreeMap::new(),
                 hosts: Store::default(),
                 outdated: BTreeSet::new(),
+                sending: BTreeSet::new(),
                 deferred: BTreeSet::new(),
                 retry_at: Instant::now(),
                 confirm_at: Instant::now(),
@@ -231,6 +234,11 @@ impl LeaderTerm<'_> {
             let spans = placement_spans(&state, &commands);
             self.handle_agents_during(self.leader.propose(commands), inbox).await;
             drop(spans);
+            if let Some(confirmed) = self.confirming.try_join_next() {
+                self.grant_leases(confirmed.unwrap_or(false));
+            }
+            // A pass without commands has not waited for anything.
+            tokio::task::yield_now().await;
             let reconcile_at = Instant::now() + self.idle_time(&state);
             // Agent heartbeats alone do not trigger a reconciliation pass, because a thousand hosts
             // send a thousand heartbeats per second.
@@ -391,9 +399,12 @@ impl LeaderTerm<'_> {
             self.retry_at = Instant::now() + RECONCILE_INTERVAL_MAX / 2;
             self.outdated.append(&mut self.deferred);
         }
+        if self.sending.is_empty() {
+            self.sending = std::mem::take(&mut self.outdated);
+        }
         let mut attempts = 0;
         while attempts < DESIRED_SETS_PER_PASS
-            && let Some(id) = self.outdated.pop_first()
+            && let Some(id) = self.sending.pop_first()
         {
             let Some((host, session)) = state.host(id).zip(peers.session(Peer::Host(id))) else {
                 self.last_sent.remove(&id);
@@ -410,7 +421,7 @@ impl LeaderTerm<'_> {
                 self.deferred.insert(id);
             }
         }
-        self.needs_reconcile |= !self.outdated.is_empty();
+        self.needs_reconcile |= !self.sending.is_empty() || !self.outdated.is_empty();
     }
 }
 

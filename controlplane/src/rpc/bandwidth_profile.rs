@@ -24,6 +24,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A host's bandwidth history is saved to disk after every this many samples. It is also saved when
 /// the host disconnects.
 const SAMPLES_PER_SAVE: u32 = 360;
+/// An interval with less traffic is not sampled. A late ACK can make even an idle link look full.
+const SAMPLE_BYTES_MIN: u64 = 64 << 10;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The directory that stores one bandwidth profile per host. A profile holds the typical bandwidth
@@ -109,11 +111,15 @@ impl HostProfile {
     /// predictions. Runs until the future is dropped.
     pub(crate) async fn follow(&mut self, session: &Session) -> Infallible {
         let (mut ticks, mut samples) = (tokio::time::interval(SAMPLE_INTERVAL), 0_u32);
+        let mut sent_before = 0;
         loop {
             ticks.tick().await;
             samples = samples.wrapping_add(1);
             let (at, stats) = (self.clock.timestamp(), session.stats());
-            self.sample(at, &stats.in_one_second, stats.bandwidth);
+            if stats.sent_bytes >= sent_before + SAMPLE_BYTES_MIN {
+                self.sample(at, &stats.in_one_second, stats.bandwidth);
+            }
+            sent_before = stats.sent_bytes;
             if let Some(profile) = &self.profile {
                 session.set_typical_bandwidth(profile.typical_at(at));
             }

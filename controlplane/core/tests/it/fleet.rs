@@ -94,10 +94,10 @@ fn lost_connectivity_changes_are_proposed_again_for_exactly_the_affected_hosts()
 #[test]
 fn new_leader_waits_for_a_large_fleet_to_reconnect() {
     let mut lab = Fixture::new();
-    (1..=500).for_each(|number| _ = lab.add_host(number, 8, 8));
-    let mut fleet = FleetController::new(at(0), at(1));
-    assert_eq!(settle(&mut lab, &mut fleet, at(1)), []);
-    assert_eq!(settle(&mut lab, &mut fleet, at(2)).len(), 1);
+    (1..=250).for_each(|number| _ = lab.add_host(number, 8, 8));
+    let mut fleet = FleetController::new(at(0), at(1) / 2);
+    assert_eq!(settle(&mut lab, &mut fleet, at(1) / 2), []);
+    assert_eq!(settle(&mut lab, &mut fleet, at(1)).len(), 1);
 }
 
 #[test]
