@@ -7,7 +7,7 @@ use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_protocol::ByteCount;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{LocalOverride, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::vm::{HaPolicy, LocalOverride, StopMode, TargetState, VmSpec, VmState};
 
 use super::dedicated::{assert_refused, cluster, gpus};
 use crate::fixture::{Fixture, host, name, new_vm, vm};
@@ -154,4 +154,24 @@ fn preemptor_tries_another_host_only_if_its_victim_becomes_unreachable() {
     assert_eq!(leader.report_stopped(2), [1]);
     assert!(leader.is_placed(9));
     assert_eq!(leader.target(2), TargetState::Running);
+}
+
+#[test]
+fn failover_assigns_new_devices_except_to_a_victim() {
+    let ha = |priority| VmSpec { ha: HaPolicy::Recreate, dedicated: gpus(1), ..spec(priority, 1) };
+    let mut leader = Leader::new(&[(1, ha(1)), (1, ha(9)), (2, ha(9))]);
+    leader.create(9, ha(9));
+    let lab = &mut leader.lab;
+    lab.apply(VmCommand::Preempt { vm: vm(9), host: host(1), victims: vec![vm(1)] }).unwrap();
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
+    let moves = vec![(vm(1), Some(host(2))), (vm(2), Some(host(2)))];
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    let devices = lab.state.vms_on(host(2)).map(|vm| vm.assignment_on(host(2)));
+    let devices: Vec<_> = devices.map(|it| it.cloned().unwrap_or_default().to_string()).collect();
+    assert_eq!(devices, ["", "0001:01:00.0", "0000:01:00.0"]);
+    for host in lab.state.hosts() {
+        assert_eq!(host.status.allocated, lab.state.usage_of(host.meta.id));
+    }
 }
