@@ -65,6 +65,7 @@ pub struct PlacementRules {
 pub struct AffinityRule {
     /// Selects the VMs that have all of these labels.
     pub selector: Labels,
+    /// The kind of failure domain to which the rule applies. Defaults to `host`.
     #[serde(default)]
     pub topology: FailureDomain,
     /// Makes the rule a preference of this strength. A rule without a weight is a hard constraint.
@@ -80,6 +81,7 @@ pub struct AffinityRule {
 pub struct SpreadRule {
     /// Selects the VMs that have all of these labels. It must select the VM itself.
     pub selector: Labels,
+    /// The kind of failure domain to which the rule applies. Defaults to `host`.
     #[serde(default)]
     pub topology: FailureDomain,
     /// How many more selected VMs a domain may have than the emptiest one. Defaults to 1.
@@ -110,6 +112,7 @@ pub struct Taint {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Toleration {
+    /// The key of the taint to tolerate.
     pub key: Name,
     /// The only value to tolerate. By default, every value of the key is tolerated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
