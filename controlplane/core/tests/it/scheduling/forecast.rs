@@ -9,6 +9,7 @@ use novacron_controlplane_core::forecast::{
 };
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::scheduling::forecast::ClusterResource;
+use novacron_protocol::vm::CpuTopology;
 use novacron_protocol::{ByteCount, Timestamp, VcpuCount};
 
 use crate::fixture::{Fixture, host, vm};
@@ -126,6 +127,14 @@ fn following_advice_leads_to_no_further_advice() {
         let later = learner.learn(days * DAY..=days * DAY + 9, memory_mib, |_| cpu_milli);
         assert_eq!(advise(&learner.vm, &later.unwrap()), None);
     }
+}
+
+#[test]
+fn advice_keeps_whole_sockets() {
+    let mut learner = Learner::new();
+    learner.vm.spec.topology = Some(CpuTopology { cores: 2, threads: 1 });
+    let forecast = learner.learn(1..=DAY, None, |_| 2_000).unwrap();
+    assert_eq!(advise(&learner.vm, &forecast).unwrap().recommended_cpus, VcpuCount(4));
 }
 
 #[test]
