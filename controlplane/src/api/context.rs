@@ -74,7 +74,7 @@ pub(crate) struct Api {
     pub(crate) consoles: Arc<Semaphore>,
     /// Limits the number of image uploads and downloads on this member.
     pub(crate) imports: Arc<Semaphore>,
-    /// Lets one what-if simulation run at a time on this member.
+    /// Lets one what-if simulation or rebalancing plan run at a time on this member.
     pub(crate) what_if: Arc<tokio::sync::Mutex<()>>,
 }
 

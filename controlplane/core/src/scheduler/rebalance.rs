@@ -61,7 +61,8 @@ pub fn plan(state: &State, inputs: &PlanInputs<'_>) -> RebalancePlan {
     for (id, host) in loads.hosts.iter().zip(&loads.model.hosts) {
         if contention.is_contended(host) {
             let name = state.host_name(Some(*id));
-            plan.notes.push(format!("host {name} stays contended: no allowed move helps enough"));
+            let cause = draft.refusals.get(id).map_or("no move helps enough", String::as_str);
+            plan.notes.push(format!("host {name} stays contended: {cause}"));
         }
     }
     if settings.goal == RebalanceGoal::Consolidate {

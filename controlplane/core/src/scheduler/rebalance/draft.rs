@@ -1,6 +1,8 @@
 //! A plan under construction. Every move passes the scheduler's filters in the state that the
 //! earlier moves leave.
 
+use std::collections::BTreeMap;
+
 use novacron_protocol::api::host::HostRef;
 use novacron_protocol::api::vm::VmRef;
 use novacron_protocol::migration::MigrationProgress;
@@ -13,7 +15,7 @@ use crate::forecast::Forecasts;
 use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::MoveBudget;
 use crate::resources::vm::Vm;
-use crate::scheduler::filter::{can_restart, reasons_against_move_with};
+use crate::scheduler::filter::{FilterReason, can_restart, reasons_against_move_with};
 use crate::scheduler::reserve;
 use crate::scheduler::rules::{RuleSet, soft_taints};
 use crate::state::State;
@@ -23,7 +25,7 @@ const RETURN_COOLDOWNS: u64 = 24;
 /// The dirty rate assumed for each busy CPU. Agents measure the real one only for a migration.
 const DIRTY_RATE_PER_CPU: Bitrate = Bitrate::mbit(32);
 
-/// What the planner knows besides the cluster state.
+/// The inputs of the planner other than the cluster state.
 #[derive(Clone, Copy)]
 pub struct PlanInputs<'a> {
     pub at: Timestamp,
@@ -38,19 +40,42 @@ impl std::fmt::Debug for PlanInputs<'_> {
     }
 }
 
+/// Why a plan cannot include a move.
+#[derive(Debug, thiserror::Error)]
+enum MoveRefusal {
+    #[error("the host is in another site")]
+    OtherSite,
+    #[error("the VM is busy or in its cooldown")]
+    Busy,
+    #[error("{0}")]
+    Filter(Box<FilterReason>),
+    #[error("the VM left that host recently")]
+    Return,
+    #[error("the move would drop the VM's replica on that host")]
+    Replica,
+    #[error("the host suits the VM's soft rules less")]
+    SoftRule,
+    #[error("the migration would take longer than {limit} at {bandwidth}")]
+    TooSlow { limit: Millis, bandwidth: Bitrate },
+    #[error("the hourly budget is too small")]
+    Budget,
+}
+
 pub(super) struct DraftPlan<'a> {
     pub inputs: PlanInputs<'a>,
     /// The state after `moves`.
     pub state: State,
     pub budget: MoveBudget,
     pub moves: Vec<PlannedMove>,
+    /// For each host, why the first move away from it that was tried is not allowed.
+    pub refusals: BTreeMap<HostId, String>,
 }
 
 impl<'a> DraftPlan<'a> {
     pub(super) fn new(state: &State, inputs: PlanInputs<'a>) -> Self {
         let mut budget = state.rebalancer.budget(inputs.at);
         budget.moves = budget.moves.min(PLAN_MOVES_MAX as u32);
-        Self { inputs, state: state.clone(), budget, moves: Vec::new() }
+        Self { inputs, state: state.clone(), budget, moves: Vec::new(), refusals: BTreeMap::new() }
     }
 
     /// Keeps the moves that `add` makes only if it returns `true`.
@@ -66,9 +91,25 @@ impl<'a> DraftPlan<'a> {
 
     /// Adds a move, and returns `true`, if all constraints and budgets allow it.
     pub(super) fn add(&mut self, id: VmId, to: HostId, reason: MoveReason, gain: &str) -> bool {
-        let Some(planned) = self.check(id, to, reason, gain) else { return false };
-        let Some(budget) = self.budget.after(planned.cost.bytes) else { return false };
-        let usage = self.state.vm(id).map(Vm::usage).unwrap_or_default();
+        let Some((vm, from, host)) = resolve(&self.state, id, to) else { return false };
+        let (cost, budget) = match self.check(vm, from, host, reason) {
+            Ok(checked) => checked,
+            Err(cause) => {
+                let refusal = || format!("{vm} cannot move to {host}: {cause}");
+                self.refusals.entry(from.meta.id).or_insert_with(refusal);
+                return false;
+            }
+        };
+        let planned = PlannedMove {
+            vm: VmRef { id, name: vm.meta.name.clone() },
+            project: vm.meta.project.clone(),
+            from: host_ref(from),
+            to: host_ref(host),
+            reason,
+            gain: gain.to_owned(),
+            cost,
+        };
+        let usage = vm.usage();
         self.state.release(planned.from.id, &usage);
         self.state.assume_placed(id, to);
         reserve::assume_moved(&mut self.state, id, to, can_restart);
@@ -82,47 +123,55 @@ impl<'a> DraftPlan<'a> {
 
     /// Whether [`Self::add`] would add this move.
     pub(super) fn allows(&self, id: VmId, to: HostId, reason: MoveReason) -> bool {
-        self.check(id, to, reason, "").is_some_and(|it| self.budget.after(it.cost.bytes).is_some())
+        resolve(&self.state, id, to)
+            .is_some_and(|(vm, from, to)| self.check(vm, from, to, reason).is_ok())
     }
 
-    fn check(&self, id: VmId, to: HostId, reason: MoveReason, gain: &str) -> Option<PlannedMove> {
+    /// Returns the cost of a move, and the budget that it leaves.
+    fn check(
+        &self,
+        vm: &Vm,
+        from: &Host,
+        to: &Host,
+        reason: MoveReason,
+    ) -> Result<(MoveCost, MoveBudget), MoveRefusal> {
         let (state, settings) = (&self.state, &self.state.rebalancer.settings);
-        let vm = state.vm(id).filter(|vm| is_movable(state, vm, self.inputs.at))?;
-        let (from, to) = (state.host_of(vm)?, state.host(to)?);
         if !settings.across_sites && from.site() != to.site() {
-            return None;
+            return Err(MoveRefusal::OtherSite);
+        }
+        let is_cloned = state.vms_on(from.meta.id).any(|it| it.source() == Some(vm.meta.id));
+        if is_cloned || !is_movable(state, vm, self.inputs.at) {
+            return Err(MoveRefusal::Busy);
         }
         let rules = RuleSet::new(state, vm);
-        let return_delay = Millis(settings.cooldown.0 * RETURN_COOLDOWNS);
-        let returns_early = vm.status.former_hosts.last() == Some(&to.meta.id)
-            && vm.status.migrated_at.is_some_and(|last| self.inputs.at < last + return_delay);
-        // A move to the host of the VM's replica would drop the replica.
-        let has_drawback = returns_early
-            || vm.status.replicas.on(to.meta.id).is_some()
-            || rules.preference(to) < rules.preference(from)
-            || soft_taints(vm, to) > soft_taints(vm, from);
-        if (has_drawback && reason != MoveReason::BrokenRule)
-            || !reasons_against_move_with(state, vm, to, &rules).is_empty()
-            || state.vms_on(from.meta.id).any(|clone| clone.source() == Some(id))
-        {
-            return None;
+        if let Some(cause) = reasons_against_move_with(state, vm, to, &rules).into_iter().next() {
+            return Err(MoveRefusal::Filter(Box::new(cause)));
         }
-        Some(PlannedMove {
-            cost: self.cost(vm, from, to).filter(|it| it.duration <= settings.duration_max)?,
-            vm: VmRef { id, name: vm.meta.name.clone() },
-            project: vm.meta.project.clone(),
-            from: host_ref(from),
-            to: host_ref(to),
-            reason,
-            gain: gain.to_owned(),
-        })
+        if reason != MoveReason::BrokenRule {
+            let return_delay = Millis(settings.cooldown.0 * RETURN_COOLDOWNS);
+            if vm.status.former_hosts.last() == Some(&to.meta.id)
+                && vm.status.migrated_at.is_some_and(|last| self.inputs.at < last + return_delay)
+            {
+                return Err(MoveRefusal::Return);
+            }
+            if vm.status.replicas.on(to.meta.id).is_some() {
+                return Err(MoveRefusal::Replica);
+            }
+            if rules.preference(to) < rules.preference(from)
+                || soft_taints(vm, to) > soft_taints(vm, from)
+            {
+                return Err(MoveRefusal::SoftRule);
+            }
+        }
+        let cost = self.cost(vm, from, to)?;
+        Ok((cost, self.budget.after(cost.bytes).ok_or(MoveRefusal::Budget)?))
     }
 
-    /// Estimates a migration. Returns `None` if it would not converge.
-    fn cost(&self, vm: &Vm, from: &Host, to: &Host) -> Option<MoveCost> {
+    /// Estimates a migration, which must converge within the longest allowed duration.
+    fn cost(&self, vm: &Vm, from: &Host, to: &Host) -> Result<MoveCost, MoveRefusal> {
         let assumed = self.state.rebalancer.settings.bandwidth;
         // Predictions are for the links to the control plane, which traffic in a site avoids.
-        let is_local = from.site().is_some() && from.site() == to.site();
+        let is_local = from.site() == to.site();
         let links = [from, to].into_iter().filter_map(|it| (self.inputs.bandwidth)(it.meta.id));
         let predicted = links.min().filter(|predicted| !is_local || *predicted > assumed);
         let bandwidth = predicted.unwrap_or(assumed);
@@ -137,7 +186,10 @@ impl<'a> DraftPlan<'a> {
             dirty_rate: Bitrate(DIRTY_RATE_PER_CPU.0 * u64::from(cpu_milli) / 1_000),
             ..MigrationProgress::default()
         };
-        progress.forecast().map(|estimate| MoveCost {
+        let limit = self.state.rebalancer.settings.duration_max;
+        let estimate = progress.forecast().filter(|it| it.left <= limit);
+        let estimate = estimate.ok_or(MoveRefusal::TooSlow { limit, bandwidth })?;
+        Ok(MoveCost {
             bytes: memory + disk,
             duration: estimate.left,
             downtime: estimate.downtime,
@@ -145,6 +197,12 @@ impl<'a> DraftPlan<'a> {
             is_predicted: predicted.is_some(),
         })
     }
+}
+
+/// Looks up the VM, the source and the destination of a move.
+fn resolve(state: &State, id: VmId, to: HostId) -> Option<(&Vm, &Host, &Host)> {
+    let vm = state.vm(id)?;
+    Some((vm, state.host_of(vm)?, state.host(to)?))
 }
 
 /// Upper bounds of the memory and the disk data that a migration of `vm` copies.

@@ -71,7 +71,7 @@ pub(super) struct Relocation {
     pub to: usize,
 }
 
-/// What a search minimises.
+/// The thresholds that define the penalty of a host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Objective {
     /// VMs leave a host only if one of its utilizations is above this.

@@ -307,12 +307,14 @@ fn automatic_moves_start_only_in_automatic_mode_and_in_a_window() {
 #[test]
 fn other_sites_need_permission_and_a_fast_enough_link() {
     let mut cluster = LoadedCluster::new(&[HOT, &[]]);
-    label_host(&mut cluster.lab, 2, "site", "edge");
     cluster.bandwidth = Some(Bitrate::mbit(100));
+    assert_eq!(cluster.plan().moves[0].cost.bandwidth, Bitrate::gbit(1));
+    label_host(&mut cluster.lab, 2, "site", "edge");
     assert!(cluster.moves().is_empty());
     let cost = cluster.configure(|it| it.across_sites = true).plan().moves[0].cost;
     assert!(cost.is_predicted && cost.duration > Millis(86_000), "{cost:?}");
     assert!(cluster.configure(|it| it.duration_max = Millis(60_000)).moves().is_empty());
+    assert!(cluster.plan().notes[0].contains("h2: the migration would take longer than 1m"));
 }
 
 #[test]

@@ -98,9 +98,11 @@ fn authorize(ctx: &RequestContext) -> Result<(), ApiError> {
 }
 
 async fn current_plan(ctx: &RequestContext, state: &Arc<State>) -> RebalancePlan {
+    let turn = Arc::clone(&ctx.api.what_if).lock_owned().await;
     let forecasts = ctx.api.queries.leader_forecasts().await;
     let (state, peers, at) = (Arc::clone(state), ctx.api.peers.clone(), ctx.api.clock.timestamp());
     run_blocking(move || {
+        let _turn = turn;
         let bandwidth = &|host| peers.predicted_bandwidth(host);
         rebalance::plan(&state, &PlanInputs { at, forecasts: &forecasts, bandwidth })
     })
