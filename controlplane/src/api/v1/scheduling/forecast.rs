@@ -49,8 +49,8 @@ async fn of_vm(mut ctx: RequestContext) -> ApiResult {
     let summary =
         known.map_or("no usable recent metrics; using the reservation".to_owned(), |it| {
             let memory =
-                it.memory_max_mib.map_or("; the guest does not report its memory use", |_| "");
-            format!("from {:.1} hours of metrics{memory}", it.history.0 as f64 / 3.6e6)
+                it.memory_max_mib.map_or("; too few reports of the guest's memory use", |_| "");
+            format!("from {:.2} hours of metrics{memory}", it.history.0 as f64 / 3.6e6)
         });
     let view = VmForecastView {
         vm: view::vm_ref(vm),
