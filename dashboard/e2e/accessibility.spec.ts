@@ -12,10 +12,15 @@ const PAGES: Record<Exclude<keyof typeof paths, "login"> | "notFound", string> =
   overview: paths.overview(),
   vms: paths.vms(),
   vmCreate: paths.vmCreate(),
+  groups: paths.groups(),
+  groupCreate: paths.groupCreate(),
+  group: paths.group(vm),
+  groupEdit: paths.groupEdit(vm),
   images: paths.images(),
   volumes: paths.volumes(),
   secrets: paths.secrets(),
   hosts: paths.hosts(),
+  scheduling: paths.scheduling(),
   cluster: paths.cluster(),
   alerts: paths.alerts(),
   operations: paths.operations(),
@@ -49,6 +54,8 @@ test("the login page has no serious accessibility violation", async ({ page, fle
 
 test.describe("no serious accessibility violation in any tab of", { tag: "@long" }, () => {
   test.beforeAll(() => new Fleet().createVm(vm.name, "--stopped"));
+  test.beforeAll(() => new Fleet().cli(`group create ${vm.name} --image shell --size 0`));
+  test.afterAll(() => new Fleet().cli(`group delete ${vm.name}`));
   test.afterAll(() => new Fleet().cli(`vm delete ${vm.name}`));
 
   for (const path of Object.values(PAGES)) {

@@ -7,7 +7,7 @@ test("a group is created, updated and deleted", { tag: "@long" }, async ({ admin
   await admin.goto("/groups");
   await admin.getByRole("link", { name: "Create group" }).click();
   await field("Name").fill("workers");
-  await field("Image").selectOption({ index: 1 });
+  await field("Image").selectOption({ label: "shell" });
   await field("Memory unit").selectOption("MiB");
   await field("Memory").fill("128");
   await field("Instances").fill("1");
