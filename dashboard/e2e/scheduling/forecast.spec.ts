@@ -17,6 +17,7 @@ test("forecasts state their basis, and only operators of hosts see capacity", {
   await admin.goto("/vms/default/unmeasured/forecast");
   await expect(admin.getByText("using the reservation")).toBeVisible();
   await expectAccessible(admin);
+  await admin.close();
   await fleet.cli("vm delete unmeasured");
 
   await projectUser.goto("/scheduling/forecast");
