@@ -459,12 +459,14 @@ impl State {
     pub(crate) fn assume_placed(&mut self, id: VmId, host_id: HostId) {
         let Some(vm) = self.vm(id) else { return };
         let usage = vm.usage();
-        let freed = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();
+        let freed = vm.status.replicas.on(host_id).map(Replica::usage);
         self.resources.vms.modify(id, self.applied, |_, status| {
             status.host = Some(host_id);
             status.replicas.remove(host_id);
         });
-        self.release(host_id, &freed);
+        if let Some(freed) = freed {
+            self.release(host_id, &freed);
+        }
         self.assign_dedicated(id, host_id);
         self.reserve(host_id, &usage);
     }

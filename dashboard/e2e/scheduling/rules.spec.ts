@@ -54,6 +54,7 @@ test("groups, policies, taints and rules are saved", { tag: "@long" }, async ({ 
   expect(await fleet.json("vm show ruled")).toMatchObject({
     spec: { placement: { policy: "batch", anti_affinity: [{ selector: { app: "ruled" } }] } },
   });
+  await admin.goto("/vms");
   await fleet.cli("vm delete ruled");
   await fleet.cli("delete scheduling-policy batch");
 });
