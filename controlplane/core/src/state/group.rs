@@ -88,10 +88,15 @@ impl State {
         let all = self.instances(group.meta.id).filter_map(|vm| {
             let (membership, host) = (vm.status.group.as_deref()?, self.host_of(vm));
             let is_deleted = vm.status.target == TargetState::Absent;
+            // Until its host has resynced, a restored record can lack a protection or a disk.
+            let status = match host.is_some_and(|it| it.is_connected() && it.status.needs_resync) {
+                true => VmStatus::Unknown,
+                false => vm.display_status(&vm.observed(host)),
+            };
             Some(GroupInstance {
                 vm,
                 host,
-                status: vm.display_status(&vm.observed(host)),
+                status,
                 health: if is_deleted { InstanceHealth::Terminating } else { membership.health },
                 number: membership.number,
                 is_updated: membership.revision == group.status.revision,

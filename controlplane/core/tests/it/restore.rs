@@ -24,7 +24,7 @@ const HOSTS: u128 = 3;
 const LATER_S: u64 = 1_763_713_201;
 
 /// A cluster restored from `backup`.
-fn restored(backup: &State) -> Fixture {
+pub(crate) fn restored(backup: &State) -> Fixture {
     let state = backup.clone().restored(&restore_params(backup, LATER_S)).unwrap();
     Fixture { index: state.applied().0, state, now: LATER_S + 1 }
 }

@@ -162,7 +162,8 @@ impl Transaction<'_> {
             |name: &Name| group.spec.template.disks.iter().any(|it| it.name == *name);
         let may_delete = group.spec.delete_disks
             && vm.spec.disks.iter().all(|disk| from_template(&disk.name))
-            && vm.status.host.is_none_or(|host| self.is_connected(host));
+            && vm.volumes().next().is_none()
+            && self.host_of(vm).is_none_or(|host| host.is_connected() && !host.status.needs_resync);
         let action = VmAction::Delete { keep_disks: vm.has_disks() && !may_delete };
         let operation = self.instance_operation(id);
         self.set_target(id, &action, operation, None).map(drop)

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{
+    FailoverScope, GroupCommand, HostCommand, VmAction, VmCommand,
+};
 use novacron_controlplane_core::controllers::group::{GroupController, ProbeResult};
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::image::ImageSpec;
@@ -16,8 +18,9 @@ use novacron_protocol::scheduling::group::{
     AutoscalePolicy, GroupSpread, InstanceGroupSpec, RollingUpdate,
 };
 use novacron_protocol::scheduling::rules::FailureDomain;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, ObservedVm, StopMode, TargetState, VmSpec, VmState};
-use novacron_protocol::{ByteCount, HostId, Labels, ObjectId, VcpuCount};
+use novacron_protocol::{ByteCount, HostId, Labels, ObjectId, VcpuCount, VolumeId};
 
 use crate::fixture::{Fixture, id, image, name, new_vm, operation};
 
@@ -312,4 +315,35 @@ fn missing_or_wrong_metrics_change_no_size() {
         world.run(400);
         assert_eq!(world.numbers(), [1, 2, 3]);
     }
+}
+
+#[test]
+fn attached_volume_is_kept_although_a_template_disk_has_its_name() {
+    let mut world = World::new(1, |spec| spec.delete_disks = true);
+    let host = world.vm("web-1").status.host.unwrap();
+    let mut inventory = world.fixture.state.host(host).unwrap().status.inventory.clone().unwrap();
+    let (id, size) = (VolumeId::from_uuid(id(60)), ByteCount::gib(1));
+    inventory.volumes.push(Volume { id, name: name("logs"), size, pool: None, project: None });
+    world.fixture.apply(HostCommand::SetInventory { host, inventory }).unwrap();
+    let disk = DataDisk::new(name("logs"), size);
+    world.edit_vm("web-1", |spec| spec.disks.push(DataDisk { volume: Some(id), ..disk.clone() }));
+    world.edit(|spec| spec.template.disks.push(disk));
+    world.run(300);
+    assert_eq!(world.kept_disks, [true]);
+}
+
+#[test]
+fn restored_group_removes_no_instance_before_its_host_has_resynced() {
+    let mut world = World::new(1, |_| {});
+    world.edit(|spec| spec.size = 0);
+    world.fixture = crate::restore::restored(&world.fixture.state);
+    let vm = world.vm("web-1");
+    let (host, generation, vms) = (vm.status.host.unwrap(), vm.status.revision, vec![vm.meta.id]);
+    let reconcile = Command::Group(GroupCommand::Reconcile { group: world.group().meta.id });
+    world.connect(host, Connectivity::Connected);
+    world.fixture.apply(reconcile.clone()).unwrap();
+    assert_eq!(world.vm("web-1").status.target, TargetState::Running);
+    world.fixture.apply(HostCommand::FinishResync { host, generation, vms }).unwrap();
+    world.fixture.apply(reconcile).unwrap();
+    assert_eq!(world.vm("web-1").status.target, TargetState::Stopped);
 }
