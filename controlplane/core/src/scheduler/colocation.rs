@@ -17,26 +17,42 @@ use crate::state::State;
 
 /// Lists `vm` and the VMs on its host that must stay on one host with it, in id order.
 pub(crate) fn colocated(state: &State, vm: &Vm) -> Vec<Vm> {
-    let mut found = BTreeMap::from([(vm.meta.id, vm)]);
-    let mut unvisited = vec![vm];
+    let has_affinity = related(state, vm, RuleKind::Affinity).next().is_some();
+    let Some(host) = vm.status.host.filter(|_| has_affinity) else { return vec![vm.clone()] };
+    let mut rest: Vec<&Vm> = state.vms_on(host).filter(|it| it.meta.id != vm.meta.id).collect();
+    rest.retain(|it| it.status.host == Some(host) && it.meta.project == vm.meta.project);
+    let (mut found, mut unvisited) = (BTreeMap::new(), vec![vm]);
+    // A VM that was found is not compared again, so VMs that all share a rule take linear time.
     while let Some(next) = unvisited.pop() {
-        for (other, rule) in related(state, next, RuleKind::Affinity) {
-            let is_tied =
-                rule.topology == FailureDomain::Host && other.status.host == vm.status.host;
-            if is_tied && found.insert(other.meta.id, other).is_none() {
+        found.insert(next.meta.id, next);
+        rest.retain(|&other| {
+            let is_tied = requires_host_of(next, other) || requires_host_of(other, next);
+            if is_tied {
                 unvisited.push(other);
             }
-        }
+            !is_tied
+        });
     }
     found.into_values().cloned().collect()
+}
+
+/// Whether `vm` has a hard affinity by host that selects `other`.
+fn requires_host_of(vm: &Vm, other: &Vm) -> bool {
+    vm.spec.placement.symmetric_rules().any(|rule| {
+        (rule.kind, rule.topology) == (RuleKind::Affinity, FailureDomain::Host)
+            && rule.is_hard()
+            && rule.selects(&other.meta.labels)
+    })
 }
 
 /// Chooses the host with the most free memory that can take all `vms` and is not `excluded`.
 pub(crate) fn choose(state: &State, vms: &[Vm], excluded: &BTreeSet<HostId>) -> Option<HostId> {
     let wanted = vms.iter().fold(ResourceUsage::default(), |sum, vm| sum.plus(&vm.usage()));
     let free = |host: &Host| host.capacity().memory.saturating_sub(host.status.allocated.memory);
+    let free_cpus = |it: &Host| it.capacity().cpus.0.saturating_sub(it.status.allocated.cpus.0);
     let mut hosts: Vec<_> = state
         .hosts()
+        .filter(|host| free_cpus(host) >= wanted.cpus.0)
         .filter(|host| free(host) >= wanted.memory && !excluded.contains(&host.meta.id))
         .map(|host| (Reverse(free(host)), host.meta.id))
         .collect();

@@ -50,8 +50,11 @@ pub fn moves(
         if moves.len() >= MOVES_MAX || !handled.insert(vm.meta.id) {
             continue;
         }
-        let tied = colocation::colocated(plan, &vm);
-        if tied.len() > 1 && restarts(&vm, host) {
+        let tied = match restarts(&vm, host) {
+            true => colocation::colocated(plan, &vm),
+            false => Vec::new(),
+        };
+        if tied.len() > 1 {
             handled.extend(tied.iter().filter(|it| restarts(it, host)).map(|it| it.meta.id));
             moves.extend(joint_moves(plan, &tied, host, excluded));
         } else {

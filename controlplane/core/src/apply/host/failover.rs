@@ -9,6 +9,8 @@
 //! volumes. If the VM restarts from a disk replica, that happens only after the restart has
 //! succeeded.
 
+use std::collections::BTreeSet;
+
 use novacron_protocol::migration::MigrationRole;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
@@ -46,8 +48,9 @@ impl Transaction<'_> {
         }
         self.touch_host(from);
         if !self.is_connected(from) {
+            let mut checked = BTreeSet::new();
             for (vm, to) in moves {
-                self.fail_over_vm(*vm, from, *to, moves);
+                self.fail_over_vm(*vm, from, *to, moves, &mut checked);
             }
         }
         Ok(Outcome::Done)
@@ -62,11 +65,16 @@ impl Transaction<'_> {
         from: HostId,
         to: Option<HostId>,
         moves: &[(VmId, Option<HostId>)],
+        checked: &mut BTreeSet<VmId>,
     ) {
         let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
         if vm.status.target == TargetState::Absent {
             self.evict(id, from);
             return self.purge_vm(id);
+        }
+        // The result is the same for all VMs that must share a host.
+        if checked.contains(&id) {
+            return;
         }
         // The Raft leader checked this before proposing the failover, but a VM's disk replica may
         // have been lost since then.
@@ -77,6 +85,7 @@ impl Transaction<'_> {
                 && !self.host(from).is_some_and(|host| vm.is_only_on(host))
         };
         let vms = colocation::colocated(self, vm);
+        checked.extend(vms.iter().map(|it| it.meta.id).filter(|other| *other != id));
         let candidate = to.filter(|to| *to != from && vms.iter().all(may_leave));
         let Some(to) = colocation::first_fit(self, &vms, candidate) else { return };
         for vm in vms {

@@ -329,3 +329,20 @@ fn policy_must_exist_while_a_vm_names_it() {
     assert_eq!(strategies, [Strategy::Pack, Strategy::Spread, Strategy::Balanced]);
     lab.apply(Command::delete::<SchedulingPolicySpec>(batch, None)).unwrap_err();
 }
+
+#[test]
+fn indirect_host_affinity_also_ties_vms_in_a_failover() {
+    let mut lab = lab();
+    run(&mut lab, 1, "app=db", none(), 1);
+    run(&mut lab, 2, "app=web", with("app=db", Host), 1);
+    run(&mut lab, 3, "", with("app=web", Host), 1);
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::Protected }).unwrap();
+    for (listed, moved) in [(2, 0), (3, 3)] {
+        let generation = lab.state.host(host(1)).unwrap().status.generation;
+        let moves = (1..=listed).map(|n| (vm(n), Some(host(2)))).collect();
+        lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+        assert_eq!(lab.state.vms_on(host(2)).count(), moved);
+    }
+}
