@@ -68,7 +68,8 @@ impl PreemptionController {
             }
         }
         commands.extend(restarts(state, busy));
-        if !commands.is_empty() {
+        // A key is unlocked without a log entry, so the VMs that wait for one are examined again.
+        if !commands.is_empty() || !locked_keys.0.is_empty() {
             self.examined = None;
         }
         commands

@@ -5,6 +5,7 @@ use std::time::Duration;
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_protocol::ByteCount;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{HaPolicy, LocalOverride, StopMode, TargetState, VmSpec, VmState};
@@ -174,4 +175,14 @@ fn failover_assigns_new_devices_except_to_a_victim() {
     for host in lab.state.hosts() {
         assert_eq!(host.status.allocated, lab.state.usage_of(host.meta.id));
     }
+}
+
+#[test]
+fn pending_preemptor_is_examined_again_while_a_key_is_locked() {
+    let mut leader = Leader::new(&[(1, spec(1, 16))]);
+    leader.fleet.handle_locked_keys(LockedKeys([1].into()));
+    leader.create(9, spec(9, 17));
+    leader.settle();
+    let next_pass = leader.now + Duration::from_secs(1);
+    assert_eq!(leader.fleet.poll_timeout(&leader.lab.state), Some(next_pass));
 }
