@@ -19,6 +19,9 @@ use crate::state::State;
 /// Maximum number of VMs placed per round, so that a burst of new VMs does not delay the handling
 /// of host reports.
 const PLACEMENTS_PER_ROUND: usize = 256;
+/// A search that finds no host may visit all hosts. This limit on such visits per round keeps VMs
+/// that fit nowhere from delaying lease renewals.
+const FAILED_VISITS_PER_ROUND: usize = 250_000;
 /// Number of refused requests that a round remembers, in order to skip equal ones.
 const REFUSALS_REMEMBERED: usize = 32;
 /// Interval at which refused VMs are tried again although [`may_unblock`] saw no reason.
@@ -31,6 +34,8 @@ pub(super) struct VmPlacer {
     /// The VMs that fit on no host, and for which nothing has improved since.
     refused: BTreeSet<VmId>,
     retry_at: Duration,
+    /// Hosts visited by the failed searches of the latest round.
+    failed_visits: usize,
     /// The hosts that were excluded in the last round.
     withheld: BTreeSet<HostId>,
 }
@@ -50,13 +55,17 @@ impl VmPlacer {
         withheld: &BTreeSet<HostId>,
     ) -> Vec<Command> {
         if self.refused.is_empty()
-            || now >= self.retry_at
             || *withheld != self.withheld
             || may_unblock(self.index.state(), plan, &self.refused)
         {
+            self.retry_at = now;
+            self.withheld.clone_from(withheld);
+        }
+        // After a round that was cut short, the VMs that it did not reach come before any retry.
+        let was_cut_short = std::mem::take(&mut self.failed_visits) >= FAILED_VISITS_PER_ROUND;
+        if now >= self.retry_at && !was_cut_short {
             self.refused.clear();
             self.retry_at = now + RETRY_INTERVAL;
-            self.withheld.clone_from(withheld);
         }
         self.index.sync(plan);
         let unplaced = plan.resources.vms.ids_with_key(&VmKey::Unplaced);
@@ -81,6 +90,9 @@ impl VmPlacer {
     }
 
     fn place(&mut self, vm: &Vm, refusals: &mut VecDeque<PlacementRequest>) -> Option<Command> {
+        if self.failed_visits >= FAILED_VISITS_PER_ROUND {
+            return None;
+        }
         let is_repeated = !refusals.is_empty()
             && PlacementRequest::of(self.index.state(), vm)
                 .is_some_and(|it| refusals.contains(&it));
@@ -89,6 +101,7 @@ impl VmPlacer {
                 self.index.assume_placed(vm.meta.id, host);
                 return Some(VmCommand::Place { vm: vm.meta.id, host }.into());
             }
+            self.failed_visits += self.index.state().resources.hosts.len();
             if let Some(request) = PlacementRequest::of(self.index.state(), vm) {
                 refusals.push_front(request);
                 refusals.truncate(REFUSALS_REMEMBERED);
