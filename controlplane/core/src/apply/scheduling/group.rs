@@ -1,7 +1,7 @@
 //! Rules for instance groups, and the creation and removal of their instances.
 
 use novacron_protocol::encoding::tagged;
-use novacron_protocol::limits::GROUP_NAME_LEN_MAX;
+use novacron_protocol::limits::{GROUP_NAME_LEN_MAX, GROUPS_MAX};
 use novacron_protocol::scheduling::group::{GroupScaling, InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::{SpecError, StopMode, TargetState};
@@ -18,9 +18,16 @@ use crate::resources::scheduling::group::{GroupMembership, InstanceGroup, Instan
 use crate::state::group::GroupPlan;
 use crate::store::Manifest;
 
+/// Keeps one project from using up the limit of the cluster.
+const GROUPS_PER_PROJECT_MAX: usize = GROUPS_MAX / 10;
+
 impl Lifecycle for InstanceGroupSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         let revision = tx.check_group(new)?;
+        let groups = tx.resources.instance_groups.iter();
+        if groups.filter(|it| it.meta.project == new.project).count() >= GROUPS_PER_PROJECT_MAX {
+            return Err(conflict!("a project can have {GROUPS_PER_PROJECT_MAX} instance groups"));
+        }
         let outcome = tx.create(new, format!("instance group {} created", new.name))?;
         tx.update_group(new.id, |status| status.revision = Some(revision));
         Ok(outcome)
@@ -54,8 +61,11 @@ impl Lifecycle for InstanceGroupSpec {
         let outcome = tx.delete(group);
         let instances: Vec<_> = tx.instances(group.meta.id).map(|vm| vm.meta.id).collect();
         for id in instances {
-            tx.update_vm(id, |status| status.group = None);
-            if let Err(rejection) = tx.delete_instance(group, id) {
+            let deleted = tx.delete_instance(group, id);
+            if tx.vm(id).is_some() {
+                tx.update_vm(id, |status| status.group = None);
+            }
+            if let Err(rejection) = deleted {
                 let message = format!("an instance of {group} remains as a VM: {rejection}");
                 tx.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
             }
@@ -134,12 +144,13 @@ impl Transaction<'_> {
             }
         };
         let spec = Box::new(group.spec.instance_spec(&group.meta.name).map_err(invalid)?);
+        let template_disks = spec.disks.iter().map(|disk| disk.name.clone()).collect();
         let vm = VmId::from_uuid(self.derive_instance_id(&format!("instance {id} {number}")));
         let operation = self.instance_operation(vm);
         self.target_project = Some(project);
         self.create_vm(&NewVm { id: vm, name, spec, start: StartPolicy::Start, operation })?;
         let health = InstanceHealth::Starting;
-        let membership = GroupMembership { group: id, number, revision, health };
+        let membership = GroupMembership { group: id, number, revision, health, template_disks };
         self.update_vm(vm, |status| status.group = Some(Box::new(membership)));
         self.update_group(id, |status| status.last_number = number);
         Ok(())
@@ -159,7 +170,7 @@ impl Transaction<'_> {
         }
         // `delete_disks` covers the disks of the template, but not those that a user has added.
         let from_template =
-            |name: &Name| group.spec.template.disks.iter().any(|it| it.name == *name);
+            |name: &Name| vm.status.group.iter().any(|it| it.template_disks.contains(name));
         let may_delete = group.spec.delete_disks
             && vm.spec.disks.iter().all(|disk| from_template(&disk.name))
             && vm.volumes().next().is_none()

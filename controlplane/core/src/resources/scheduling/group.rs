@@ -3,7 +3,7 @@
 use novacron_protocol::limits::GROUPS_MAX;
 use novacron_protocol::scheduling::group::{GroupScaling, InstanceHealth};
 use novacron_protocol::version::Version;
-use novacron_protocol::{Digest, ObjectId};
+use novacron_protocol::{Digest, Name, ObjectId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -49,6 +49,8 @@ pub struct GroupMembership {
     /// The group's [`InstanceGroupStatus::revision`] when the instance was created.
     pub revision: Option<Digest>,
     pub health: InstanceHealth,
+    /// The data disks that the instance was created with.
+    pub template_disks: Vec<Name>,
 }
 
 impl InstanceGroup {

@@ -333,6 +333,16 @@ fn attached_volume_is_kept_although_a_template_disk_has_its_name() {
 }
 
 #[test]
+fn added_disk_is_kept_although_a_later_template_uses_its_name() {
+    let mut world = World::new(1, |spec| spec.delete_disks = true);
+    let disk = DataDisk::new(name("logs"), ByteCount::gib(1));
+    world.edit_vm("web-1", |spec| spec.disks.push(disk.clone()));
+    world.edit(|spec| spec.template.disks.push(disk));
+    world.run(300);
+    assert_eq!(world.kept_disks, [true]);
+}
+
+#[test]
 fn restored_group_removes_no_instance_before_its_host_has_resynced() {
     let mut world = World::new(1, |_| {});
     world.edit(|spec| spec.size = 0);
