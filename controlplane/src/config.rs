@@ -477,8 +477,8 @@ impl Config {
         if self.raft.snapshot_every < 100 {
             return value("raft.snapshot_every", "must be at least 100");
         }
-        if !(1_000..=3_600_000).contains(&self.agents.disconnect_after_ms) {
-            return value("agents.disconnect_after_ms", "must be 1000 to 3600000");
+        if !(5_000..=3_600_000).contains(&self.agents.disconnect_after_ms) {
+            return value("agents.disconnect_after_ms", "must be 5000 to 3600000");
         }
         if !(1_000..=900_000).contains(&self.telemetry.forecast_step_ms) {
             return value("telemetry.forecast_step_ms", "must be 1000 to 900000");
