@@ -135,7 +135,12 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         }
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
-        "/cluster/autopilot"
+        "/instance-groups/{instance-group}" => {
+            let template = member.vm_body("sample", targets.image)["spec"].take();
+            manifest(json!({ "template": template, "size": 0 }))
+        }
+        "/rebalancer"
+        | "/cluster/autopilot"
         | "/cluster/leadership"
         | "/cluster/rotate-ca"
         | "/hosts/{host}/confirm-down"
