@@ -18,6 +18,7 @@ test("a missing device pool is named, and a VM shows its NUMA node", { tag: "@lo
   await field("NUMA nodes").fill("1");
   await page.getByRole("button", { name: "Create VM" }).click();
   await expect(page.locator("dt:text-is('NUMA nodes') + dd")).toHaveText(/^\d+$/);
+  await page.goto("/vms");
   await fleet.cli("vm start numa");
   await fleet.cli("vm delete numa");
 });
