@@ -84,6 +84,12 @@ pub fn is_possible(state: &State, vm: &Vm) -> bool {
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
+    // A preempted VM fits wherever its disks do, but prefers a host on which it can start.
+    if vm.is_released()
+        && let Some(host) = choose_move(state, &vm.without_preemption())
+    {
+        return Some(host);
+    }
     let forecasts = Forecasts::default();
     let scorer = HostScorer::new(state, &forecasts, vm);
     let takes = |host: &Host| reasons_against_move_with(state, vm, host, &scorer.rules).is_empty();
@@ -151,14 +157,16 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
 }
 
 /// Evaluates how well each host suits `vm`. If the VM already has a host, the resources that it
-/// uses there count as free.
+/// uses there count as free. A preempted VM counts with the resources that it needs to start.
 pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     explain_with(state, vm, &Forecasts::default())
 }
 
 /// Like [`explain`], but also scores the load that `forecasts` predict.
 pub fn explain_with(state: &State, vm: &Vm, forecasts: &Forecasts) -> PlacementExplanation {
-    let scorer = HostScorer::new(state, forecasts, vm);
+    let restarted = vm.is_released().then(|| vm.without_preemption());
+    let wanted = restarted.as_ref().unwrap_or(vm);
+    let scorer = HostScorer::new(state, forecasts, wanted);
     let evaluation = |host: &Host| {
         let is_there = vm.status.host == Some(host.meta.id);
         let without = is_there.then(|| host.status.allocated.minus(&vm.usage()));
@@ -167,9 +175,12 @@ pub fn explain_with(state: &State, vm: &Vm, forecasts: &Forecasts) -> PlacementE
             let mut reasons = common_reasons(vm, host, used);
             reasons.retain(|reason| !matches!(reason, FilterReason::Rule(_)));
             reasons.extend(rules::broken_on(state, vm, host).into_iter().map(FilterReason::Rule));
+            if reasons.is_empty() && vm.is_released() {
+                reasons = preemption::reasons_against_restart(state, vm);
+            }
             reasons
         } else {
-            reasons_against_with(state, vm, host, &scorer.rules)
+            reasons_against_with(state, wanted, host, &scorer.rules)
         };
         match reasons.is_empty() {
             true => HostEvaluation::Feasible(scorer.score(host, used)),
@@ -181,6 +192,8 @@ pub fn explain_with(state: &State, vm: &Vm, forecasts: &Forecasts) -> PlacementE
 
 /// Evaluates every other host as a migration destination for `vm`, as [`choose_move`] does.
 pub fn explain_move(state: &State, vm: &Vm) -> PlacementExplanation {
+    let restarted = vm.is_released().then(|| vm.without_preemption());
+    let vm = restarted.as_ref().filter(|it| choose_move(state, it).is_some()).unwrap_or(vm);
     let forecasts = Forecasts::default();
     let scorer = HostScorer::new(state, &forecasts, vm);
     let evaluation = |host: &Host| {

@@ -117,8 +117,7 @@ pub(crate) fn fits(state: &State, vm: &Vm, host: HostId) -> bool {
 /// Returns every reason why the preempted `vm` cannot have its resources back on its host.
 pub(crate) fn reasons_against_restart(state: &State, vm: &Vm) -> Vec<FilterReason> {
     let Some(host) = state.host_of(vm) else { return Vec::new() };
-    let mut restarted = vm.clone();
-    restarted.status.preemption = None;
+    let restarted = vm.without_preemption();
     let mut reasons = filter::reasons_against_growth(state, &restarted, host, &vm.usage());
     reasons.extend(dedicated::shortage(state, &restarted, host).map(FilterReason::Dedicated));
     reasons

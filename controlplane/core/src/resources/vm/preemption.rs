@@ -29,6 +29,13 @@ impl Vm {
         self.status.preemption.as_ref().is_some_and(|it| it.phase == PreemptionPhase::Released)
     }
 
+    /// Returns a copy that needs its CPUs, memory and devices again.
+    pub(crate) fn without_preemption(&self) -> Self {
+        let mut vm = self.clone();
+        vm.status.preemption = None;
+        vm
+    }
+
     /// Whether the VM is preempted and will start again when its host has room.
     pub(crate) fn restarts_after_preemption(&self) -> bool {
         self.status.preemption.as_ref().is_some_and(|it| it.restarts)

@@ -6,6 +6,7 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
+use novacron_controlplane_core::scheduler::{self, HostEvaluation};
 use novacron_protocol::ByteCount;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{HaPolicy, LocalOverride, StopMode, TargetState, VmSpec, VmState};
@@ -101,6 +102,17 @@ fn victims_hand_over_once_all_are_off_and_restart_when_there_is_room() {
     assert_eq!(leader.target(1), TargetState::Running);
     leader.lab.act(2, VmAction::Start, 2).unwrap();
     assert_eq!(leader.lab.state.host(host(1)).unwrap().status.allocated.memory, ByteCount::gib(16));
+}
+
+#[test]
+fn preempted_vm_is_explained_at_its_full_size() {
+    let mut leader = Leader::new(&[(1, spec(1, 16)), (2, spec(9, 12))]);
+    leader.create(9, spec(9, 8));
+    assert_eq!(leader.settle(), [1]);
+    leader.report_stopped(1);
+    let state = &leader.lab.state;
+    let hosts = scheduler::explain(state, state.vm(vm(1)).unwrap()).hosts;
+    assert!(hosts.iter().all(|(_, it)| matches!(it, HostEvaluation::Infeasible(_))), "{hosts:?}");
 }
 
 #[test]
