@@ -118,16 +118,16 @@ fn show_plan(invocation: &Invocation) -> CliResult<RebalancePlan> {
     let mut fields = Fields::default();
     if !emptied_hosts.is_empty() {
         let names: Vec<&str> = emptied_hosts.iter().map(|host| host.name.as_str()).collect();
-        fields.push("Empties", Cell::new(names.join(", ")));
+        fields.push("empties", Cell::new(names.join(", ")));
     }
     if let Some(watts) = watts_saved {
-        fields.push("Saves", Cell::new(format!("{watts} W once these hosts are off")));
+        fields.push("saves", Cell::new(format!("{watts} W once these hosts are off")));
     }
     for note in notes {
-        fields.push("Note", Cell::new(note));
+        fields.push("note", Cell::new(note));
     }
     let output = &invocation.output;
-    let text = output.table_or(&table(moves), "No move is recommended.") + &output.fields(&fields);
+    let text = output.table_or(&table(moves), "no move is recommended") + &output.fields(&fields);
     output.print(&plan.value, text)?;
     Ok(plan.view)
 }
@@ -147,7 +147,8 @@ fn apply(invocation: &Invocation, detach: bool) -> CliResult {
         view = client.get("/rebalancer")?.view;
     }
     match view.stopped_because {
-        Some(reason) => Err(CliError::new(format!("cannot finish the plan: {reason}"))),
+        Some(reason) => Err(CliError::new(format!("cannot finish the plan: {reason}"))
+            .hint("see the result of each migration with `novacron operation list`")),
         None => Ok(()),
     }
 }
@@ -178,17 +179,17 @@ fn status(invocation: &Invocation, view: &RebalancerView) -> String {
         (None, started, queued) => format!("{started} move(s) started, {queued} queued"),
     };
     let rows = [
-        ("Mode", it.mode.to_string()),
-        ("Goal", it.goal.to_string()),
-        ("Thresholds", format!("CPU {} %, memory {} %", it.cpu_percent, it.memory_percent)),
-        ("Hourly budget", format!("{} moves, {}", it.moves_per_hour, it.bytes_per_hour)),
-        ("Budget left", format!("{} moves, {}", view.moves_left, view.bytes_left)),
-        ("Migrations", format!("{} at a time, each up to {}", it.parallel, it.duration_max)),
-        ("Cooldown", it.cooldown.to_string()),
-        ("Windows", if windows.is_empty() { "any time".to_owned() } else { windows.join(", ") }),
-        ("Across sites", it.across_sites.to_string()),
-        ("Bandwidth", it.bandwidth.to_string()),
-        ("Plan", plan),
+        ("mode", it.mode.to_string()),
+        ("goal", it.goal.to_string()),
+        ("thresholds", format!("CPU {} %, memory {} %", it.cpu_percent, it.memory_percent)),
+        ("hourly budget", format!("{} moves, {}", it.moves_per_hour, it.bytes_per_hour)),
+        ("budget left", format!("{} moves, {}", view.moves_left, view.bytes_left)),
+        ("migrations", format!("{} at a time, each up to {}", it.parallel, it.duration_max)),
+        ("cooldown", it.cooldown.to_string()),
+        ("windows", if windows.is_empty() { "any time".to_owned() } else { windows.join(", ") }),
+        ("across sites", it.across_sites.to_string()),
+        ("bandwidth", it.bandwidth.to_string()),
+        ("plan", plan),
     ];
     let mut fields = Fields::default();
     for (name, value) in rows {

@@ -300,7 +300,7 @@ fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> S
     }
     let all = explanation.feasible + explanation.infeasible;
     let shown = explanation.hosts.len();
-    let counts = format!("{} of {all} hosts are feasible", explanation.feasible);
+    let counts = format!("{} of {all} hosts are eligible", explanation.feasible);
     let more =
         if (shown as u64) < u64::from(all) { format!("; {shown} shown") } else { String::new() };
     format!("{}{counts}{more}\n", invocation.output.table_or(&table, "no hosts have joined"))
@@ -420,7 +420,7 @@ mod tests {
         h1       no  cannot take it
                        - it is cordoned: new disks
                        - it lacks the label zone=x
-        1 of 5 hosts are feasible; 2 shown
+        1 of 5 hosts are eligible; 2 shown
         ");
     }
 }

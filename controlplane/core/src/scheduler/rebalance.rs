@@ -126,7 +126,8 @@ fn repair_rules(draft: &mut DraftPlan<'_>) -> Vec<String> {
     }
     let note = |id: VmId| {
         let (vm, conflict) = (draft.state.vm(id)?, broken(&draft.state, id)?);
-        Some(format!("{vm} cannot leave an unsuitable host: {conflict}"))
+        let host = draft.state.host_of(vm)?;
+        Some(format!("{vm} has no possible move, although {host} is unsuitable: {conflict}"))
     };
     vms.into_iter().filter_map(note).collect()
 }
