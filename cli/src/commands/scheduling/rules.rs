@@ -20,6 +20,8 @@ use crate::resolve;
 
 /// Maximum attempts to update a host, whose ETag also changes with its status.
 const TRIES_MAX: u32 = 8;
+/// The keys in a rule that are not labels.
+const RULE_OPTIONS: [&str; 3] = ["topology", "weight", "max-skew"];
 
 #[derive(Debug, Args)]
 pub(crate) struct PlacementArgs {
@@ -91,11 +93,39 @@ fn parse_spread(text: &str) -> Result<SpreadRule, String> {
             Some((key @ "topology", it)) => topology = value(key, it, "host, rack or site")?,
             Some((key @ "weight", it)) => weight = Some(value(key, it, "1 to 100")?),
             Some((key @ ("max-skew" | "max_skew"), it)) => max_skew = value(key, it, "a number")?,
-            _ => labels.push(part),
+            Some((key, it)) => {
+                check_label(key, it)?;
+                labels.push(part);
+            }
+            None => labels.push(part),
         }
     }
     let selector = Labels::from_pairs(labels).map_err(|error| error.to_string())?;
     Ok(SpreadRule { selector, topology, max_skew, weight })
+}
+
+/// Refuses a label that is probably a misspelt option, because its rule would select no VM.
+fn check_label(key: &str, value: &str) -> Result<(), String> {
+    let spelling = key.to_ascii_lowercase().replace('_', "-");
+    let similar = RULE_OPTIONS.into_iter().find(|option| is_within_one_edit(&spelling, option));
+    let implied = value.parse::<FailureDomain>().is_ok().then_some("topology");
+    let Some(option) = similar.or(implied) else { return Ok(()) };
+    Err(format!(
+        "unknown option {key:?}; did you mean {option}={value}? To select VMs with the label \
+         {key}={value}, write the rule in a manifest"
+    ))
+}
+
+/// Whether `a` and `b` differ by at most one insertion, deletion, substitution or transposition.
+fn is_within_one_edit(a: &str, b: &str) -> bool {
+    let prefix = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
+    let (a, b) = (&a.as_bytes()[prefix..], &b.as_bytes()[prefix..]);
+    let suffix = a.iter().rev().zip(b.iter().rev()).take_while(|(x, y)| x == y).count();
+    match (a.len() - suffix, b.len() - suffix) {
+        (0 | 1, 0 | 1) => true,
+        (2, 2) => a[0] == b[1] && a[1] == b[0],
+        _ => false,
+    }
 }
 
 fn parse_affinity(text: &str) -> Result<AffinityRule, String> {
@@ -180,6 +210,21 @@ pub(crate) fn replace_taint(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn misspelt_options_are_not_taken_for_labels() {
+        for (typo, meant) in [
+            ("topolgy=rack", "topology=rack"),
+            ("by=site", "topology=site"),
+            ("wieght=5", "weight=5"),
+            ("weights=5", "weight=5"),
+            ("maxSkew=2", "max-skew=2"),
+        ] {
+            let error = parse_spread(&format!("app=db,{typo}")).unwrap_err();
+            assert!(error.contains(meant) && error.contains("manifest"), "{error}");
+        }
+        parse_spread("rack=r1,night=yes,width=2").unwrap();
+    }
 
     #[test]
     fn rule_options_are_separated_from_labels() {
