@@ -184,7 +184,7 @@ fn share(
 
 fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
     let mut table = Table::new(&[
-        "NAME", "STATE", ">SINCE", "CORDON", ">VMS", ">CPUS", ">MEMORY", ">DISK", "ID",
+        "NAME", "STATE", ">SINCE", "CORDON", ">VMS", ">CPUS", ">MEMORY", ">DISK", "ID", "TAINTS",
     ]);
     for (host, id) in resolve::with_short_ids(hosts, |host| host.meta.id) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
@@ -203,6 +203,7 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             share(capacity, used.memory.to_string(), |capacity| capacity.memory.to_string()),
             share(capacity, used.disk.to_string(), |capacity| capacity.disk.to_string()),
             Cell::dim(id),
+            Cell::or_dash(rules::joined(&host.spec.taints)),
         ]);
     }
     invocation
@@ -351,13 +352,15 @@ mod tests {
 
     #[test]
     fn host_list_shows_connectivity_and_allocation() {
-        let hosts =
+        let mut hosts =
             [host("h1", 1, "connected"), host("h2", 2, "disconnected"), host("h3", 3, "joining")];
+        hosts[1].spec.taints =
+            serde_json::from_value(json!([{ "key": "team", "value": "ml" }])).unwrap();
         insta::assert_snapshot!(list(&invocation(), &hosts), @r"
-        NAME  STATE         SINCE  CORDON    VMS  CPUS        MEMORY            DISK  ID
-        h1    connected        3m  cordoned    2  3/16  2 GiB/32 GiB  16 GiB/256 GiB  0192ab01
-        h2    disconnected     3m  cordoned    2  3/16  2 GiB/32 GiB  16 GiB/256 GiB  0192ab02
-        h3    joining          3m  -           2     3         2 GiB          16 GiB  0192ab03
+        NAME  STATE         SINCE  CORDON    VMS  CPUS        MEMORY            DISK  ID        TAINTS
+        h1    connected        3m  cordoned    2  3/16  2 GiB/32 GiB  16 GiB/256 GiB  0192ab01  -
+        h2    disconnected     3m  cordoned    2  3/16  2 GiB/32 GiB  16 GiB/256 GiB  0192ab02  team=ml
+        h3    joining          3m  -           2     3         2 GiB          16 GiB  0192ab03  -
         ");
         insta::assert_snapshot!(show(&invocation(), &hosts[0]), @r"
         name:        h1

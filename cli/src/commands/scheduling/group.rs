@@ -24,7 +24,7 @@ const EDIT_ATTEMPTS: u32 = 5;
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// List instance groups
-    List,
+    List(resource::ProjectScope),
     /// Show a group and the health of its instances
     Show {
         /// Name or ID of the group
@@ -142,7 +142,7 @@ impl GroupSettings {
 pub(crate) fn run(invocation: &Invocation, command: GroupCommand) -> CliResult {
     let client = invocation.client()?;
     let group: JsonResponse<InstanceGroupView> = match command {
-        GroupCommand::List => return resource::list(invocation, "", list),
+        GroupCommand::List(scope) => return resource::list_in(invocation, scope, "", list),
         GroupCommand::Delete { group } => {
             return resource::delete::<InstanceGroupView>(invocation, &group);
         }

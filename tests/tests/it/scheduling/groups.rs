@@ -68,6 +68,7 @@ spec:
             run("group create api --image qga --size 0 --spread rack --health-command true")?;
             run("group autoscale api --min 1 --max 3 --metric memory --target 70")?;
             assert!(run("group list")?.contains("1 to 3 at 70 % memory"));
+            assert!(run("group list -A")?.contains("project default:"));
             Ok(())
         })
     }
