@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use novacron_protocol::Labels;
 use novacron_protocol::scheduling::group::InstanceGroupSpec;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
-use novacron_protocol::scheduling::policy::{DEFAULT_POLICY, SchedulingPolicySpec};
+use novacron_protocol::scheduling::policy::{DEFAULT_POLICY, SchedulingPolicySpec, Strategy};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -123,6 +123,17 @@ fn check_policy(new: &Manifest<SchedulingPolicySpec>) -> Result<(), Rejection> {
     if new.spec.n_plus_one && new.name.as_str() != DEFAULT_POLICY {
         let message = "n_plus_one applies to all VMs; set it in the policy named default";
         return Err(conflict!("{message}").on("n_plus_one"));
+    }
+    if let Ok(named) = new.name.as_str().parse::<Strategy>()
+        && named != new.spec.strategy
+    {
+        let message = format!(
+            "strategy must be {named} in the policy named {named}; set it, or choose another name"
+        );
+        return Err(Rejection::invalid("strategy", message));
+    }
+    if new.spec.weights.named().iter().all(|(_, weight)| *weight == 0) {
+        return Err(Rejection::invalid("weights", "weights must not all be 0"));
     }
     check_fields(new.spec.error())
 }

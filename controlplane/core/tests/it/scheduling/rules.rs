@@ -11,7 +11,7 @@ use novacron_controlplane_core::scheduler::{self, failover};
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
-use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, Strategy};
+use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, ScoreWeights, Strategy};
 use novacron_protocol::scheduling::rules::FailureDomain::{self, Host, Rack, Site};
 use novacron_protocol::scheduling::rules::{
     AffinityRule, PlacementRules, SpreadRule, Taint, Toleration,
@@ -312,6 +312,21 @@ fn most_specific_host_group_sets_the_capacity_and_cannot_take_it_from_vms() {
     assert!(refused.message.contains("host h3 would offer"), "{refused:?}");
     lab.apply(Command::delete::<HostGroupSpec>(group(1), None)).unwrap();
     assert_eq!(lab.state.hosts().filter_map(|it| lab.state.host_group_of(it)).count(), 1);
+}
+
+#[test]
+fn policy_needs_a_weight_and_the_strategy_that_it_is_named_after() {
+    let mut lab = lab();
+    let new = |n, policy: &str, spec: SchedulingPolicySpec| {
+        Command::create(Manifest::new(ObjectId::from_uuid(id(n)), name(policy), spec))
+    };
+    let pack = SchedulingPolicySpec { strategy: Strategy::Pack, ..Default::default() };
+    let weights = ScoreWeights { fit: 0, load: 0, siblings: 0, rules: 0, image: 0 };
+    let unweighted = SchedulingPolicySpec { weights, ..pack };
+    assert_eq!(field(lab.apply(new(1, "batch", unweighted))).0, "weights");
+    assert_eq!(field(lab.apply(new(1, "spread", pack))).0, "strategy");
+    lab.apply(new(1, "pack", pack)).unwrap();
+    lab.apply(new(2, "default", pack)).unwrap();
 }
 
 #[test]
