@@ -87,12 +87,19 @@ impl Transaction<'_> {
     pub(crate) fn end_rebalance(&mut self, failure: Option<String>) {
         let rebalancer = Arc::make_mut(&mut self.rebalancer);
         let Some(ActivePlan { moves, started, .. }) = rebalancer.plan.take() else { return };
-        let (kind, verb) = match failure {
-            Some(_) => (EventKind::RebalanceStopped, "stopped"),
-            None => (EventKind::RebalanceFinished, "finished"),
+        let total = moves.len();
+        // The cause can name a VM of any project, so the event only refers to it.
+        let (kind, message) = match failure {
+            Some(_) => (
+                EventKind::RebalanceStopped,
+                format!(
+                    "rebalancing stopped early: {started} of {total} move(s) attempted; \
+                     `novacron rebalance status` gives the cause"
+                ),
+            ),
+            None => (EventKind::RebalanceFinished, format!("rebalancing finished {total} move(s)")),
         };
         rebalancer.stopped_because = failure;
-        let message = format!("rebalancing {verb} after {started} of {} move(s)", moves.len());
         self.emit(kind, None, message);
     }
 }

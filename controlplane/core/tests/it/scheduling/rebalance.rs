@@ -264,6 +264,8 @@ fn failed_migration_ends_the_plan_and_is_not_retried() {
     assert!(cluster.advance().is_empty());
     let reason = cluster.lab.state.rebalancer().stopped_because.as_deref();
     assert_eq!(reason, Some("the migration of VM vm-4 did not complete"));
+    let message = &cluster.lab.state.events().iter().last().unwrap().message;
+    assert!(message.contains("early: 1 of") && message.contains("attempted"), "{message}");
     cluster.lab.apply(start).unwrap_err();
     assert_eq!(cluster.change_leader().moves(), ["vm-5 h1", "vm-1 h2"]);
 }
