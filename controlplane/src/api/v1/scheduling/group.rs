@@ -5,6 +5,7 @@ use novacron_controlplane_core::resources::scheduling::group::InstanceGroup;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
+use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::scheduling::group::{
     InstanceGroupSpec, InstanceGroupView, InstanceList, InstanceView,
@@ -41,6 +42,10 @@ impl ApiKind for InstanceGroupSpec {
 
     fn view(_: &Api, state: &State, group: &InstanceGroup) -> InstanceGroupView {
         let instances = state.group_instances(group);
+        let pending = instances.iter().find(|it| it.status == VmStatus::Pending).map(|it| {
+            let name = &it.vm.meta.name;
+            format!("instance {name} is pending; `novacron vm explain {name}` shows why")
+        });
         InstanceGroupView {
             meta: view::meta(&group.meta),
             spec: group.spec.redacted(),
@@ -48,7 +53,7 @@ impl ApiKind for InstanceGroupSpec {
             instances: instances.len() as u32,
             available: instances.iter().filter(|it| it.is_available()).count() as u32,
             updated: instances.iter().filter(|it| it.is_updated).count() as u32,
-            problem: group.status.problem.clone(),
+            problem: group.status.problem.clone().or(pending),
             last_scaling: group.status.scaling.clone(),
         }
     }

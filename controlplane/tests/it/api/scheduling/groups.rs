@@ -88,3 +88,13 @@ fn user_data_is_encrypted_and_a_key_rotation_replaces_no_instance() {
     let snapshot = tagged::encode(&*member.state()).unwrap();
     assert!(!String::from_utf8_lossy(&snapshot).contains("marker-91be"));
 }
+
+#[test]
+fn pending_instance_is_reported_as_a_problem() {
+    let member = TestMember::start();
+    let created = member.post("/instance-groups", manifest(&member)).expect(201).json;
+    let group = created["id"].as_str().unwrap().parse().unwrap();
+    member.propose(Command::Group(GroupCommand::Reconcile { group }));
+    let problem = "instance web-1 is pending; `novacron vm explain web-1` shows why";
+    assert_eq!(member.get(WEB).json["problem"], problem);
+}
