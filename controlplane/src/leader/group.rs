@@ -17,8 +17,8 @@ use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestRequest
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, VmId};
-use tokio::sync::Mutex;
+use novacron_protocol::{HostId, Name, VmId};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -68,17 +68,23 @@ impl GroupService {
     async fn lead(&self) {
         let mut controller = GroupController::default();
         let (mut probes, mut queries) = (JoinSet::new(), JoinSet::new());
-        let mut turns: BTreeMap<HostId, Arc<Mutex<()>>> = BTreeMap::new();
+        let mut hosts: BTreeMap<HostId, Arc<Mutex<()>>> = BTreeMap::new();
+        let mut projects: BTreeMap<(HostId, Name), Arc<Mutex<()>>> = BTreeMap::new();
         loop {
             if queries.is_empty() {
                 queries.spawn(self.clone().next_load());
             }
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            hosts.retain(|_, lock| Arc::strong_count(lock) > 1);
+            projects.retain(|_, lock| Arc::strong_count(lock) > 1);
             for probe in controller.take_probes() {
                 let peers = self.peers.clone();
-                let turn = Arc::clone(turns.entry(probe.host).or_default());
+                let key = (probe.host, probe.project.clone());
+                let queue = ProbeQueue {
+                    project: Arc::clone(projects.entry(key).or_default()),
+                    host: Arc::clone(hosts.entry(probe.host).or_default()),
+                };
                 probes.spawn(async move {
-                    let result = run_probe(&peers, &turn, &probe).await;
+                    let result = run_probe(&peers, &queue, &probe).await;
                     (probe, result)
                 });
             }
@@ -149,11 +155,25 @@ fn load_query(metric: ScalingMetric) -> SeriesQuery {
     }
 }
 
-/// Runs a health check command through the guest agent, and waits for its exit.
+/// Orders the calls of one project's probes on one host.
 ///
-/// The probes of one host share `turn` and make one call at a time, so that hung guests cannot
-/// occupy all of the agent's slots for guest calls.
-async fn run_probe(peers: &PeerSessions, turn: &Mutex<()>, probe: &HealthProbe) -> ProbeResult {
+/// A host gets one call at a time, so that hung guests cannot occupy all of its agent's slots for
+/// guest calls. Only one call per project waits for the host's FIFO lock, so projects are served
+/// round-robin, however many of their guests hang.
+struct ProbeQueue {
+    project: Arc<Mutex<()>>,
+    host: Arc<Mutex<()>>,
+}
+
+impl ProbeQueue {
+    async fn lock(&self) -> (MutexGuard<'_, ()>, MutexGuard<'_, ()>) {
+        let project = self.project.lock().await;
+        (self.host.lock().await, project)
+    }
+}
+
+/// Runs a health check command through the guest agent, and waits for its exit.
+async fn run_probe(peers: &PeerSessions, queue: &ProbeQueue, probe: &HealthProbe) -> ProbeResult {
     let Some((program, args)) = probe.command.split_first() else { return ProbeResult::Unknown };
     let (program, args, stdin) = (program.clone(), args.to_vec(), GuestBytes::default());
     let mut request = GuestRequest::Exec(GuestCommand { program, args, stdin });
@@ -162,7 +182,7 @@ async fn run_probe(peers: &PeerSessions, turn: &Mutex<()>, probe: &HealthProbe) 
         // Only a poll that is sent after the deadline proves a timeout, however slow the link is.
         let is_last = deadline.is_some_and(|deadline| Instant::now() >= deadline);
         let call = CallRequest::GuestAccess { vm: probe.vm, request };
-        let guard = turn.lock().await;
+        let guard = queue.lock().await;
         let response = peers.call(Peer::Host(probe.host), TrafficClass::Console, &call);
         let Ok(response) = timeout(CALL_TIMEOUT, response).await else {
             return ProbeResult::Unknown;
@@ -182,5 +202,25 @@ async fn run_probe(peers: &PeerSessions, turn: &Mutex<()>, probe: &HealthProbe) 
         }
         deadline.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn probe_does_not_wait_for_the_backlog_of_another_project() {
+        let busy = ProbeQueue { project: Arc::default(), host: Arc::default() };
+        let other = ProbeQueue { project: Arc::default(), host: Arc::clone(&busy.host) };
+        let running = busy.lock().now_or_never().unwrap();
+        let (mut earlier, mut later) = (Box::pin(busy.lock()), Box::pin(other.lock()));
+        assert!(earlier.as_mut().now_or_never().is_none());
+        assert!(later.as_mut().now_or_never().is_none());
+        drop(running);
+        assert!(earlier.as_mut().now_or_never().is_none());
+        assert!(later.as_mut().now_or_never().is_some());
     }
 }

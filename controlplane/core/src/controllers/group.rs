@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_protocol::scheduling::group::{InstanceGroupSpec, ScalingMetric};
-use novacron_protocol::{HostId, ObjectId, VmId};
+use novacron_protocol::{HostId, Name, ObjectId, VmId};
 
 use self::autoscale::Autoscaler;
 use self::health::HealthTracker;
@@ -29,6 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthProbe {
     pub group: ObjectId,
+    pub project: Name,
     pub vm: VmId,
     pub host: HostId,
     /// The program and its arguments.
@@ -142,6 +143,7 @@ impl GroupTracker {
             {
                 probes.push(HealthProbe {
                     group: group.meta.id,
+                    project: group.meta.project.clone(),
                     vm,
                     host,
                     command: command.clone(),
