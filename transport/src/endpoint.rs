@@ -163,6 +163,9 @@ impl Endpoint {
             config::socket(listen)?,
         )?;
         drop(entered);
+        if options.members_runtime.is_some() {
+            quic.process_packets_here();
+        }
         if options.tcp == TcpListen::Enabled {
             serve_tcp(&quic, &identity)?;
         }

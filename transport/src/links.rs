@@ -226,7 +226,9 @@ impl LinkTask {
     /// that a network outage has ended.
     async fn handle_other_link_up(&mut self) {
         self.link.handle_other_link_up();
-        if self.dial.is_some() && self.dial_started.elapsed() >= STALE_DIAL_AGE {
+        // In a large fleet, a slow attempt suggests a busy member, to whose load a restart adds.
+        let is_paced = !self.pacing.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        if !is_paced && self.dial.is_some() && self.dial_started.elapsed() >= STALE_DIAL_AGE {
             self.act(LinkAction::Dial).await;
         }
     }

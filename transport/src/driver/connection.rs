@@ -13,6 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -74,6 +75,8 @@ pub(super) struct ConnectionShared {
     endpoint: Arc<dyn ConnectionOwner>,
     state: Mutex<ConnectionState>,
     notifiers: ConnectionNotifiers,
+    /// Whether the connection was moved to the runtime of the receive loop.
+    pub(super) is_moved: AtomicBool,
 }
 
 /// Wakes tasks that wait for an event on a QUIC connection, such as the end of the handshake or a

@@ -1,12 +1,14 @@
 //! The QUIC endpoint: receives packets from the socket and routes them to connections.
 
+mod backlog;
 mod tunnel_listener;
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -18,6 +20,7 @@ use quinn_proto::{
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
+use self::backlog::{PacketBacklog, PacketBatch};
 use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::router::{PacketRouter, PacketSink as _};
 use super::socket::{OffloadSocket, RecvBatch};
@@ -47,6 +50,7 @@ pub(crate) struct Incoming {
 struct EndpointShared {
     state: Mutex<EndpointState>,
     router: PacketRouter,
+    backlog: OnceLock<PacketBacklog>,
     /// Wakes tasks that wait to accept a connection, when a client connects or the endpoint closes.
     arrived: Notify,
     /// Notified when the endpoint has no connections left.
@@ -67,6 +71,8 @@ struct EndpointState {
 
 /// Maximum consecutive receive calls before yielding to other tasks.
 const RECEIVES_PER_TURN: usize = 8;
+/// The same limit if most packets are only passed on to another runtime, which takes little time.
+const HANDOVERS_PER_TURN: usize = 64;
 /// Delay before receiving again after a socket error.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
@@ -95,12 +101,19 @@ impl QuicEndpoint {
         let shared = Arc::new(EndpointShared {
             state: Mutex::new(state),
             router: PacketRouter::new(socket),
+            backlog: OnceLock::new(),
             arrived: Notify::new(),
             idle: Notify::new(),
             released: Notify::new(),
         });
         tokio::spawn(Arc::clone(&shared).receive());
         Ok(Self(Arc::new(EndpointGuard { shared })))
+    }
+
+    /// Processes UDP packets on the current runtime instead of in the receive loop, except for
+    /// connections on which [`QuicConnection::move_to`] is called.
+    pub(crate) fn process_packets_here(&self) {
+        self.0.shared.backlog.get_or_init(PacketBacklog::start);
     }
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -298,7 +311,8 @@ impl EndpointShared {
         let mut received = RecvBatch::new();
         let mut events = Vec::new();
         'turns: loop {
-            for nth in 0..RECEIVES_PER_TURN {
+            let receives = self.backlog.get().map_or(RECEIVES_PER_TURN, |_| HANDOVERS_PER_TURN);
+            for nth in 0..receives {
                 let taken = match nth {
                     0 => socket.receive(&mut received).await,
                     _ => socket.try_receive(&mut received),
@@ -334,7 +348,12 @@ impl EndpointShared {
                 events.extend(self.route_packet(&mut state, now, from, packet));
             }
         }
-        deliver(state, PacketTransport::Udp, events);
+        let Some(backlog) = self.backlog.get() else {
+            return deliver(state, PacketTransport::Udp, events, None);
+        };
+        let mut batch = PacketBatch::new();
+        deliver(state, PacketTransport::Udp, events, Some(&mut batch));
+        backlog.push(batch, received.runs().map(|(_, bytes)| bytes.len()).sum());
     }
 
     /// Returns the connection that `packet` belongs to, and the event to deliver to it. Any other
@@ -415,7 +434,7 @@ impl ConnectionOwner for EndpointShared {
             let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
             known.for_each(|connection| connection.handle_tunnelled_from(addr));
         }
-        deliver(state, PacketTransport::Tunnel, &mut events);
+        deliver(state, PacketTransport::Tunnel, &mut events, None);
     }
 }
 
@@ -429,11 +448,13 @@ struct PacketOrigin {
 
 type RoutedEvents = Vec<(ConnectionHandle, ConnectionEvent)>;
 
-/// Delivers events to their connections, batching consecutive events of one connection.
+/// Delivers events to their connections, batching consecutive events of one connection. If
+/// `deferred` is given, it gets the events of the connections that run on another runtime.
 fn deliver(
     state: MutexGuard<'_, EndpointState>,
     transport: PacketTransport,
     events: &mut RoutedEvents,
+    mut deferred: Option<&mut PacketBatch>,
 ) {
     let runs: Vec<_> = events
         .chunk_by(|left, right| left.0 == right.0)
@@ -444,7 +465,12 @@ fn deliver(
     for (connection, count) in runs {
         let run = events.by_ref().take(count);
         match connection {
-            Some(connection) => connection.handle_events(transport, run),
+            Some(connection) => match &mut deferred {
+                Some(batch) if !connection.is_moved.load(Ordering::Relaxed) => {
+                    batch.push((connection, run.collect()));
+                }
+                _ => connection.handle_events(transport, run),
+            },
             // The connection has already closed and been removed, so discard its packets.
             None => run.for_each(drop),
         }

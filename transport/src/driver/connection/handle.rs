@@ -56,6 +56,7 @@ impl QuicConnection {
             endpoint,
             state: Mutex::new(ConnectionState::new(Instant::now(), quic, connector)),
             notifiers: ConnectionNotifiers::default(),
+            is_moved: false.into(),
         });
         DriverTask(Arc::clone(&shared)).spawn(&runtime::Handle::current());
         Self(Arc::new(ConnectionGuard { shared }))
@@ -67,6 +68,7 @@ impl QuicConnection {
 
     /// Moves the driver task to `runtime`.
     pub(crate) fn move_to(&self, runtime: runtime::Handle) {
+        self.shared().is_moved.store(true, std::sync::atomic::Ordering::Relaxed);
         self.shared().with(|state| state.moving_to = Some(runtime));
     }
 
