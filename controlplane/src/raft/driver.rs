@@ -39,6 +39,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::DecodeCommandError;
 use novacron_controlplane_core::controllers::membership;
 use novacron_controlplane_core::controllers::membership::MemberProgress;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_protocol::encoding::record::RecordError;
 use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
 use novacron_protocol::{LogIndex, MemberId, Term};
@@ -392,6 +393,7 @@ impl<O: Outbound> Driver<O> {
         if self.ticks > 0 {
             self.stalls.handle_delay(self.now.saturating_duration_since(self.next_tick));
         }
+        self.stalls.handle_fleet(self.state.store::<HostSpec>().len());
         if !self.stalls.count_tick(self.tick, self.options.election_ticks) {
             self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_sub(1);
         }

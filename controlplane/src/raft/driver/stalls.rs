@@ -15,6 +15,10 @@ const TIMEOUT_MAX: Duration = Duration::from_millis(1_500);
 /// Time after which the effect of a delay has fallen to 37 %.
 const DECAY_TIME: Duration = Duration::from_secs(60);
 
+/// Minimum timeout per host. A large fleet causes sudden load, and makes an election expensive,
+/// because every host must report to the new leader.
+const TIMEOUT_PER_HOST: Duration = Duration::from_micros(200);
+
 /// Decides which Raft ticks count towards the election timeout.
 #[derive(Debug, Default)]
 pub(super) struct StallTracker {
@@ -31,6 +35,11 @@ impl StallTracker {
         if delay < TIMEOUT_MAX {
             self.timeout = self.timeout.max(delay * TIMEOUT_PER_DELAY).min(TIMEOUT_MAX);
         }
+    }
+
+    /// Records the number of hosts in the cluster.
+    pub(super) fn handle_fleet(&mut self, hosts: usize) {
+        self.timeout = self.timeout.max(TIMEOUT_PER_HOST * hosts as u32).min(TIMEOUT_MAX);
     }
 
     /// Records a message from the leader of `term`, which sends at least one per `interval`.
@@ -71,6 +80,8 @@ mod tests {
         }
         (0..18_000).for_each(|_| _ = stalls.count_tick(TICK, 15));
         assert_eq!(timeout(&mut stalls), 15);
+        stalls.handle_fleet(5_000);
+        assert!((90..=100).contains(&timeout(&mut stalls)));
     }
 
     #[test]
