@@ -255,6 +255,7 @@ impl FleetController {
             self.new_inventories.insert(id);
             if host.is_none() {
                 self.inventories.remove(&id);
+                self.leases.forget(id);
                 self.reports.remove(&id);
                 self.overriding.remove(&id);
                 self.unsettled.remove(&id);
