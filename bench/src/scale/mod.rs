@@ -21,6 +21,9 @@ pub(crate) use self::records::{LONG_DISCONNECT_TIMEOUT, VMS_PER_HOST, fill, host
 use crate::fleet::ClusterBench;
 use crate::harness::machine;
 
+/// Size of the fleet beside busy processes, which also take CPU time from the simulated agents.
+const BUSY_HOSTS_MAX: u32 = 500;
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleArguments {
     /// Set the number of hosts; there are ten times as many VMs
@@ -59,15 +62,21 @@ pub(crate) fn run(arguments: ScaleArguments) -> Result<()> {
 
 fn measure(bench: &mut ClusterBench, arguments: &ScaleArguments) -> Result<()> {
     let &ScaleArguments { hosts, seconds, busy_seconds, busy_nice, no_metrics, .. } = arguments;
-    let mut run = ScaleRun::start(bench, hosts, !no_metrics)?;
-    let case = json!({
-        "name": "scale", "hosts": hosts, "vms": hosts * VMS_PER_HOST, "metrics": !no_metrics,
-        "busy_seconds": busy_seconds, "busy_nice": busy_nice,
-    });
+    if busy_seconds > 0 {
+        let hosts = hosts.min(BUSY_HOSTS_MAX);
+        let mut run = ScaleRun::start(bench, "busy", hosts, !no_metrics)?;
+        let case =
+            json!({ "name": "busy", "hosts": hosts, "seconds": busy_seconds, "nice": busy_nice });
+        let section = &mut bench.section("novacron", case);
+        run.create_vms(section)?;
+        run.compete_for_cpus(section, busy_seconds, busy_nice)?;
+    }
+    let mut run = ScaleRun::start(bench, "scale", hosts, !no_metrics)?;
+    let vms = hosts * VMS_PER_HOST;
+    let case = json!({ "name": "scale", "hosts": hosts, "vms": vms, "metrics": !no_metrics });
     let section = &mut bench.section("novacron", case);
     run.create_vms(section)?;
     run.idle(section, seconds)?;
     run.list_under_writes(section, seconds)?;
-    run.compete_for_cpus(section, busy_seconds, busy_nice)?;
     run.restart_members(section)
 }

@@ -57,12 +57,17 @@ pub(super) struct ScaleRun {
 
 impl ScaleRun {
     /// Starts the members and waits until `hosts` agents are connected to all of them.
-    pub(super) fn start(bench: &ClusterBench, hosts: u32, sends_metrics: bool) -> Result<Self> {
+    pub(super) fn start(
+        bench: &ClusterBench,
+        name: &str,
+        hosts: u32,
+        sends_metrics: bool,
+    ) -> Result<Self> {
         let threads = available_parallelism()?.get().div_ceil(2);
         let mut agents = Builder::new_multi_thread();
         let agents = agents.worker_threads(threads).thread_name("agents").enable_all().build()?;
         let clients = Builder::new_current_thread().enable_all().build()?;
-        let cluster = Cluster::start(bench, "scale", 0)?;
+        let cluster = Cluster::start(bench, name, 0)?;
         let (leader, data) = (&cluster.sites[cluster.leader()?], &cluster.sites[0].data);
         let term = cluster.api.cluster(0)?.term;
         agents.block_on(records::register(&Dialer::new(data, host_id(1))?, leader.quic, hosts))?;
@@ -179,9 +184,6 @@ impl ScaleRun {
         seconds: u64,
         nice: u8,
     ) -> Result<()> {
-        if seconds == 0 {
-            return Ok(());
-        }
         let nice = nice.to_string();
         // Each program has its own session, and a kernel with autogroups weighs sessions instead
         // of processes. It limits how often their niceness may be set.
