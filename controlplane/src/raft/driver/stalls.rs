@@ -17,7 +17,7 @@ const DECAY_TIME: Duration = Duration::from_secs(60);
 
 /// Minimum timeout per host. A large fleet causes sudden load, and makes an election expensive,
 /// because every host must report to the new leader.
-const TIMEOUT_PER_HOST: Duration = Duration::from_micros(200);
+const TIMEOUT_PER_HOST: Duration = Duration::from_millis(2);
 
 /// Decides which Raft ticks count towards the election timeout.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ mod tests {
         }
         (0..18_000).for_each(|_| _ = stalls.count_tick(TICK, 15));
         assert_eq!(timeout(&mut stalls), 15);
-        stalls.handle_fleet(5_000);
+        stalls.handle_fleet(500);
         assert!((90..=100).contains(&timeout(&mut stalls)));
     }
 
