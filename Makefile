@@ -171,7 +171,7 @@ chaos: ## Send random requests while killing processes; ROUNDS=50, SEED=n replay
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
-	$(CARGO) test --workspace --test it -- chaos::acknowledged --nocapture
+	$(CARGO) test --workspace --test it -- chaos::long:: --nocapture
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer

@@ -20,11 +20,6 @@ use novacron_tests::wait;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-#[test]
-fn acknowledged_requests_apply_exactly_once_under_kills() -> Result<()> {
-    run_rounds(4)
-}
-
 fn run_rounds(default_rounds: u64) -> Result<()> {
     let rounds = number("NOVACRON_ROUNDS")?.unwrap_or(default_rounds);
     let seed = number("NOVACRON_SEED")?.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));

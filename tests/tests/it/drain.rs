@@ -12,11 +12,6 @@ use novacron_tests::lab::guest;
 use novacron_tests::lab::testing;
 use novacron_tests::wait;
 
-#[test]
-fn drain_migrates_all_guests_without_restart() -> Result<()> {
-    drain(3)
-}
-
 fn drain(default_guests: usize) -> Result<()> {
     let guests =
         env::var("NOVACRON_GUESTS").map_or(Ok(default_guests), |text| text.parse::<usize>())?;

@@ -23,11 +23,6 @@ const VM: &str = "mover";
 /// Name of the stopped VM used for offline migration.
 const OFF: &str = "sleeper";
 
-#[test]
-fn repeated_migration_preserves_memory_and_disk() -> Result<()> {
-    migrate_repeatedly(2)
-}
-
 fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
     testing::TWO_HOSTS.run(|lab| {
         start_worker(lab, 256)?;
@@ -175,54 +170,6 @@ while dd if=/bin/busybox of=/dev/vda bs=4k count=1 seek=$((16 * at)) oflag=direc
 done &
 echo NOVACRON APPENDS
 ";
-
-#[test]
-fn writes_during_disk_copy_startup_are_not_lost() -> Result<()> {
-    testing::TWO_HOSTS.run(|lab| {
-        let fleet = lab.fleet();
-        fleet.import_with_disk("tiny", &lab.guest, "")?;
-        let script = lab.dir().join("appends");
-        fs::write(&script, APPENDS)?;
-        let create =
-            ["vm", "create", VM, "--image", "tiny", "--disk", "2GiB", "--stopped", "--user-data"];
-        fleet.cli.run(&[&create[..], &[&script.to_string_lossy()], &SMALL].concat())?;
-        let on_disk = |vm: &str, program: &str, args: &[&str]| {
-            let vm = fleet.vm(vm)?;
-            let host = lab.host(&host_of(&vm)?)?;
-            let disk = host.boot_disk(&vm.meta.id.to_string());
-            process::output(host.space.command(program, args)?.arg(disk))
-        };
-        let info: Value =
-            serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
-        let image = info["backing-filename"].as_str().context("disk has no backing file")?;
-        let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
-        for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
-            // Small qcow2 clusters create thousands of L2 tables, so QEMU's allocation scan at the
-            // start of the disk copy is as slow as for a multi-terabyte disk.
-            on_disk(
-                VM,
-                "qemu-img",
-                &["create", "-fqcow2", "-Fraw", "-b", image, "-osize=2G,cluster_size=1k"],
-            )?;
-            on_disk(VM, "qemu-io", &["-tunsafe", "-c", "write -z 1G 1G"])?;
-            fleet.cli.run(&["vm", "start", VM])?;
-            wait::for_true("the guest to write", LIMIT, || {
-                Ok(fleet.console(VM)?.matches("APPENDS").count() == boots)
-            })?;
-            fleet.cli.run(verb)?;
-            fleet.cli.run(&["vm", "stop", VM, "--force"])?;
-            let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
-            let extents: Vec<Value> = serde_json::from_str(&map)?;
-            let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
-            let written: Vec<bool> = extents.iter().map(is_written).collect();
-            ensure!(
-                written[0] && written.iter().rev().is_sorted(),
-                "{verb:?} has left a gap: {map}"
-            );
-        }
-        Ok(())
-    })
-}
 
 /// Cancels the migration and checks that the guest keeps running on the source and the destination
 /// has no domain.
@@ -470,6 +417,64 @@ const CUT: Duration = Duration::from_secs(12);
 
 mod long {
     use super::*;
+
+    #[test]
+    fn writes_during_disk_copy_startup_are_not_lost() -> Result<()> {
+        testing::TWO_HOSTS.run(|lab| {
+            let fleet = lab.fleet();
+            fleet.import_with_disk("tiny", &lab.guest, "")?;
+            let script = lab.dir().join("appends");
+            fs::write(&script, APPENDS)?;
+            let create = [
+                "vm",
+                "create",
+                VM,
+                "--image",
+                "tiny",
+                "--disk",
+                "2GiB",
+                "--stopped",
+                "--user-data",
+            ];
+            fleet.cli.run(&[&create[..], &[&script.to_string_lossy()], &SMALL].concat())?;
+            let on_disk = |vm: &str, program: &str, args: &[&str]| {
+                let vm = fleet.vm(vm)?;
+                let host = lab.host(&host_of(&vm)?)?;
+                let disk = host.boot_disk(&vm.meta.id.to_string());
+                process::output(host.space.command(program, args)?.arg(disk))
+            };
+            let info: Value =
+                serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
+            let image = info["backing-filename"].as_str().context("disk has no backing file")?;
+            let (clone, migrate) =
+                (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
+            for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
+                // Small qcow2 clusters create thousands of L2 tables, so QEMU's allocation scan at the
+                // start of the disk copy is as slow as for a multi-terabyte disk.
+                on_disk(
+                    VM,
+                    "qemu-img",
+                    &["create", "-fqcow2", "-Fraw", "-b", image, "-osize=2G,cluster_size=1k"],
+                )?;
+                on_disk(VM, "qemu-io", &["-tunsafe", "-c", "write -z 1G 1G"])?;
+                fleet.cli.run(&["vm", "start", VM])?;
+                wait::for_true("the guest to write", LIMIT, || {
+                    Ok(fleet.console(VM)?.matches("APPENDS").count() == boots)
+                })?;
+                fleet.cli.run(verb)?;
+                fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+                let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
+                let extents: Vec<Value> = serde_json::from_str(&map)?;
+                let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
+                let written: Vec<bool> = extents.iter().map(is_written).collect();
+                ensure!(
+                    written[0] && written.iter().rev().is_sorted(),
+                    "{verb:?} has left a gap: {map}"
+                );
+            }
+            Ok(())
+        })
+    }
 
     #[test]
     fn many_migrations_preserve_memory_and_disk() -> Result<()> {

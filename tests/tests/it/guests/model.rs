@@ -27,13 +27,6 @@ use steps::{Verb, WEIGHTS};
 const STEPS: u64 = 30;
 const SEED: u64 = 1;
 
-#[test]
-fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
-    let setting = |name, default: u64| env::var(name).map_or(Ok(default), |text| text.parse());
-    let (steps, seed) = (setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?);
-    run_sequence(steps, seed, setting("NOVACRON_MIGRATE_EVERY", steps)?)
-}
-
 /// Runs `steps` random steps, and migrates and restarts the VM after every `migrate_every` of them.
 fn run_sequence(steps: u64, seed: u64, migrate_every: u64) -> Result<()> {
     let name = format!("mod{}", seed % 1000);
@@ -87,6 +80,15 @@ fn step(model: &mut Model<'_>, verb: Verb, seed: u64) -> Result<()> {
 }
 
 mod long {
+    use super::*;
+
+    #[test]
+    fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
+        let setting = |name, default: u64| env::var(name).map_or(Ok(default), |text| text.parse());
+        let (steps, seed) = (setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?);
+        run_sequence(steps, seed, setting("NOVACRON_MIGRATE_EVERY", steps)?)
+    }
+
     #[test]
     fn vm_migrates_and_starts_after_every_operation() -> anyhow::Result<()> {
         super::run_sequence(16, 2, 1)

@@ -62,44 +62,6 @@ virsh -c qemu:///system net-define /dev/stdin <<END
 END
 "#;
 
-#[test]
-fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
-    let plan = Plan { name: "vlan".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    testing::with_lab(plan, CpuLoad::High, |lab| {
-        let fleet = lab.fleet();
-        lab.hosts.iter_mut().try_for_each(|host| configure_host(&fleet, host))?;
-        fleet.import_with_disk("tiny", &lab.guest, "")?;
-        let found = |host: &str, times: usize| {
-            wait::for_true(&format!("the guest to reach {host} through each NIC"), LIMIT, || {
-                Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times)
-            })
-        };
-
-        fleet.cli.run(&["host", "cordon", "h2"])?;
-        lab.create_vm(SPEC)?;
-        found("h1", 1)?;
-        // The guest has no guest agent and no DHCP lease.
-        wait::for_true("an address from the host's ARP table", LIMIT, || {
-            Ok(fleet.vm(VM)?.addresses.iter().any(|it| it.to_string().starts_with("10.0.1")))
-        })?;
-        fleet.cli.run(&["host", "uncordon", "h2"])?;
-        fleet.cli.run(&["vm", "migrate", VM])?;
-        found("h2", 1)?;
-        // Also check the VLANs after a restart, which uses libvirt's persistent domain XML.
-        // Migration transfers that XML separately from the live XML.
-        fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-        found("h2", 2)?;
-
-        fleet.cli.run(&["vm", "delete", VM])?;
-        for host in &lab.hosts {
-            wait::for_true("its ports to be gone", LIMIT, || {
-                Ok(!host.space.shell("ovs-vsctl show")?.contains("vnet"))
-            })?;
-        }
-        Ok(())
-    })
-}
-
 fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     host.space.show_own_interfaces()?;
     host.space.shell(&format!("number={}{SWITCH}", host.number))?;
@@ -107,4 +69,48 @@ fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     wait::for_true("the host to report that its bridges cannot be listed", LIMIT, || {
         Ok(fleet.host(&host.name())?.networks.is_none())
     })
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
+        let plan = Plan { name: "vlan".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            let fleet = lab.fleet();
+            lab.hosts.iter_mut().try_for_each(|host| configure_host(&fleet, host))?;
+            fleet.import_with_disk("tiny", &lab.guest, "")?;
+            let found = |host: &str, times: usize| {
+                wait::for_true(
+                    &format!("the guest to reach {host} through each NIC"),
+                    LIMIT,
+                    || Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times),
+                )
+            };
+
+            fleet.cli.run(&["host", "cordon", "h2"])?;
+            lab.create_vm(SPEC)?;
+            found("h1", 1)?;
+            // The guest has no guest agent and no DHCP lease.
+            wait::for_true("an address from the host's ARP table", LIMIT, || {
+                Ok(fleet.vm(VM)?.addresses.iter().any(|it| it.to_string().starts_with("10.0.1")))
+            })?;
+            fleet.cli.run(&["host", "uncordon", "h2"])?;
+            fleet.cli.run(&["vm", "migrate", VM])?;
+            found("h2", 1)?;
+            // Also check the VLANs after a restart, which uses libvirt's persistent domain XML.
+            // Migration transfers that XML separately from the live XML.
+            fleet.cli.run(&["vm", "restart", VM, "--force"])?;
+            found("h2", 2)?;
+
+            fleet.cli.run(&["vm", "delete", VM])?;
+            for host in &lab.hosts {
+                wait::for_true("its ports to be gone", LIMIT, || {
+                    Ok(!host.space.shell("ovs-vsctl show")?.contains("vnet"))
+                })?;
+            }
+            Ok(())
+        })
+    }
 }
