@@ -79,7 +79,7 @@ pub fn read(sys: &Path, config: &DedicatedConfig) -> Result<DedicatedInventory, 
         for &address in addresses {
             match read_device(sys, address) {
                 Ok(device) if device.functions.iter().all(|it| seen.insert(*it)) => {
-                    usable.push(device)
+                    usable.push(device);
                 }
                 Ok(_) => return Err(TopologyError::DuplicateDevice(address)),
                 Err(error) => tracing::warn!(%pool, %address, %error, "cannot offer PCI device"),

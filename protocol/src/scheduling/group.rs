@@ -207,9 +207,10 @@ impl InstanceGroupSpec {
         let error = |field: &str, message| SpecError { field: field.to_owned(), message };
         let template = self.template.errors().into_iter();
         let template = template.map(|it| error(&format!("template/{}", it.field), it.message));
-        let ranges = self.ranges().into_iter().filter_map(|(field, value, min, max)| {
-            (value < min || value > max)
-                .then(|| error(field, format!("must be {min} to {max}, not {value}")))
+        let ranges =
+            self.ranges().into_iter().filter(|(_, value, min, max)| value < min || value > max);
+        let ranges = ranges.map(|(field, value, min, max)| {
+            error(field, format!("must be {min} to {max}, not {value}"))
         });
         let conflicts = self.conflicts().map(|(field, text)| error(field, text.to_owned()));
         template.chain(ranges).chain(conflicts).collect()

@@ -15,6 +15,7 @@ use super::reserve::{self, ReserveConflict};
 use super::rules::{self, RuleConflict, RuleSet};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
+use crate::resources::vm::replica::Replica;
 use crate::state::State;
 use crate::store::DEFAULT_PROJECT;
 
@@ -210,7 +211,7 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     if known.is_none() && state.replicas_on(host.meta.id).count() >= REPLICAS_PER_HOST_MAX {
         reasons.push(FilterReason::ReplicaLimit);
     }
-    let growth = || vm.disk_usage().minus(&known.map(|it| it.usage()).unwrap_or_default());
+    let growth = || vm.disk_usage().minus(&known.map(Replica::usage).unwrap_or_default());
     or_reserve_conflict(reasons, || {
         reserve::takes_reserve(state, vm, host, growth).then_some(ReserveConflict::Reserved)
     })

@@ -152,7 +152,7 @@ impl State {
             Some(ResourceId::InstanceGroup(id)) => {
                 rewrite(&mut all.instance_groups, id, |spec, _| {
                     swap(spec.template.cloud_init.sealed_user_data.as_mut());
-                })
+                });
             }
             Some(ResourceId::Secret(id)) => {
                 rewrite(&mut all.secrets, id, |spec, _| swap(Some(&mut spec.value)));
