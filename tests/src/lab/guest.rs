@@ -48,10 +48,10 @@ pub const SEED: &str = "NOVACRON SEED";
 /// Console marker printed at boot by the test guest that consists only of a boot sector.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
 /// Kernel command line. `no_timer_check` avoids a false timer failure when emulated CPUs are
-/// starved.
+/// starved. The guest needs only one CPU, and a boot with two emulated CPUs was seen to stall.
 /// The remaining options skip self-tests and hardening, which are slow under emulation.
 pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests \
-    mitigations=off init_on_alloc=0 nokaslr noreplace-smp rodata=off nowatchdog \
+    mitigations=off init_on_alloc=0 nokaslr noreplace-smp rodata=off nowatchdog maxcpus=1 \
     initcall_blacklist=init_blk_tracer,tracer_init_tracefs,trace_eval_init,init_kprobe_trace";
 /// Kernel argument that makes the test guest continuously write and verify its disk and 24 MiB of
 /// memory.

@@ -435,7 +435,8 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     // Wait for the boot to finish, because QEMU under TCG may crash if a device is hot-plugged into
     // a booting guest.
     let before = newest_tick(fleet)?;
-    wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))?;
+    wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))
+        .with_context(|| format!("VM: {:?}\nconsole: {:?}", fleet.vm(VM), fleet.console(VM)))?;
     let domain = vm.meta.id.to_string();
     let shows = |text: &str| Ok(fleet.cli.run(&["vm", "show", VM])?.contains(text));
     let unmanaged_disk = lab.dir().join("stranger.raw");
