@@ -9,6 +9,7 @@ pub mod rebalance;
 pub mod resync;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -96,8 +97,8 @@ pub struct LeaderLoop {
     pub keyring: Keyring,
     pub audit: AuditArchive,
     pub clock: Clock,
-    /// Provides the load forecasts for placement.
-    pub queries: QueryService,
+    /// Provides the load forecasts for placement, once the metrics history is loaded.
+    pub queries: Arc<OnceLock<QueryService>>,
     /// Provides the key that signs the desired state that is sent to each host's agent.
     pub authority: AuthorityStore,
     /// Time without messages after which a host is disconnected or a member unreachable.
@@ -352,7 +353,9 @@ impl LeaderTerm<'_> {
     fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
         self.fleet.handle_locked_keys(self.leader.keyring.locked_keys(state));
-        self.fleet.handle_forecasts(self.leader.queries.forecasts());
+        if let Some(queries) = self.leader.queries.get() {
+            self.fleet.handle_forecasts(queries.forecasts());
+        }
         self.send_desired_sets(state);
         self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());

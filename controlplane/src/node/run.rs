@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use novacron_daemon::trace::SpanBatches;
@@ -18,7 +18,7 @@ use novacron_transport::{
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::api::auth::oidc::{OidcError, OidcProvider};
@@ -44,7 +44,7 @@ use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, StoreError};
 use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
-use crate::rpc::sessions::{ClusterInfo, SessionServer};
+use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::secrets::{Keyring, KeyringError};
 use crate::telemetry::Telemetry;
 use crate::telemetry::alert::{AlertSender, AlertService};
@@ -152,16 +152,13 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     let blobs = BlobStore::open(&dir)?;
-    let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock);
-    let queries = QueryService::new(telemetry.clone());
-    let (remote_write, otlp) = (&config.telemetry.remote_write, &config.telemetry.otlp_metrics);
-    let exporter = Exporter::start(telemetry.clone(), remote_write, otlp, &dir)?;
     let bandwidth_profiles =
         BandwidthProfiles::open(&dir, clock).map_err(MemberError::BandwidthProfiles)?;
     let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
 
+    let leader_queries = Arc::new(OnceLock::new());
     let leader = LeaderLoop {
-        queries: queries.clone(),
+        queries: Arc::clone(&leader_queries),
         audit: audit.clone(),
         keyring: keyring.clone(),
         raft: raft.clone(),
@@ -181,9 +178,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         auditor: auditor.clone(),
         audit: audit.clone(),
         blobs: blobs.clone(),
-        telemetry: telemetry.clone(),
-        queries: queries.clone(),
-        exporter: exporter.clone(),
+        metrics: SetOnce::new(),
         spans: spans.clone(),
         agent_events: agent_events_tx,
         snapshot_receiver: SnapshotReceiver::default(),
@@ -196,9 +191,21 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     tokio::spawn(Arc::clone(&sessions).run(endpoint.clone()));
     let contacts = bootstrap::contacts(&dir)?;
     let contacts = contacts.into_iter().map(|member| (member.id, member.cluster)).collect();
-    let links = maintain_links(endpoint.clone(), sessions, own, contacts);
+    let links = maintain_links(endpoint.clone(), Arc::clone(&sessions), own, contacts);
     let links = tokio::spawn(links);
     tokio::spawn(sync_revocations(endpoint.clone(), cluster.clone()));
+
+    // Loading the metrics history can take seconds, for which hosts that need a lease cannot wait.
+    let telemetry = Telemetry::open(&config, cluster.clone(), peers.clone(), clock);
+    let queries = QueryService::new(telemetry.clone());
+    let (remote_write, otlp) = (&config.telemetry.remote_write, &config.telemetry.otlp_metrics);
+    let exporter = Exporter::start(telemetry.clone(), remote_write, otlp, &dir)?;
+    let _ = leader_queries.set(queries.clone());
+    let _ = sessions.metrics.set(MetricsServices {
+        telemetry: telemetry.clone(),
+        queries: queries.clone(),
+        exporter: exporter.clone(),
+    });
     tokio::spawn(telemetry.clone().run());
     let alerts = AlertService {
         sender: AlertSender { cluster: cluster.clone(), keyring: keyring.clone(), clock },

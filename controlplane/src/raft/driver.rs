@@ -389,11 +389,12 @@ impl<O: Outbound> Driver<O> {
         let timeout = ElectionTimeout::of(self.options.member, voters, self.options.election_ticks);
         let timeout = timeout.ticks_in(Term(self.node.raft.term), self.options.nonce);
         self.node.raft.set_randomized_election_timeout(timeout);
+        // A longer timeout protects a leader. It must not delay the first election after a restart.
         // The first tick is late because the state was being loaded.
-        if self.ticks > 0 {
+        if self.ticks > 0 && self.node.raft.leader_id != raft::INVALID_ID {
             self.stalls.handle_delay(self.now.saturating_duration_since(self.next_tick));
+            self.stalls.handle_fleet(self.state.store::<HostSpec>().len());
         }
-        self.stalls.handle_fleet(self.state.store::<HostSpec>().len());
         if !self.stalls.count_tick(self.tick, self.options.election_ticks) {
             self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_sub(1);
         }

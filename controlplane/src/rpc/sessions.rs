@@ -20,7 +20,7 @@ use novacron_transport::{
     CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
 };
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, SetOnce, mpsc, watch};
 
 use crate::audit::AuditArchive;
 use crate::blobs::BlobStore;
@@ -58,9 +58,8 @@ pub struct SessionServer {
     pub auditor: Auditor,
     pub audit: AuditArchive,
     pub blobs: BlobStore,
-    pub telemetry: Telemetry,
-    pub queries: QueryService,
-    pub exporter: Exporter,
+    /// Set once the metrics history is loaded. Only calls about metrics wait for that.
+    pub metrics: SetOnce<MetricsServices>,
     pub spans: SpanForwarder,
     pub agent_events: mpsc::Sender<AgentEvent>,
     pub snapshot_receiver: SnapshotReceiver,
@@ -71,6 +70,14 @@ pub struct SessionServer {
     /// `self.runtime`.
     pub raft_runtime: Runtime,
     pub runtime: Runtime,
+}
+
+/// The components that need the metrics history.
+#[derive(Debug)]
+pub struct MetricsServices {
+    pub telemetry: Telemetry,
+    pub queries: QueryService,
+    pub exporter: Exporter,
 }
 
 /// The leader and member addresses, sent to each agent on connect and on change.
@@ -304,7 +311,8 @@ impl SessionServer {
     ) -> Result<(), SessionError> {
         match (call.request(), session.peer()) {
             (CallRequest::Telemetry(TelemetryRequest::Push), Peer::Host(host)) => {
-                Box::pin(self.telemetry.serve_push(session, host, *call)).await
+                let telemetry = &self.metrics.wait().await.telemetry;
+                Box::pin(telemetry.serve_push(session, host, *call)).await
             }
             _ => Box::pin(self.handle_call(session, *call)).await,
         }
@@ -386,7 +394,8 @@ impl SessionServer {
         call: IncomingCall,
         request: TelemetryRequest,
     ) -> Result<(), SessionError> {
-        let (telemetry, peer) = (&self.telemetry, session.peer());
+        let MetricsServices { telemetry, queries, exporter } = self.metrics.wait().await;
+        let peer = session.peer();
         let body = match (request, peer) {
             (TelemetryRequest::Spans(spans), _) => self.spans.serve(spans).await,
             (TelemetryRequest::Push, _) | (_, Peer::Host(_)) => Err(forbidden(peer)),
@@ -399,10 +408,10 @@ impl SessionServer {
                 telemetry.serve_fetch(source, tier, span).await.map_err(CallRejection::from)
             }
             (TelemetryRequest::Query(query), _) => tokio::select! {
-                result = self.queries.serve(query) => result,
+                result = queries.serve(query) => result,
                 () = call.abandoned() => return Ok(()),
             },
-            (TelemetryRequest::Exported(progress), _) => self.exporter.serve(progress).await,
+            (TelemetryRequest::Exported(progress), _) => exporter.serve(progress).await,
         };
         let accepted = CallResponse::Telemetry(TelemetryResponse::Body);
         match body {
