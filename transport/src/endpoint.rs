@@ -139,6 +139,8 @@ const INCOMING_WAITING_MAX: usize = 64;
 /// Idle timeout of a session for large transfers to a peer outside the LAN. It lets the session
 /// survive a 30 s network outage, with time left to recover.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Idle timeout of a low-priority session. Keep-alives are sent four times as often.
+const LOW_PRIORITY_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Delay before each attempt to dial a member's last IP address while a DNS lookup is pending.
 const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 /// How long a closing endpoint waits for its connections to drain.
@@ -213,12 +215,27 @@ impl Endpoint {
         address: &DialAddress,
         last: Option<SocketAddr>,
     ) -> Result<Session, ConnectError> {
-        let expected = Some(Peer::Member(member));
+        self.connect_member_for(DialPurpose::General, member, address, last).await
+    }
+
+    pub(crate) async fn connect_member_for(
+        &self,
+        purpose: DialPurpose,
+        member: MemberId,
+        address: &DialAddress,
+        last: Option<SocketAddr>,
+    ) -> Result<Session, ConnectError> {
+        let (core, expected) = (&self.shared.core, Some(Peer::Member(member)));
+        let idle_timeout = match purpose {
+            DialPurpose::LowPriority => LOW_PRIORITY_IDLE_TIMEOUT,
+            DialPurpose::General | DialPurpose::Bulk => core.options.idle_timeout,
+        };
+        let connect = |addr| dial::session(core, addr, expected, purpose, idle_timeout);
         let redial = async {
             let addr = last?;
             loop {
                 tokio::time::sleep(SLOW_LOOKUP).await;
-                if let Ok(session) = Box::pin(self.connect(addr, expected)).await {
+                if let Ok(session) = Box::pin(connect(addr)).await {
                     break Some(session);
                 }
             }
@@ -230,7 +247,7 @@ impl Endpoint {
         let addrs = found.or_else(|error| last.map(|addr| vec![addr]).ok_or(error))?;
         let mut failure = None;
         for addr in addrs {
-            match self.connect(addr, expected).await {
+            match connect(addr).await {
                 Ok(session) => return Ok(session),
                 Err(ConnectError::Unreachable { .. }) if failure.is_some() => {}
                 Err(error) => failure = Some(error),

@@ -5,18 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::backoff::Backoff;
-use novacron_transport_core::link::{LinkAction, ReconnectingLink};
+use novacron_transport_core::link::{LinkAction, LinkPriority, ReconnectingLink};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::close::CloseReason;
+use crate::driver::DialPurpose;
+use crate::driver::config::KEEP_ALIVE_MAX;
 use crate::endpoint::{ConnectError, Endpoint};
 use crate::session::{Session, SessionError};
 
@@ -32,6 +34,33 @@ pub enum LinkEvent {
     Failed(MemberId, ConnectError),
 }
 
+/// The facts that decide how soon a host reconnects to each member. By default it does not wait.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReconnectPacing {
+    pub window: ReconnectWindow,
+    /// Whether any VM on the host needs a lease.
+    pub holds_lease: bool,
+    /// The leader, if the host knows one. Otherwise every member is dialled as if it led.
+    pub leader: Option<MemberId>,
+}
+
+impl ReconnectPacing {
+    fn priority(self, member: MemberId) -> LinkPriority {
+        match self.leader {
+            _ if self.holds_lease => LinkPriority::LeaseHolder,
+            Some(leader) if leader != member => LinkPriority::Follower,
+            _ => LinkPriority::Leader,
+        }
+    }
+
+    fn purpose(self) -> DialPurpose {
+        match self.holds_lease || self.window.duration().is_zero() {
+            true => DialPurpose::General,
+            false => DialPurpose::LowPriority,
+        }
+    }
+}
+
 /// Self-reconnecting sessions, one per member. Dropping it closes them all.
 #[derive(Debug)]
 pub struct Links {
@@ -43,7 +72,7 @@ pub struct Links {
     /// Signalled whenever a session is established. The network may have just recovered, so the
     /// tasks for disconnected members then retry immediately.
     came_up_tx: watch::Sender<()>,
-    pacing: Arc<Mutex<Range<Duration>>>,
+    pacing_tx: watch::Sender<ReconnectPacing>,
 }
 
 #[derive(Debug)]
@@ -70,13 +99,13 @@ impl Links {
     pub fn new(endpoint: Endpoint) -> (Self, mpsc::Receiver<LinkEvent>) {
         let (events_tx, events_rx) = mpsc::channel(EVENTS_MAX);
         let (came_up_tx, _) = watch::channel(());
-        let (links, pacing) = Default::default();
-        (Self { endpoint, events_tx, links, came_up_tx, pacing }, events_rx)
+        let (links, pacing_tx) = Default::default();
+        (Self { endpoint, events_tx, links, came_up_tx, pacing_tx }, events_rx)
     }
 
-    /// Makes each later attempt to reconnect wait for at least a random time in `delays`.
-    pub fn set_pacing(&self, delays: Range<Duration>) {
-        *self.pacing.lock().unwrap_or_else(PoisonError::into_inner) = delays;
+    /// Updates the facts that pace reconnection. Cheap if they have not changed.
+    pub fn set_pacing(&self, pacing: ReconnectPacing) {
+        self.pacing_tx.send_if_modified(|current| std::mem::replace(current, pacing) != pacing);
     }
 
     /// Replaces the member set: connects to new members, disconnects from removed ones and
@@ -138,7 +167,8 @@ impl Links {
             dial_started: Instant::now(),
             came_up_tx: self.came_up_tx.clone(),
             came_up_rx: self.came_up_tx.subscribe(),
-            pacing: Arc::clone(&self.pacing),
+            pacing_rx: self.pacing_tx.subscribe(),
+            purpose: DialPurpose::General,
         };
         tokio::spawn(driver.run());
         LinkHandle { wanted_tx, session }
@@ -168,12 +198,15 @@ struct LinkTask {
     dial_started: Instant,
     came_up_tx: watch::Sender<()>,
     came_up_rx: watch::Receiver<()>,
-    pacing: Arc<Mutex<Range<Duration>>>,
+    pacing_rx: watch::Receiver<ReconnectPacing>,
+    /// The purpose of the current connection attempt or session.
+    purpose: DialPurpose,
 }
 
 impl LinkTask {
     /// Keeps a session open to the member, reconnecting as needed, until [`Links`] is dropped.
     async fn run(mut self) {
+        self.follow_pacing();
         self.follow_wanted();
         loop {
             while let Some(action) = self.link.poll_action() {
@@ -182,7 +215,13 @@ impl LinkTask {
             let session = self.peek();
             let closed = session.as_ref().map(Session::closed);
             let timeout = self.link.poll_timeout().map(|at| sleep_until(self.started + at));
+            // A host that has become a lease holder must notice a member's restart sooner than the
+            // rare keep-alives of a low-priority session allow.
+            let must_ping =
+                self.purpose == DialPurpose::LowPriority && self.pacing_rx.borrow().holds_lease;
             tokio::select! {
+                () = sleep(KEEP_ALIVE_MAX), if must_ping => session.iter().for_each(Session::ping),
+                Ok(()) = self.pacing_rx.changed() => self.follow_pacing(),
                 changed = self.wanted_rx.changed() => match changed {
                     Ok(()) => self.handle_address_change().await,
                     Err(_) => return self.disconnect().await,
@@ -200,7 +239,8 @@ impl LinkTask {
     }
 
     fn follow_pacing(&mut self) {
-        self.link.set_pacing(self.pacing.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let pacing = *self.pacing_rx.borrow_and_update();
+        self.link.set_pacing(pacing.window.duration(), pacing.priority(self.member));
     }
 
     fn follow_wanted(&mut self) {
@@ -227,7 +267,7 @@ impl LinkTask {
     async fn handle_other_link_up(&mut self) {
         self.link.handle_other_link_up();
         // In a large fleet, a slow attempt suggests a busy member, to whose load a restart adds.
-        let is_paced = !self.pacing.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_paced = !self.pacing_rx.borrow().window.duration().is_zero();
         if !is_paced && self.dial.is_some() && self.dial_started.elapsed() >= STALE_DIAL_AGE {
             self.act(LinkAction::Dial).await;
         }
@@ -238,11 +278,11 @@ impl LinkTask {
             (LinkAction::Dial, Some(addr)) => {
                 let endpoint = self.endpoint.clone();
                 let (member, last) = (self.member, self.last_reached);
-                self.dial_started = Instant::now();
-                self.dial =
-                    Some(Box::pin(
-                        async move { endpoint.connect_member(member, &addr, last).await },
-                    ));
+                let purpose = self.pacing_rx.borrow().purpose();
+                (self.dial_started, self.purpose) = (Instant::now(), purpose);
+                self.dial = Some(Box::pin(async move {
+                    endpoint.connect_member_for(purpose, member, &addr, last).await
+                }));
             }
             (LinkAction::Disconnect, _) | (LinkAction::Dial, None) => self.disconnect().await,
         }
@@ -261,7 +301,6 @@ impl LinkTask {
                 self.emit(LinkEvent::Up(self.member, session)).await;
             }
             Err(error) => {
-                self.follow_pacing();
                 self.link.handle_failed(now, self.dial_started.elapsed(), rand::random());
                 tracing::debug!(member = %self.member, "{error}");
                 self.emit(LinkEvent::Failed(self.member, error)).await;
@@ -271,7 +310,6 @@ impl LinkTask {
 
     async fn handle_lost(&mut self, error: SessionError) {
         self.put(None);
-        self.follow_pacing();
         self.link.handle_lost(self.started.elapsed(), rand::random());
         self.emit(LinkEvent::Down(self.member, error)).await;
     }

@@ -200,6 +200,11 @@ impl Session {
         self.shared.id
     }
 
+    /// Sends a keep-alive now.
+    pub(crate) fn ping(&self) {
+        self.shared.connection.quic.ping();
+    }
+
     pub fn remote_addr(&self) -> SocketAddr {
         self.shared.connection.quic.remote_address()
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use novacron_protocol::encoding::record;
 use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::wire::join::MemberAddress;
 
 use crate::files;
@@ -16,6 +17,8 @@ use crate::files;
 pub struct MembersFile {
     path: PathBuf,
     members: Vec<MemberAddress>,
+    /// Saved so that the hosts of a large fleet also pace their connections after a power failure.
+    window: ReconnectWindow,
 }
 
 /// Failure to read or write the member list.
@@ -45,10 +48,10 @@ impl MembersFile {
         let path = data_dir.join(FILE);
         let bytes =
             fs::read(&path).map_err(|source| MembersError::Io { path: path.clone(), source })?;
-        let members: Vec<MemberAddress> = record::decode(FORMAT, &bytes).map_err(|error| {
+        let (members, window) = record::decode(FORMAT, &bytes).map_err(|error| {
             MembersError::Damaged { path: path.clone(), detail: error.to_string() }
         })?;
-        Ok(Self { path, members })
+        Ok(Self { path, members, window })
     }
 
     /// Writes the initial member list to `data_dir`.
@@ -56,7 +59,8 @@ impl MembersFile {
     /// # Errors
     /// If the file cannot be written.
     pub fn create(data_dir: &Path, members: &[MemberAddress]) -> Result<(), MembersError> {
-        Self { path: data_dir.join(FILE), members: Vec::new() }.replace(members).map(drop)
+        let (path, window) = (data_dir.join(FILE), ReconnectWindow::default());
+        Self { path, members: Vec::new(), window }.replace(members).map(drop)
     }
 
     pub fn list(&self) -> &[MemberAddress] {
@@ -74,13 +78,35 @@ impl MembersFile {
         if !plausible || members == self.members {
             return Ok(false);
         }
-        let bytes = record::encode(FORMAT, &members.to_vec()).map_err(|error| {
-            MembersError::Damaged { path: self.path.clone(), detail: error.to_string() }
+        self.save(members.to_vec(), self.window).map(|()| true)
+    }
+
+    pub fn window(&self) -> ReconnectWindow {
+        self.window
+    }
+
+    /// Saves the fleet's reconnection window if it changed.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn set_window(&mut self, window: ReconnectWindow) -> Result<(), MembersError> {
+        if window == self.window { Ok(()) } else { self.save(self.members.clone(), window) }
+    }
+
+    fn save(
+        &mut self,
+        members: Vec<MemberAddress>,
+        window: ReconnectWindow,
+    ) -> Result<(), MembersError> {
+        let content = (members, window);
+        let bytes = record::encode(FORMAT, &content).map_err(|error| MembersError::Damaged {
+            path: self.path.clone(),
+            detail: error.to_string(),
         })?;
         files::replace(&self.path, &bytes, files::Fsync::Yes)
             .map_err(|source| MembersError::Io { path: self.path.clone(), source })?;
-        self.members = members.to_vec();
-        Ok(true)
+        (self.members, self.window) = content;
+        Ok(())
     }
 }
 
@@ -117,7 +143,9 @@ mod tests {
         assert!(!file.replace(&[]).unwrap());
         assert!(!file.replace(&[member(1)]).unwrap());
         assert!(file.replace(&[member(1), member(2)]).unwrap());
+        file.set_window(ReconnectWindow::for_fleet(500)).unwrap();
         let again = MembersFile::open(dir.path()).unwrap();
+        assert_eq!(again.window(), ReconnectWindow::for_fleet(500));
         assert_eq!(again.list(), [member(1), member(2)]);
     }
 

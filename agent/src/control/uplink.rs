@@ -14,7 +14,7 @@ use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::agent::{ReconnectWindow, ToAgent};
+use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
@@ -47,7 +47,6 @@ pub struct Uplink {
     trust: TrustHandler,
     rpc_handler: RpcHandler,
     messages_tx: mpsc::Sender<ControlMessage>,
-    window: parking_lot::Mutex<ReconnectWindow>,
 }
 
 /// A message received from a control-plane member.
@@ -69,7 +68,7 @@ const BLOB_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Uplink {
-    /// Binds the agent's network endpoint and starts connecting to the control-plane `members`.
+    /// Binds the agent's network endpoint for `members`; [`Self::set_members`] connects to them.
     /// Also returns two receivers: one for connection state changes, and one for messages from the
     /// members.
     ///
@@ -98,9 +97,7 @@ impl Uplink {
         let (links, links_rx) = Links::new(endpoint.clone());
         let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
         let trust = TrustHandler { identity, data_dir: data_dir.to_owned() };
-        let (links, window) = (Arc::new(links), Default::default());
-        let uplink = Self { endpoint, links, trust, rpc_handler, messages_tx, window };
-        uplink.set_members(members);
+        let uplink = Self { endpoint, links: Arc::new(links), trust, rpc_handler, messages_tx };
         Ok((uplink, links_rx, messages_rx))
     }
 
@@ -108,16 +105,6 @@ impl Uplink {
         let members: Vec<_> =
             members.iter().map(|member| (member.id, member.cluster.clone())).collect();
         self.links.set_members(&members);
-    }
-
-    /// Stores the window that the next [`Self::pace_reconnection`] applies.
-    pub(crate) fn set_reconnect_window(&self, window: ReconnectWindow) {
-        *self.window.lock() = window;
-    }
-
-    /// Chooses this host's part of the reconnection window.
-    pub(crate) fn pace_reconnection(&self, holds_lease: bool) {
-        self.links.set_pacing(self.window.lock().delays(holds_lease));
     }
 
     pub fn session(&self, member: MemberId) -> Option<Session> {

@@ -11,7 +11,7 @@ use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::{MemberId, Millis, VmId};
-use novacron_transport::{ConnectError, LinkEvent};
+use novacron_transport::{ConnectError, LinkEvent, ReconnectPacing};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -96,7 +96,7 @@ impl Agent {
                     // boot clock.
                     self.core.handle_timeout(clock::since_boot());
                     let holds_lease = self.core.protected().next().is_some();
-                    uplink.pace_reconnection(holds_lease);
+                    self.pace_reconnection(uplink);
                     intervals += 1;
                     if holds_lease
                         || intervals >= lease::INTERVALS_WITHOUT_LEASE
@@ -340,6 +340,14 @@ impl Agent {
         self.set_members(&members, uplink);
     }
 
+    pub(super) fn pace_reconnection(&self, uplink: &Uplink) {
+        uplink.links().set_pacing(ReconnectPacing {
+            window: self.members.window(),
+            holds_lease: self.core.protected().next().is_some(),
+            leader: self.reporter.leader(),
+        });
+    }
+
     fn set_members(&mut self, members: &[MemberAddress], uplink: &Uplink) {
         match self.members.replace(members) {
             Ok(true) => uplink.set_members(self.members.list()),
@@ -366,7 +374,11 @@ impl Agent {
             }
             ToAgent::Desired(signed) => self.handle_desired(from, signed),
             ToAgent::Traces(traces) => self.traces.replace(clock::since_boot(), traces),
-            ToAgent::Reconnect(window) => uplink.set_reconnect_window(window),
+            ToAgent::Reconnect(window) => {
+                if let Err(error) = self.members.set_window(window) {
+                    tracing::error!(%error, "cannot save the reconnection window");
+                }
+            }
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
                 // Times count from boot, so a send time in the future means that the heartbeat was

@@ -211,6 +211,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         migrations_rx,
         replication,
     };
+    agent.pace_reconnection(&uplink);
+    uplink.set_members(agent.members.list());
     systemd::ready("running");
     let alive = || alive(inputs_tx.clone());
     let ended = tokio::select! {

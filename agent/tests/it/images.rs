@@ -40,6 +40,7 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let rpc_handler = RpcHandler::new(copier, HypervisorWorkers::new(&hypervisor), queries_tx);
     let (uplink, mut links_rx, _messages_rx) =
         Uplink::start(identity, &config.data_dir, 0, members.list(), rpc_handler).unwrap();
+    uplink.set_members(members.list());
     let waiting = images.ensure(&boot, &uplink.blobs()).await;
     assert!(matches!(waiting, Err(StorageError::Unavailable(_))), "{waiting:?}");
 

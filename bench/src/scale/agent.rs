@@ -17,7 +17,7 @@ use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, Reconnect
 use novacron_protocol::{DialAddress, Generation, MemberId, Millis, Term, VmId};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, KeyRequest, LinkEvent, Links,
-    Session,
+    ReconnectPacing, Session,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -32,6 +32,8 @@ const CERTIFICATE_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct SimulatedFleet {
     pub(super) started: Instant,
     pub(super) members: Vec<(MemberId, DialAddress)>,
+    /// The agents start as after a reboot, with the reconnection window that they have saved.
+    pub(super) window: ReconnectWindow,
     pub(super) sends_metrics: bool,
     /// While this is true, agents do not report their VMs, so operations stay open.
     pub(super) holds_reports: watch::Sender<bool>,
@@ -82,6 +84,7 @@ impl SimulatedFleet {
         let (listen, options) = ((Ipv4Addr::LOCALHOST, 0).into(), EndpointOptions::default());
         let (links, events) =
             Links::new(Endpoint::bind(listen, IdentityStore::new(identity), options)?);
+        links.set_pacing(ReconnectPacing { window: self.window, ..ReconnectPacing::default() });
         links.set_members(&self.members);
         let (links, (vms, assigned)) = (Arc::new(links), watch::channel(Vec::new()));
         if self.sends_metrics {
@@ -100,7 +103,7 @@ impl SimulatedFleet {
             introduced: None,
             is_reported: false,
             holds_lease: false,
-            window: ReconnectWindow::default(),
+            window: self.window,
             renewed_at: None,
         };
         tokio::spawn(agent.run(events));
@@ -118,15 +121,16 @@ impl SimulatedAgent {
         loop {
             let mut is_heartbeat_due = false;
             tokio::select! {
-                Some(event) = events.recv() => self.handle_link(event, &messages_tx),
-                Some(message) = messages.recv() => self.handle_message(message),
-                _ = holds_reports.changed() => {}
-                _ = ticks.tick() => {
-                    intervals = (intervals + 1) % lease::INTERVALS_WITHOUT_LEASE;
-                    is_heartbeat_due = self.holds_lease || intervals == 0;
-                    self.links.set_pacing(self.window.delays(self.holds_lease));
-                }
-            }
+                            Some(event) = events.recv() => self.handle_link(event, &messages_tx),
+                            Some(message) = messages.recv() => self.handle_message(message),
+                            _ = holds_reports.changed() => {}
+                            _ = ticks.tick() => {
+                                intervals = (intervals + 1) % lease::INTERVALS_WITHOUT_LEASE;
+                                is_heartbeat_due = self.holds_lease || intervals == 0;
+                                let Self { window, holds_lease, leadership: (_, leader), .. } = self;
+            self.links.set_pacing(ReconnectPacing { window, holds_lease, leader });
+                            }
+                        }
             self.send(is_heartbeat_due);
         }
     }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::cluster::ClusterView;
 use novacron_protocol::api::vm::{CreateVm, StartChoice};
 use novacron_protocol::vm::{Nic, OnDisconnect, VmSpec, lease};
+use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{ByteCount, ImageId, Labels, Term, VcpuCount};
 use novacron_transport::ClusterAuthority;
 use tokio::runtime::{Builder, Runtime};
@@ -75,6 +76,7 @@ impl ScaleRun {
         let fleet = Arc::new(SimulatedFleet {
             started: Instant::now(),
             members: cluster.api.member_ids()?.into_iter().zip(addresses).collect(),
+            window: ReconnectWindow::for_fleet(hosts as usize),
             sends_metrics,
             holds_reports: Default::default(),
             counters: Default::default(),
@@ -85,7 +87,7 @@ impl ScaleRun {
             fleet.spawn(&authority, number)?;
             sleep(AGENT_START_INTERVAL);
             let connected = || fleet.counters.sessions.load(Relaxed) / MEMBERS as u64;
-            wait("the agents to connect", || Ok(connected() + 50 > number.into()))?;
+            wait("the agents to connect", || Ok(connected() + 25 > number.into()))?;
         }
         let admin = Arc::new(AdminContext::read(data, leader.api)?);
         let connected_at = Instant::now();
@@ -208,12 +210,15 @@ impl ScaleRun {
         counters.hosts_back.store(0, Relaxed);
         self.cluster.members.iter_mut().try_for_each(Program::restart)?;
         wait("a leader", || Ok(self.cluster.leader().is_ok()))?;
-        section.add("restart_to_leader", began.elapsed().as_secs_f64(), "s");
+        section.add("restart_to_api", began.elapsed().as_secs_f64(), "s");
         let term = self.view()?.term;
         self.wait_connected()?;
         section.add_with_goal("restart_to_all_hosts", began.elapsed().as_secs_f64(), "s", 30.0);
         let holders = counters.lease_holders_back_ms.load(Relaxed) as f64 / 1e3;
         section.add("restart_to_lease_holders", holders, "s");
+        let sessions = u64::from(self.hosts) * MEMBERS as u64;
+        wait("the sessions with followers", || Ok(counters.sessions.load(Relaxed) == sessions))?;
+        section.add("restart_to_all_sessions", began.elapsed().as_secs_f64(), "s");
         let elections = (self.view()?.term.0 - term.0) as f64;
         section.add_with_goal("elections_while_reconnecting", elections, "terms", 0.0);
         self.add_lease_age(section, "across_restart");

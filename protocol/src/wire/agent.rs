@@ -1,6 +1,5 @@
 //! Messages between an agent and the members after the handshake.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -204,11 +203,9 @@ impl ReconnectWindow {
         Self(Millis(hosts as u64 / Self::HOSTS_PER_SECOND * 1_000).min(Self::MAX))
     }
 
-    /// Returns the range of a host's delay before a connection attempt. Hosts whose VMs need a lease
-    /// have the first eighth of the window to themselves.
-    pub fn delays(self, holds_lease: bool) -> Range<Duration> {
-        let window = Duration::from(self.0.min(Self::MAX));
-        if holds_lease { Duration::ZERO..window / 8 } else { window / 8..window }
+    /// Returns the length of the window, which is at most the duration of a lease.
+    pub fn duration(self) -> Duration {
+        self.0.min(Self::MAX).into()
     }
 }
 
@@ -243,12 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn lease_holders_reconnect_first_and_small_fleets_do_not_wait() {
-        assert_eq!(ReconnectWindow::for_fleet(200).delays(false).end, Duration::ZERO);
+    fn reconnect_window_is_empty_for_small_fleets_and_bounded() {
+        assert_eq!(ReconnectWindow::for_fleet(200).duration(), Duration::ZERO);
         for window in [ReconnectWindow::for_fleet(5_000), ReconnectWindow(Millis(u64::MAX))] {
-            let split = Duration::from_millis(2_500);
-            assert_eq!(window.delays(true), Duration::ZERO..split);
-            assert_eq!(window.delays(false), split..Duration::from_secs(20));
+            assert_eq!(window.duration(), Duration::from_secs(20));
         }
     }
 

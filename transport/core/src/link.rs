@@ -41,6 +41,31 @@ pub enum LinkPhase {
     Waiting { until: Duration },
 }
 
+/// How soon a host needs a session. In a large fleet, the less urgent sessions wait, so that their
+/// handshakes do not delay the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkPriority {
+    /// The host has VMs that stop unless its lease is renewed.
+    LeaseHolder,
+    /// Any other host's session with the member that it last knew as the leader.
+    Leader,
+    /// Any other host's session with a follower.
+    Follower,
+}
+
+impl LinkPriority {
+    /// Returns the range of the delay before `attempt` (starting at 0), given the fleet's
+    /// reconnection `window`.
+    fn delays(self, window: Duration, attempt: u32) -> Range<Duration> {
+        match (self, attempt) {
+            (Self::LeaseHolder, _) => Duration::ZERO..window / 16,
+            (Self::Leader, 0) => window / 2..window,
+            (Self::Leader, _) => window / 8..window / 4,
+            (Self::Follower, _) => window * 2..window * 5,
+        }
+    }
+}
+
 /// State machine that connects to one control-plane member, and reconnects with backoff after a
 /// failure.
 #[derive(Debug, Clone)]
@@ -51,21 +76,35 @@ pub struct ReconnectingLink {
     /// Determines the backoff delay.
     attempt: u32,
     action: Option<LinkAction>,
-    pacing: Range<Duration>,
+    window: Duration,
+    priority: LinkPriority,
     /// The time before which pacing allows no attempt.
     paced_until: Option<Duration>,
 }
 
 impl ReconnectingLink {
     pub fn new(backoff: Backoff) -> Self {
-        let (pacing, paced_until) = (Range::default(), None);
-        Self { state: LinkPhase::Idle, backoff, attempt: 0, action: None, pacing, paced_until }
+        Self {
+            state: LinkPhase::Idle,
+            backoff,
+            attempt: 0,
+            action: None,
+            window: Duration::ZERO,
+            priority: LinkPriority::Leader,
+            paced_until: None,
+        }
     }
 
-    /// Makes each later retry wait for at least a random time in `delays`, so that a large fleet
-    /// does not overload a member with handshakes.
-    pub fn set_pacing(&mut self, delays: Range<Duration>) {
-        self.pacing = delays;
+    /// Sets the fleet's reconnection window and this link's priority, which determine the least
+    /// delay of each retry. A link that was waiting as a follower's and is now needed dials at once.
+    pub fn set_pacing(&mut self, window: Duration, priority: LinkPriority) {
+        let is_promoted = self.priority == LinkPriority::Follower && priority != self.priority;
+        (self.window, self.priority) = (window, priority);
+        let is_paced =
+            matches!(self.state, LinkPhase::Waiting { .. }) && self.paced_until.is_some();
+        if is_promoted && is_paced {
+            self.dial();
+        }
     }
 
     /// Starts connecting to the control-plane member. Has no effect if already connected,
@@ -159,7 +198,7 @@ impl ReconnectingLink {
     /// that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
-        let Range { start, end } = self.pacing;
+        let Range { start, end } = self.priority.delays(self.window, self.attempt);
         let paced = start + crate::jitter(end.saturating_sub(start), entropy);
         let paced = paced.saturating_sub(elapsed);
         self.paced_until = (!paced.is_zero()).then_some(now + paced);
@@ -176,6 +215,8 @@ mod tests {
     use super::*;
 
     const NOW: Duration = Duration::from_secs(100);
+
+    const WINDOW: Duration = Duration::from_secs(20);
 
     type Event = (&'static str, fn(&mut ReconnectingLink));
 
@@ -200,9 +241,9 @@ mod tests {
 
     #[test]
     fn pacing_delays_a_retry_even_if_another_link_comes_up() {
-        for (entropy, seconds) in [(0, 2), (u64::MAX, 20)] {
+        for (entropy, seconds) in [(0, 10), (u64::MAX, 20)] {
             let mut link = ReconnectingLink::new(Backoff::LINK);
-            link.set_pacing(Duration::from_secs(2)..Duration::from_secs(20));
+            link.set_pacing(WINDOW, LinkPriority::Leader);
             link.handle_wanted();
             assert_eq!(link.poll_action(), Some(LinkAction::Dial));
             link.handle_dialled(Duration::ZERO);
@@ -211,6 +252,27 @@ mod tests {
             assert_eq!(link.poll_action(), None);
             assert_eq!(link.poll_timeout(), Some(Duration::from_secs(seconds)));
         }
+    }
+
+    #[test]
+    fn lease_holders_reconnect_first_and_followers_are_dialled_last() {
+        let [holder, leader, follower] =
+            [LinkPriority::LeaseHolder, LinkPriority::Leader, LinkPriority::Follower]
+                .map(|priority| priority.delays(WINDOW, 0));
+        assert!(holder.end < leader.start && leader.end < follower.start);
+    }
+
+    #[test]
+    fn follower_that_becomes_the_leader_is_dialled_at_once() {
+        let mut link = ReconnectingLink::new(Backoff::LINK);
+        link.set_pacing(WINDOW, LinkPriority::Follower);
+        link.handle_wanted();
+        link.poll_action();
+        link.handle_failed(NOW, Duration::ZERO, 0);
+        link.set_pacing(WINDOW, LinkPriority::Follower);
+        assert_eq!(link.poll_action(), None);
+        link.set_pacing(WINDOW, LinkPriority::Leader);
+        assert_eq!(link.poll_action(), Some(LinkAction::Dial));
     }
 
     #[test]

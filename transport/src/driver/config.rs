@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, Dir, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-use quinn_proto::HashedConnectionIdGenerator;
+use quinn_proto::{ConnectionId, HashedConnectionIdGenerator};
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -50,7 +50,10 @@ const SEND_WINDOW: u64 = 128 << 20;
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Maximum keep-alive interval. It is short enough to keep NAT mappings alive and to suit a peer
 /// with a shorter idle timeout.
-const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
+pub(crate) const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
+/// Length of the first destination connection ID of a low-priority session; others have 20 bytes.
+/// The ID is the only field that a server can read before it starts the TLS handshake.
+pub(super) const LOW_PRIORITY_ID_BYTES: usize = 19;
 /// Size of the QUIC datagram buffers, which hold redundant copies of urgent messages. A full buffer
 /// drops its oldest datagram.
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
@@ -142,13 +145,19 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
         .expect("the provider has QUIC's initial suite");
     let mtu_max = if *purpose == DialPurpose::Bulk { PACKET_BYTES_MAX } else { MTU_MAX };
     let mut transport = transport(*idle_timeout, mtu_max);
+    let is_low_priority = *purpose == DialPurpose::LowPriority;
+    let keep_alive_max = if is_low_priority { Duration::MAX } else { KEEP_ALIVE_MAX };
     transport
-        .keep_alive_interval(Some(KEEP_ALIVE_MAX.min(*idle_timeout / 4)))
+        .keep_alive_interval(Some(keep_alive_max.min(*idle_timeout / 4)))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .max_concurrent_bidi_streams(VarInt::from_u32(CALLS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX));
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
+    if is_low_priority {
+        let random_id = || ConnectionId::new(&rand::random::<[u8; LOW_PRIORITY_ID_BYTES]>());
+        config.initial_dst_cid_provider(Arc::new(random_id));
+    }
     config
 }
 

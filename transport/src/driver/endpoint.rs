@@ -21,6 +21,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use self::backlog::{PacketBacklog, PacketBatch};
+use super::config::LOW_PRIORITY_ID_BYTES;
 use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::router::{PacketRouter, PacketSink as _};
 use super::socket::{OffloadSocket, RecvBatch};
@@ -207,6 +208,11 @@ impl Incoming {
     /// Returns whether the client may be sent a Retry packet to validate its address.
     pub(crate) fn may_retry(&self) -> bool {
         self.quic().may_retry()
+    }
+
+    /// Returns whether the client dialled with [`DialPurpose::LowPriority`].
+    pub(crate) fn is_low_priority(&self) -> bool {
+        self.quic().orig_dst_cid().len() == LOW_PRIORITY_ID_BYTES
     }
 
     /// Accepts the incoming connection and starts the handshake.

@@ -24,6 +24,9 @@ use super::tunnel::{ALPN_TUNNEL, FAST_PATH_PREAMBLE, TunnelMode, TunnelStream, c
 pub(crate) enum DialPurpose {
     /// An ordinary session with messages and RPCs of any priority.
     General,
+    /// An ordinary session of a host without a lease in a large fleet. It sends fewer keep-alives,
+    /// and a busy peer refuses it before spending CPU time on TLS.
+    LowPriority,
     /// Large transfers such as a migration, which may use the TCP fast path.
     Bulk,
 }
@@ -54,7 +57,7 @@ impl TunnelConnector {
     /// tunnel.
     pub(super) fn fallback(&self) -> Fallback {
         match self.purpose {
-            DialPurpose::General => Fallback::default(),
+            DialPurpose::General | DialPurpose::LowPriority => Fallback::default(),
             DialPurpose::Bulk => Fallback::for_bulk(),
         }
     }

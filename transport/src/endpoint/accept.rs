@@ -4,6 +4,7 @@
 //! within ten seconds. The limits are raised only after a valid hello message from a peer with a
 //! cluster certificate.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use novacron_protocol::wire::hello::{HelloResponse, Peer};
 use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
 
 use super::join_exchange::JoinExchange;
 use super::session_limit::{SessionLimiter, sessions_max};
@@ -28,6 +30,12 @@ use crate::session::{SessionError, SessionParams};
 const HANDSHAKES_MAX: usize = 512;
 /// Above this many concurrent handshakes, clients must first validate their address (QUIC Retry).
 const UNVALIDATED_HANDSHAKES_MAX: usize = 128;
+/// Low-priority clients are refused while this many recent handshakes are in progress. Accepting
+/// more would make all of them slow, until clients time out and the work is wasted.
+const RECENT_HANDSHAKES_MAX: usize = 32;
+/// Time after which a handshake no longer counts as recent, so that clients on broken links do not
+/// keep others out.
+const RECENT_HANDSHAKE_AGE: Duration = Duration::from_secs(1);
 /// Time limit for the TLS handshake and the first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for a rejected client to receive our response before we close the connection.
@@ -51,7 +59,12 @@ impl Acceptor {
     /// Accepts connections and spawns a handshake task for each, until the endpoint is closed.
     pub(super) async fn run(self) {
         let this = Arc::new(self);
+        let recent = Arc::new(Semaphore::new(RECENT_HANDSHAKES_MAX));
         while let Some(incoming) = this.core.quic.accept().await {
+            let slot = Arc::clone(&recent).try_acquire_owned();
+            if slot.is_err() && incoming.is_low_priority() {
+                continue;
+            }
             let in_progress = HANDSHAKES_MAX - this.handshakes.available_permits();
             if in_progress > UNVALIDATED_HANDSHAKES_MAX && incoming.may_retry() {
                 incoming.retry();
@@ -64,11 +77,19 @@ impl Acceptor {
             let this = Arc::clone(&this);
             tokio::spawn(async move {
                 let from = incoming.remote_address();
-                let admitted = tokio::time::timeout(HANDSHAKE_TIMEOUT, this.admit(incoming)).await;
+                let mut handshake = pin!(timeout(HANDSHAKE_TIMEOUT, this.admit(incoming)));
+                let early = timeout(RECENT_HANDSHAKE_AGE, &mut handshake).await;
+                drop(slot);
+                let admitted = match early {
+                    Ok(admitted) => admitted,
+                    Err(_) => handshake.await,
+                };
                 match admitted {
                     // Ignore the error: `send` fails only if the endpoint was dropped, which also
                     // closes the connection.
                     Ok(Ok(incoming)) => drop(this.incoming_tx.send(incoming).await),
+                    // The client gave up, which is not a rejection to audit.
+                    Ok(Err(SessionError::Closed(CloseReason::Finished))) => {}
                     Ok(Err(error)) => {
                         tracing::info!(%from, "rejected connection: {error}");
                         if let SessionError::Closed(reason) = error {
@@ -146,7 +167,7 @@ impl Acceptor {
             Ok(version) => Ok(version),
             Err(rejection) => {
                 // Wait for the response to be delivered, because closing would discard it.
-                let _ = tokio::time::timeout(REJECTION_TIMEOUT, send.stopped()).await;
+                let _ = timeout(REJECTION_TIMEOUT, send.stopped()).await;
                 tracing::info!(peer = %theirs.peer, %rejection, "rejected session");
                 Err(reject(connection, CloseReason::from(&rejection)))
             }

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use novacron_protocol::MemberId;
+use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_transport::{
-    CloseReason, Endpoint, EndpointOptions, IdentityStore, LinkEvent, Links, Session, SessionError,
+    CloseReason, Endpoint, EndpointOptions, IdentityStore, LinkEvent, Links, ReconnectPacing,
+    Session, SessionError,
 };
 use tokio::sync::mpsc::Receiver;
+use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, accept_session, endpoint, endpoint_of, soon};
+use crate::raw::RawClient;
 
 /// Waits for the next session to come up, skipping failed attempts.
 async fn up(events: &mut Receiver<LinkEvent>) -> (MemberId, Session) {
@@ -54,6 +58,29 @@ async fn every_member_of_the_set_gets_a_session() {
 
     links.set_members(&set);
     assert_eq!(up(&mut events).await.0, MemberId(1));
+}
+
+#[tokio::test]
+async fn member_busy_with_handshakes_admits_only_lease_holders() {
+    let cluster = Cluster::new();
+    let member = endpoint(cluster.member(1));
+    let addr = member.local_addr();
+    let is_admitted = async |number, holds_lease| {
+        let (links, mut events) = Links::new(endpoint(cluster.host(number)));
+        let window = ReconnectWindow::for_fleet(5_000);
+        links.set_pacing(ReconnectPacing { window, holds_lease, leader: None });
+        links.set_members(&[(MemberId(1), addr.into())]);
+        matches!(soon(events.recv()).await, Some(LinkEvent::Up(..)))
+    };
+    assert!(is_admitted(1, false).await);
+
+    // These clients send their first packets before the hosts do, and never send a hello.
+    let (client, mut pending) = (Arc::new(RawClient::of(&cluster)), JoinSet::new());
+    for _ in 0..40 {
+        let client = Arc::clone(&client);
+        pending.spawn(async move { client.connect(addr).await });
+    }
+    assert_eq!(tokio::join!(is_admitted(2, false), is_admitted(3, true)), (false, true));
 }
 
 #[tokio::test]

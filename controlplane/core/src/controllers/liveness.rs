@@ -86,7 +86,7 @@ impl HostLiveness {
     /// heard from, and the others.
     fn deadlines(&self) -> [impl Iterator<Item = (Duration, HostId)>; 2] {
         // This member may have just restarted, and a large fleet takes longer to reconnect.
-        let window = Duration::from(ReconnectWindow::for_fleet(self.connected.len()).0);
+        let window = ReconnectWindow::for_fleet(self.connected.len()).duration();
         let (first, timeout) = (self.since + self.timeout.max(window), self.timeout);
         let split = (Some(Duration::ZERO), HostId::from_uuid(Default::default()));
         [self.connected.range(..split), self.connected.range(split..)].map(move |hosts| {

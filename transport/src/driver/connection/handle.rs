@@ -152,6 +152,10 @@ impl QuicConnection {
         self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
     }
 
+    pub(crate) fn ping(&self) {
+        self.shared().with(|state| state.quic.ping());
+    }
+
     /// Sets the historical bandwidth to the peer. The bandwidth forecast uses it when there are no
     /// recent measurements.
     pub(crate) fn set_typical_bandwidth(&self, typical: Option<TypicalBandwidth>) {
