@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use novacron_protocol::vm::lease;
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::backoff::Backoff;
@@ -38,13 +39,21 @@ pub enum LinkEvent {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReconnectPacing {
     pub window: ReconnectWindow,
-    /// Whether any VM on the host needs a lease.
+    /// Whether any VM on the host stops if the leader does not answer its heartbeats.
     pub holds_lease: bool,
     /// The leader, if the host knows one. Otherwise every member is dialled as if it led.
     pub leader: Option<MemberId>,
 }
 
 impl ReconnectPacing {
+    /// Returns the number of heartbeat `interval`s from one heartbeat of this host to the next.
+    /// The leader waits for at least the reconnection window before it declares a host disconnected.
+    pub fn intervals_per_heartbeat(self, interval: Duration) -> u32 {
+        let usual = (interval * lease::INTERVALS_WITHOUT_LEASE).min(lease::HEARTBEAT_INTERVAL_MAX);
+        let longest = usual.max(self.window.duration() / 4);
+        if self.holds_lease { 1 } else { (longest.div_duration_f64(interval) as u32).max(1) }
+    }
+
     fn priority(self, member: MemberId) -> LinkPriority {
         match self.leader {
             _ if self.holds_lease => LinkPriority::LeaseHolder,
@@ -220,7 +229,9 @@ impl LinkTask {
             let must_ping =
                 self.purpose == DialPurpose::LowPriority && self.pacing_rx.borrow().holds_lease;
             tokio::select! {
-                () = sleep(KEEP_ALIVE_MAX), if must_ping => session.iter().for_each(Session::ping),
+                () = sleep(KEEP_ALIVE_MAX), if must_ping => {
+                    session.iter().for_each(Session::ping_urgently);
+                }
                 Ok(()) = self.pacing_rx.changed() => self.follow_pacing(),
                 changed = self.wanted_rx.changed() => match changed {
                     Ok(()) => self.handle_address_change().await,

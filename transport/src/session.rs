@@ -200,9 +200,9 @@ impl Session {
         self.shared.id
     }
 
-    /// Sends a keep-alive now.
-    pub(crate) fn ping(&self) {
-        self.shared.connection.quic.ping();
+    /// Sends a keep-alive now, and ends the slower loss recovery of a low-priority session.
+    pub(crate) fn ping_urgently(&self) {
+        self.shared.connection.quic.ping_urgently();
     }
 
     pub fn remote_addr(&self) -> SocketAddr {

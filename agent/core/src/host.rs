@@ -14,7 +14,7 @@ use std::time::Duration;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{
-    DesiredSet, DesiredVm, LocalOverride, ObservedVm, StopMode, TargetState, VmState,
+    DesiredSet, DesiredVm, LocalOverride, ObservedVm, OnDisconnect, StopMode, TargetState, VmState,
 };
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
@@ -504,6 +504,12 @@ impl HostReconciler {
         let all = self.vms.values();
         all.map(|entry| (&**entry.reconciler.desired(), entry.protected_since))
             .filter(|(vm, _)| needs_lease(&self.desired, vm))
+    }
+
+    /// Returns whether any VM must stop if the control plane stays unreachable.
+    pub fn stops_vms_without_contact(&self) -> bool {
+        let mut vms = self.vms.values().map(|entry| entry.reconciler.desired());
+        vms.any(|vm| needs_lease(&self.desired, vm) || vm.spec.on_disconnect != OnDisconnect::Keep)
     }
 
     /// Returns the power state that was requested for `vm` directly on this host, if that request

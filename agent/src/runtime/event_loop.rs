@@ -5,7 +5,7 @@ use std::time::Duration;
 use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome};
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::vm::{SignedDesiredSet, lease};
+use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
@@ -95,13 +95,10 @@ impl Agent {
                     // Timers do not advance during host suspend, so check deadlines against the
                     // boot clock.
                     self.core.handle_timeout(clock::since_boot());
-                    let holds_lease = self.core.protected().next().is_some();
-                    self.pace_reconnection(uplink);
+                    let pacing = self.pacing();
+                    uplink.links().set_pacing(pacing);
                     intervals += 1;
-                    if holds_lease
-                        || intervals >= lease::INTERVALS_WITHOUT_LEASE
-                        || heartbeats.period() * (intervals + 1) > lease::HEARTBEAT_INTERVAL_MAX
-                    {
+                    if intervals >= pacing.intervals_per_heartbeat(heartbeats.period()) {
                         intervals = 0;
                         self.reporter.send_heartbeat(uplink, self.heartbeat());
                     }
@@ -340,12 +337,12 @@ impl Agent {
         self.set_members(&members, uplink);
     }
 
-    pub(super) fn pace_reconnection(&self, uplink: &Uplink) {
-        uplink.links().set_pacing(ReconnectPacing {
+    pub(super) fn pacing(&self) -> ReconnectPacing {
+        ReconnectPacing {
             window: self.members.window(),
-            holds_lease: self.core.protected().next().is_some(),
+            holds_lease: self.core.stops_vms_without_contact(),
             leader: self.reporter.leader(),
-        });
+        }
     }
 
     fn set_members(&mut self, members: &[MemberAddress], uplink: &Uplink) {

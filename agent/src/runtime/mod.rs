@@ -211,7 +211,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         migrations_rx,
         replication,
     };
-    agent.pace_reconnection(&uplink);
+    uplink.links().set_pacing(agent.pacing());
     uplink.set_members(agent.members.list());
     systemd::ready("running");
     let alive = || alive(inputs_tx.clone());

@@ -11,7 +11,7 @@ use anyhow::Result;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::vm::{ObservedVm, VmState, lease};
+use novacron_protocol::vm::{ObservedVm, VmState};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
 use novacron_protocol::{DialAddress, Generation, MemberId, Millis, Term, VmId};
@@ -121,16 +121,18 @@ impl SimulatedAgent {
         loop {
             let mut is_heartbeat_due = false;
             tokio::select! {
-                            Some(event) = events.recv() => self.handle_link(event, &messages_tx),
-                            Some(message) = messages.recv() => self.handle_message(message),
-                            _ = holds_reports.changed() => {}
-                            _ = ticks.tick() => {
-                                intervals = (intervals + 1) % lease::INTERVALS_WITHOUT_LEASE;
-                                is_heartbeat_due = self.holds_lease || intervals == 0;
-                                let Self { window, holds_lease, leadership: (_, leader), .. } = self;
-            self.links.set_pacing(ReconnectPacing { window, holds_lease, leader });
-                            }
-                        }
+                Some(event) = events.recv() => self.handle_link(event, &messages_tx),
+                Some(message) = messages.recv() => self.handle_message(message),
+                _ = holds_reports.changed() => {}
+                _ = ticks.tick() => {
+                    let Self { window, holds_lease, leadership: (_, leader), .. } = self;
+                    let pacing = ReconnectPacing { window, holds_lease, leader };
+                    self.links.set_pacing(pacing);
+                    intervals += 1;
+                    intervals %= pacing.intervals_per_heartbeat(HEARTBEAT_INTERVAL);
+                    is_heartbeat_due = intervals == 0;
+                }
+            }
             self.send(is_heartbeat_due);
         }
     }

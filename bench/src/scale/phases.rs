@@ -34,8 +34,6 @@ const BURSTS: u32 = 5;
 const CLIENTS: usize = 128;
 const BUSY_PROCESSES: usize = 50;
 const AGENT_START_INTERVAL: Duration = Duration::from_millis(5);
-/// New sessions send urgent messages twice for this long.
-const NEW_SESSION_PERIOD: Duration = Duration::from_secs(30);
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 /// Commit 0f5e265 with 500 agent processes: microseconds of the idle leader's CPU per host and
 /// second, and VMs per second in a burst. The goals derive from these.
@@ -51,7 +49,6 @@ pub(super) struct ScaleRun {
     fleet: Arc<SimulatedFleet>,
     admin: Arc<AdminContext>,
     hosts: u32,
-    connected_at: Instant,
     /// The Raft term when elections were last counted.
     term: Term,
 }
@@ -90,9 +87,7 @@ impl ScaleRun {
             wait("the agents to connect", || Ok(connected() + 25 > number.into()))?;
         }
         let admin = Arc::new(AdminContext::read(data, leader.api)?);
-        let connected_at = Instant::now();
-        let run =
-            Self { _agents: agents, clients, cluster, fleet, admin, hosts, connected_at, term };
+        let run = Self { _agents: agents, clients, cluster, fleet, admin, hosts, term };
         run.wait_connected()?;
         run.log("connected")?;
         Ok(run)
@@ -101,7 +96,6 @@ impl ScaleRun {
     /// Creates all VMs. A burst is timed from its first request until every VM runs. In one untimed
     /// burst, the agents wait until all its operations are open.
     pub(super) fn create_vms(&self, section: &mut Section<'_>) -> Result<()> {
-        sleep(NEW_SESSION_PERIOD.saturating_sub(self.connected_at.elapsed()) * self.hosts / 5_000);
         let size = self.hosts * VMS_PER_HOST / BURSTS;
         let mut timed = Duration::ZERO;
         for burst in 1..=BURSTS {

@@ -31,6 +31,9 @@ const CONNECT_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long an established or tunnelled session waits for a response before it opens a new TCP
 /// tunnel. This is longer than a brief wireless outage, but well below QUIC's idle timeout.
 const SESSION_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// The same for a low-priority session. If a large fleet opened tunnels whenever a member is slow,
+/// their TLS handshakes would overload it.
+const LOW_PRIORITY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Delay between attempts to open a tunnel.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 /// Below this RTT, bulk transfers switch from UDP to plain TCP to save CPU time.
@@ -85,6 +88,7 @@ pub struct Fallback {
     /// Send time of the first ack-eliciting packet since the last received packet.
     unacked_since: Option<Duration>,
     has_received: bool,
+    session_timeout: Duration,
     /// Whether the session may still switch from UDP to plain TCP to save CPU time. Only sessions
     /// for bulk transfers do so, and they try only once.
     may_open_fast_path: bool,
@@ -97,6 +101,7 @@ impl Default for Fallback {
             state: FallbackState::Direct,
             unacked_since: None,
             has_received: false,
+            session_timeout: SESSION_RESPONSE_TIMEOUT,
             may_open_fast_path: false,
             action: None,
         }
@@ -108,6 +113,16 @@ impl Fallback {
     /// switch to plain TCP to save CPU time if the RTT is low.
     pub fn for_bulk() -> Self {
         Self { may_open_fast_path: true, ..Self::default() }
+    }
+
+    /// Creates the selector for a session that waits longer for a slow peer before it tries TCP.
+    pub fn for_low_priority() -> Self {
+        Self { session_timeout: LOW_PRIORITY_RESPONSE_TIMEOUT, ..Self::default() }
+    }
+
+    /// Makes a low-priority session as quick to try TCP as any other.
+    pub fn raise_priority(&mut self) {
+        self.session_timeout = SESSION_RESPONSE_TIMEOUT;
     }
 
     /// Returns whether the caller should keep calling [`Self::handle_rtt`]. The RTT decides whether
@@ -244,7 +259,7 @@ impl Fallback {
 
     fn response_deadline(&self) -> Option<Duration> {
         let is_fresh = !self.has_received && self.state == FallbackState::Direct;
-        let timeout = if is_fresh { CONNECT_RESPONSE_TIMEOUT } else { SESSION_RESPONSE_TIMEOUT };
+        let timeout = if is_fresh { CONNECT_RESPONSE_TIMEOUT } else { self.session_timeout };
         self.unacked_since.map(|unacked_since| unacked_since + timeout)
     }
 

@@ -90,6 +90,11 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         }
     }
 
+    /// Stops sending duplicates until the next packet loss or path change.
+    pub fn assume_no_loss(&mut self) {
+        self.active_until = Duration::ZERO;
+    }
+
     /// Records that message `seq` of `class` was sent on its stream. On a new or recently lossy
     /// path, also queues a duplicate if the message is small and urgent.
     pub fn handle_sent(&mut self, now: Duration, class: TrafficClass, seq: u64, message: M) {

@@ -142,6 +142,7 @@ pub(super) struct ConnectionState {
     armed: Option<Instant>,
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
+    is_low_priority: bool,
     /// Whether this connection's UDP handshake was abandoned because the peer switched to TCP; see
     /// [`ConnectionShared::handle_tunnelled_from`].
     is_superseded: bool,
@@ -480,6 +481,7 @@ impl ConnectionState {
             armed: None,
             endpoint_events: Vec::new(),
             connected: false,
+            is_low_priority: false,
             is_superseded: false,
             error: None,
         }

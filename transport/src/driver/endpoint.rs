@@ -144,7 +144,9 @@ impl QuicEndpoint {
         let addr = if state.ipv6 { mapped(addr) } else { addr };
         let (handle, quic) = state.quic.connect(Instant::now(), config, addr, name)?;
         let connector = TunnelConnector::new(addr, tunnel, purpose);
-        Ok(Connecting(shared.admit(&mut state, handle, quic, Some(connector))))
+        let connecting = Connecting(shared.admit(&mut state, handle, quic, Some(connector)));
+        drop(state);
+        Ok(connecting.with_low_priority(purpose == DialPurpose::LowPriority))
     }
 
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
@@ -217,12 +219,15 @@ impl Incoming {
 
     /// Accepts the incoming connection and starts the handshake.
     pub(crate) fn accept(mut self) -> Result<Connecting, ConnectionError> {
+        let is_low_priority = self.is_low_priority();
         let mut response = Vec::new();
         let mut state = self.endpoint.lock();
         let quic = self.quic.take().expect("a connection attempt is handled only once");
         match state.quic.accept(quic, Instant::now(), &mut response, None) {
             Ok((handle, quic)) => {
-                Ok(Connecting(self.endpoint.admit(&mut state, handle, quic, None)))
+                let connecting = Connecting(self.endpoint.admit(&mut state, handle, quic, None));
+                drop(state);
+                Ok(connecting.with_low_priority(is_low_priority))
             }
             Err(error) => {
                 if let Some(transmit) = error.response {

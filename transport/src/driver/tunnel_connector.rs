@@ -57,7 +57,8 @@ impl TunnelConnector {
     /// tunnel.
     pub(super) fn fallback(&self) -> Fallback {
         match self.purpose {
-            DialPurpose::General | DialPurpose::LowPriority => Fallback::default(),
+            DialPurpose::General => Fallback::default(),
+            DialPurpose::LowPriority => Fallback::for_low_priority(),
             DialPurpose::Bulk => Fallback::for_bulk(),
         }
     }

@@ -60,6 +60,18 @@ async fn every_member_of_the_set_gets_a_session() {
     assert_eq!(up(&mut events).await.0, MemberId(1));
 }
 
+#[test]
+fn only_hosts_without_a_lease_send_fewer_heartbeats_in_a_large_fleet() {
+    for (hosts, holds_lease, seconds, expected) in
+        [(3, false, 1, 2), (3, false, 2, 1), (5_000, false, 1, 5), (5_000, true, 1, 1)]
+    {
+        let window = ReconnectWindow::for_fleet(hosts);
+        let pacing = ReconnectPacing { window, holds_lease, leader: None };
+        let interval = std::time::Duration::from_secs(seconds);
+        assert_eq!(pacing.intervals_per_heartbeat(interval), expected);
+    }
+}
+
 #[tokio::test]
 async fn member_busy_with_handshakes_admits_only_lease_holders() {
     let cluster = Cluster::new();

@@ -248,6 +248,7 @@ impl FleetController {
     /// Takes note of the hosts that changed, and forgets those that do not exist.
     fn follow_hosts(&mut self, state: &State) {
         let earlier = std::mem::replace(&mut self.hosts, state.store().clone());
+        self.liveness.handle_fleet(self.hosts.len());
         let changed = self.hosts.changes_since(&earlier).map(|change| change.id);
         for id in changed.chain(self.liveness.returning()).collect::<Vec<_>>() {
             let host = state.host(id);
@@ -255,7 +256,6 @@ impl FleetController {
             self.new_inventories.insert(id);
             if host.is_none() {
                 self.inventories.remove(&id);
-                self.leases.forget(id);
                 self.reports.remove(&id);
                 self.overriding.remove(&id);
                 self.unsettled.remove(&id);

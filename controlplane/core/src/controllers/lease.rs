@@ -16,18 +16,11 @@ use std::collections::BTreeMap;
 
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
-use novacron_protocol::vm::OnDisconnect;
 use novacron_protocol::wire::agent::Heartbeat;
 use novacron_protocol::{Generation, HostId, Millis};
 
-use crate::resources::host::{Host, HostSpec};
-use crate::resources::vm::Vm;
+use crate::resources::host::Host;
 use crate::state::State;
-
-/// From this number of hosts on, those whose VMs do not depend on answers get fewer of them.
-const LARGE_FLEET_HOSTS: usize = 250;
-/// Heartbeats of such a host that stay unanswered after each answer.
-const UNANSWERED_HEARTBEATS: u8 = 3;
 
 /// Answers host heartbeats with leases. A lease allows a host to run its HA VMs for a limited time.
 ///
@@ -44,8 +37,6 @@ pub struct LeaseIssuer {
     /// Hosts that get no HA lease because their failover is pending. The value is the version of
     /// the host's desired state on which the failover is based.
     suspended: BTreeMap<HostId, Generation>,
-    /// For hosts that need no lease: the last answered heartbeat, and how many more to ignore.
-    ignoring: BTreeMap<HostId, (PendingHeartbeat, u8)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -67,26 +58,11 @@ pub struct LeaseGrant {
     pub sent: Millis,
 }
 
-/// Whether the host has its current desired state, in which all VMs run without the control plane.
-fn needs_no_answers(state: &State, id: HostId, beat: &PendingHeartbeat) -> bool {
-    let runs_on = |vm: &Vm| !vm.spec.needs_lease() && vm.spec.on_disconnect == OnDisconnect::Keep;
-    state.host(id).is_some_and(|host| host.status.generation == beat.generation)
-        && state.vms_on(id).all(runs_on)
-}
-
 impl LeaseIssuer {
     /// Queues a heartbeat. `session` identifies the connection on which it arrived.
     pub fn handle_heartbeat(&mut self, host: HostId, session: u64, heartbeat: &Heartbeat) {
         let beat =
             PendingHeartbeat { session, sent: heartbeat.sent, generation: heartbeat.generation };
-        // A new generation may have brought a VM that waits for a lease.
-        if let Some((last, left)) = self.ignoring.remove(&host)
-            && left > 0
-            && (last.session, last.generation) == (session, beat.generation)
-        {
-            self.ignoring.insert(host, (last, left - 1));
-            return;
-        }
         self.waiting.insert(host, beat);
     }
 
@@ -120,17 +96,7 @@ impl LeaseIssuer {
         };
         let grant =
             |(host, PendingHeartbeat { session, sent, .. })| LeaseGrant { host, session, sent };
-        let eligible: Vec<_> = beats.into_iter().filter(is_eligible).collect();
-        if state.store::<HostSpec>().len() >= LARGE_FLEET_HOSTS {
-            let idle = eligible.iter().filter(|(id, beat)| needs_no_answers(state, *id, beat));
-            self.ignoring.extend(idle.map(|(id, beat)| (*id, (*beat, UNANSWERED_HEARTBEATS))));
-        }
-        eligible.into_iter().map(grant).collect()
-    }
-
-    /// Forgets a host that was removed from the cluster.
-    pub(crate) fn forget(&mut self, host: HostId) {
-        self.ignoring.remove(&host);
+        beats.into_iter().filter(is_eligible).map(grant).collect()
     }
 
     /// Drops the host heartbeats for which Raft leadership could not be confirmed, without granting

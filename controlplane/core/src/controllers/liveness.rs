@@ -16,6 +16,7 @@ use crate::resources::host::Host;
 /// Tracks the last message from each host. `now` is monotonic time.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostLiveness {
+    configured_timeout: Duration,
     timeout: Duration,
     /// Monotonic time at which this member became the Raft leader.
     since: Duration,
@@ -29,7 +30,13 @@ pub(crate) struct HostLiveness {
 impl HostLiveness {
     /// Creates the detector. A host counts as disconnected after `timeout` without a message.
     pub(crate) fn new(now: Duration, timeout: Duration) -> Self {
-        Self { timeout, since: now, ..Self::default() }
+        Self { configured_timeout: timeout, timeout, since: now, ..Self::default() }
+    }
+
+    /// Lengthens the timeout for a large fleet, whose `hosts` reconnect later and send fewer
+    /// heartbeats.
+    pub(crate) fn handle_fleet(&mut self, hosts: usize) {
+        self.timeout = self.configured_timeout.max(ReconnectWindow::for_fleet(hosts).duration());
     }
 
     pub(crate) fn handle_contact(&mut self, now: Duration, host: HostId) {
@@ -85,9 +92,7 @@ impl HostLiveness {
     /// Lists when the connected hosts time out, in ascending order: those that this leader has not
     /// heard from, and the others.
     fn deadlines(&self) -> [impl Iterator<Item = (Duration, HostId)>; 2] {
-        // This member may have just restarted, and a large fleet takes longer to reconnect.
-        let window = ReconnectWindow::for_fleet(self.connected.len()).duration();
-        let (first, timeout) = (self.since + self.timeout.max(window), self.timeout);
+        let (first, timeout) = (self.since + self.timeout, self.timeout);
         let split = (Some(Duration::ZERO), HostId::from_uuid(Default::default()));
         [self.connected.range(..split), self.connected.range(split..)].map(move |hosts| {
             hosts.map(move |(seen_at, id)| (seen_at.map_or(first, |at| at + timeout), *id))

@@ -92,24 +92,11 @@ fn lost_connectivity_changes_are_proposed_again_for_exactly_the_affected_hosts()
 }
 
 #[test]
-fn idle_host_of_a_large_fleet_gets_fewer_answers_until_its_desired_state_changes() {
-    let mut lab = Fixture::new();
-    (1..=250).for_each(|number| _ = lab.add_host(number, 8, 8));
-    let mut fleet = FleetController::new(at(0), TIMEOUT);
-    let generation = lab.state.host(host(1)).unwrap().status.generation.0;
-    let answers = [0, 0, 0, 0, 0, 0, 1].map(|newer| {
-        fleet.handle_heartbeat(at(1), host(1), 1, &heartbeat(1, generation + newer));
-        fleet.leases().poll_confirmation();
-        fleet.leases().handle_confirmed(&lab.state).len()
-    });
-    assert_eq!(answers, [1, 0, 0, 0, 1, 0, 1]);
-}
-
-#[test]
-fn new_leader_waits_for_a_large_fleet_to_reconnect() {
+fn hosts_of_a_large_fleet_disconnect_only_after_the_reconnection_window() {
     let mut lab = Fixture::new();
     (1..=250).for_each(|number| _ = lab.add_host(number, 8, 8));
     let mut fleet = FleetController::new(at(0), at(1) / 2);
+    fleet.handle_heartbeat(at(0), host(1), 1, &heartbeat(0, 0));
     assert_eq!(settle(&mut lab, &mut fleet, at(1) / 2), []);
     assert_eq!(settle(&mut lab, &mut fleet, at(1)).len(), 1);
 }

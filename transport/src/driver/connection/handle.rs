@@ -34,6 +34,16 @@ struct ConnectionGuard {
 pub(crate) struct Connecting(pub(in crate::driver) QuicConnection);
 
 impl Connecting {
+    /// Makes a low-priority connection send fewer redundant packets.
+    pub(in crate::driver) fn with_low_priority(self, is_low_priority: bool) -> Self {
+        if is_low_priority {
+            let mut state = self.0.shared().lock();
+            state.is_low_priority = true;
+            state.hedge.assume_no_loss();
+        }
+        self
+    }
+
     /// Waits for the end of the handshake.
     pub(crate) async fn established(self) -> Result<QuicConnection, ConnectionError> {
         let shared = self.0.shared();
@@ -152,8 +162,14 @@ impl QuicConnection {
         self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
     }
 
-    pub(crate) fn ping(&self) {
-        self.shared().with(|state| state.quic.ping());
+    pub(crate) fn ping_urgently(&self) {
+        self.shared().with(|state| {
+            state.is_low_priority = false;
+            if let Some((fallback, _)) = &mut state.fallback {
+                fallback.raise_priority();
+            }
+            state.quic.ping();
+        });
     }
 
     /// Sets the historical bandwidth to the peer. The bandwidth forecast uses it when there are no

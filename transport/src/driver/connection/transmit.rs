@@ -82,7 +82,13 @@ impl ConnectionState {
         let fallback_timer = fallback_timer
             .and_then(|(fallback, _)| fallback.poll_timeout())
             .map(|at| self.epoch + at);
-        [self.quic.poll_timeout(), fallback_timer].into_iter().flatten().min()
+        // On a LAN, QUIC probes after a few milliseconds without an ACK. Thousands of sessions
+        // would thus multiply the load of a peer that is merely busy, so low-priority ones wait for
+        // the next outage probe.
+        let may_wait = self.is_low_priority && self.connected && !is_over;
+        let earliest = self.silence.poll_timeout().filter(|_| may_wait).unwrap_or_default();
+        let quic_timer = self.quic.poll_timeout().map(|due| due.max(self.epoch + earliest));
+        [quic_timer, fallback_timer].into_iter().flatten().min()
     }
 
     /// Sends up to `bursts_max` batches of packets, as far as congestion control allows.
