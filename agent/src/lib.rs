@@ -10,6 +10,7 @@
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |
+//! | [`backup`] | backups and restores |
 //! | `replication` | disk replicas on other hosts |
 //! | [`telemetry`] | collecting, spooling and sending metrics |
 //! | [`fencing`] | the lease file, the fencer and the watchdog |
@@ -20,6 +21,7 @@
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
 
 pub mod allocator;
+pub mod backup;
 pub mod blocking;
 pub mod check;
 pub mod config;

@@ -1,6 +1,7 @@
 //! Command-line definition and dispatch.
 
 mod apply;
+mod backup;
 pub(crate) mod cluster;
 #[cfg(test)]
 pub(crate) mod fixture;

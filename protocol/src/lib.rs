@@ -5,6 +5,7 @@
 //! every list, name and frame has a bound in [`limits`].
 
 pub mod api;
+pub mod backup;
 pub mod encoding;
 pub mod host;
 pub mod identity;

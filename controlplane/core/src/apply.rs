@@ -4,6 +4,7 @@
 //! This file dispatches commands. The submodules implement them as methods of `Transaction`.
 
 mod alert;
+mod backup;
 mod cluster;
 mod host;
 mod identity;

@@ -2,6 +2,7 @@
 
 pub mod actor;
 pub mod alert;
+pub mod backup;
 pub mod cluster;
 pub mod event;
 pub mod host;

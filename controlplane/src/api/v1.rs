@@ -1,6 +1,7 @@
 //! Handlers of `/api/v1`, with one module per resource kind.
 
 mod about;
+mod backup;
 mod blob;
 mod cluster;
 mod event;

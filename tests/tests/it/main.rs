@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod apply;
+mod backups;
 mod chaos;
 mod disk_full;
 mod drain;
@@ -15,7 +16,6 @@ mod lifecycle;
 mod migration;
 mod networks;
 mod replication;
-mod restore;
 mod scheduling;
 mod states;
 mod telemetry;

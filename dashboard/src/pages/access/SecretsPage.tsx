@@ -18,7 +18,7 @@ import {
   Time,
   toast,
 } from "~/ui";
-import { ifUnchanged, useDialog, ValueDialog } from "../access/shared";
+import { ifUnchanged, useDialog, ValueDialog } from "./shared";
 
 type Secret = Schema<"SecretView">;
 

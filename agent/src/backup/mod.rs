@@ -1,0 +1,2 @@
+//! Backups and restores of this host's VMs.
+

@@ -1,0 +1,2 @@
+//! Backup and restore benchmarks.
+

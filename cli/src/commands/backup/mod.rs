@@ -1,0 +1,2 @@
+//! Commands for backups, repositories and schedules.
+

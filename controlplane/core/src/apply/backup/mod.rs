@@ -1,0 +1,2 @@
+//! Applies commands for backups, repositories, restores and schedules.
+

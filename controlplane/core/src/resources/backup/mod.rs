@@ -1,0 +1,2 @@
+//! The data model of backups, repositories and schedules.
+

@@ -1,0 +1,2 @@
+//! Routes for backups, repositories, restores and schedules.
+

@@ -1,0 +1,2 @@
+//! VM backups, repositories, restores and schedules.
+

@@ -1,0 +1,3 @@
+//! Backups, restores and schedules.
+
+mod control_plane;
