@@ -1,0 +1,22 @@
+//! The binary encoding of stored structures: bincode with fixed-width little-endian integers.
+
+use bincode::{Decode, Encode};
+
+use crate::error::{RepositoryError, Result};
+
+/// Bounds the memory that decoding one structure can allocate.
+const MAX_DECODED_BYTES: usize = 256 << 20;
+
+pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
+    bincode::encode_to_vec(value, bincode::config::legacy()).expect("a vector accepts all writes")
+}
+
+/// Decodes all of `bytes`. Errors name `object`.
+pub(crate) fn decode<T: Decode<()>>(object: &str, bytes: &[u8]) -> Result<T> {
+    let config = bincode::config::legacy().with_limit::<MAX_DECODED_BYTES>();
+    match bincode::decode_from_slice(bytes, config) {
+        Ok((value, used)) if used == bytes.len() => Ok(value),
+        Ok(_) => Err(RepositoryError::damaged(object, "it has trailing bytes")),
+        Err(error) => Err(RepositoryError::damaged(object, error)),
+    }
+}

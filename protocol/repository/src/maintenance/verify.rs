@@ -1,0 +1,122 @@
+//! Checking that backups can be restored.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::error::{RepositoryError, Result, if_found, if_intact};
+use crate::format::codec::BlobDecoder;
+use crate::format::manifest::DiskIndex;
+use crate::format::pack::{BlobRef, Mark, PackId, read_table};
+use crate::parallel;
+use crate::progress::Progress;
+use crate::repository::Repository;
+
+/// The result of [`Repository::verify`].
+#[derive(Debug, Default)]
+pub struct VerifyReport {
+    /// Ids of the backups that can be restored.
+    pub intact: Vec<String>,
+    /// Ids of the others, each with its first error, which may be that it does not exist.
+    pub damaged: Vec<(String, RepositoryError)>,
+    /// Keys of missing and corrupt packs, also where no backup needs the corrupt part.
+    pub damaged_packs: Vec<String>,
+}
+
+struct Verifier<'a> {
+    repository: &'a Repository,
+    progress: &'a Progress,
+    /// Whether each pack read so far is intact.
+    packs: Mutex<BTreeMap<PackId, bool>>,
+}
+
+impl Repository {
+    /// Decrypts and hashes all data of the backups `ids`, reading each shared pack once.
+    ///
+    /// If the store is writable, damaged packs get a mark, and later backups do not reuse them.
+    ///
+    /// # Errors
+    /// If the store fails or the call is cancelled. Damage is part of the report.
+    pub fn verify(&self, ids: &[String], progress: &Progress) -> Result<VerifyReport> {
+        let verifier = Verifier { repository: self, progress, packs: Mutex::default() };
+        let mut report = VerifyReport::default();
+        for id in ids {
+            match verifier.verify_backup(id) {
+                Ok(()) => report.intact.push(id.clone()),
+                Err(error @ RepositoryError::BackupNotFound(_)) => {
+                    report.damaged.push((id.clone(), error));
+                }
+                Err(error) if error.is_damage() => report.damaged.push((id.clone(), error)),
+                Err(error) => return Err(error),
+            }
+        }
+        let packs = verifier.packs.into_inner().into_iter();
+        report.damaged_packs = packs.filter(|(_, ok)| !ok).map(|(pack, _)| pack.key()).collect();
+        Ok(report)
+    }
+}
+
+impl Verifier<'_> {
+    fn verify_backup(&self, id: &str) -> Result<()> {
+        let manifest = self.repository.manifest(id)?;
+        self.progress.add_total(manifest.indexes().map(|disk| disk.size_bytes).sum());
+        let mut outcome = Ok(());
+        for disk in manifest.indexes() {
+            for number in 0..disk.segments.len() {
+                self.progress.check()?;
+                match self.verify_segment(disk, number) {
+                    // Going on marks the other damaged packs, so that the next backup is intact.
+                    Err(error) if error.is_damage() => outcome = outcome.and(Err(error)),
+                    other => other?,
+                }
+                let range = self.repository.layout.segment(disk.size_bytes, number);
+                self.progress.add_done(range.end - range.start);
+            }
+        }
+        // The backup may have been deleted and pruned in the meantime.
+        outcome.or_else(|error| self.repository.manifest(id).and(Err(error)))
+    }
+
+    fn verify_segment(&self, disk: &DiskIndex, number: usize) -> Result<()> {
+        let Some(segment) = &disk.segments[number] else { return Ok(()) };
+        let packs = segment.packs.iter().map(|(pack, _)| *pack);
+        let unread = packs.filter(|pack| !self.packs.lock().contains_key(pack)).collect();
+        parallel::for_each(unread, |decoder, pack| {
+            self.progress.check()?;
+            let intact = if_intact(self.verify_pack(decoder, pack))?.is_some();
+            if !intact {
+                // A read-only copy of a repository can be verified too.
+                let _ = self.repository.store.put(&Mark::Damaged.key(pack), &[]);
+            }
+            self.packs.lock().insert(pack, intact);
+            Ok(())
+        })?;
+        for chunk in self.repository.read_segment(disk, number)?.iter().flatten() {
+            // The damage in a pack may be limited to chunks of other backups.
+            if self.packs.lock().get(&chunk.location.pack) != Some(&true) {
+                self.verify_hash(chunk, &self.repository.read_blob(chunk)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn verify_pack(&self, decoder: &mut BlobDecoder, pack: PackId) -> Result<()> {
+        let Repository { store, cipher, .. } = self.repository;
+        let key = pack.key();
+        let mut bytes = if_found(store.get(&key))?.ok_or(RepositoryError::MissingPack(key))?;
+        self.progress.add_read(bytes.len() as u64);
+        let read = |offset, length| Ok(bytes[offset as usize..][..length].to_vec());
+        for blob in read_table(cipher, pack, bytes.len() as u64, read)? {
+            self.verify_hash(&blob, decoder.open(cipher, &blob, 0, &mut bytes)?)?;
+        }
+        Ok(())
+    }
+
+    /// Detects corruption that happened before encryption, such as in the host's memory.
+    fn verify_hash(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
+        if self.repository.cipher.blob_id(data) != blob.id {
+            return Err(blob.damaged("does not match its hash"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,207 @@
+//! Opening a repository, and access to its objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::error::{RepositoryError, Result, if_found};
+use crate::format::codec::BlobDecoder;
+use crate::format::config::{CONFIG, Config};
+use crate::format::key::{Cipher, RepositoryKey, random};
+use crate::format::layout::Layout;
+use crate::format::manifest::{
+    BACKUPS, DiskIndex, Manifest, PROTECTED, SegmentIndex, backup_key, parse_segment,
+};
+use crate::format::pack::{BlobLocation, BlobRef, MARKS, Mark, PACKS, PackId};
+use crate::store::{ObjectStore, StoreError};
+
+/// An open repository. It holds no locks or caches, and is cheap to clone.
+///
+/// Every method that uses the store can also fail with [`RepositoryError::Store`].
+#[derive(Debug, Clone)]
+pub struct Repository {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) cipher: Cipher,
+    pub(crate) layout: Layout,
+    id: u128,
+}
+
+/// The packs and marks of one group or of the whole repository.
+#[derive(Default)]
+pub(crate) struct PackListing {
+    pub(crate) packs: BTreeMap<PackId, PackInfo>,
+    /// When each mark was written, in Unix milliseconds.
+    pub(crate) marks: BTreeMap<(PackId, Mark), u64>,
+}
+
+pub(crate) struct PackInfo {
+    pub(crate) size_bytes: u64,
+    pub(crate) modified_ms: u64,
+}
+
+impl Repository {
+    /// Creates a repository with the default layout.
+    ///
+    /// # Errors
+    /// [`RepositoryError::AlreadyInitialized`] if the store has a repository or backups.
+    pub fn init(store: Arc<dyn ObjectStore>, key: &RepositoryKey) -> Result<Self> {
+        Self::init_with(store, key, Layout::default())
+    }
+
+    /// Creates a repository with the given layout.
+    ///
+    /// # Errors
+    /// As [`Self::init`], and [`RepositoryError::Invalid`] if a size is out of range.
+    pub fn init_with(
+        store: Arc<dyn ObjectStore>,
+        key: &RepositoryKey,
+        layout: Layout,
+    ) -> Result<Self> {
+        if !layout.is_valid() {
+            return Err(RepositoryError::Invalid(format!("{layout:?} is out of range")));
+        }
+        let id = u128::from_le_bytes(random());
+        let this = Self { store, cipher: key.cipher(), layout, id };
+        if this.exists(CONFIG)? || !this.list()?.is_empty() {
+            return Err(RepositoryError::AlreadyInitialized);
+        }
+        this.store.put(CONFIG, &Config { id, layout }.seal(&this.cipher))?;
+        Ok(this)
+    }
+
+    /// Opens a repository with one read request.
+    ///
+    /// # Errors
+    /// [`RepositoryError::NotInitialized`], [`RepositoryError::WrongKey`],
+    /// [`RepositoryError::UnsupportedVersion`] or [`RepositoryError::Damaged`].
+    pub fn open(store: Arc<dyn ObjectStore>, key: &RepositoryKey) -> Result<Self> {
+        let bytes = if_found(store.get(CONFIG))?.ok_or(RepositoryError::NotInitialized)?;
+        let cipher = key.cipher();
+        let Config { id, layout } = Config::open(&cipher, &bytes)?;
+        Ok(Self { store, cipher, layout, id })
+    }
+
+    /// The random id that the repository got at creation, as 32 hexadecimal digits.
+    pub fn id(&self) -> String {
+        format!("{:032x}", self.id)
+    }
+
+    /// The size of a chunk, which is the smallest amount of a disk that is read or stored.
+    pub fn chunk_bytes(&self) -> u64 {
+        self.layout.chunk_bytes.into()
+    }
+
+    /// Lists the ids of all complete backups in lexical order.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn list(&self) -> Result<Vec<String>> {
+        Ok(self.ids(BACKUPS)?.into_iter().collect())
+    }
+
+    /// Reads a backup's manifest.
+    ///
+    /// # Errors
+    /// [`RepositoryError::BackupNotFound`] or [`RepositoryError::Damaged`].
+    pub fn manifest(&self, id: &str) -> Result<Manifest> {
+        let manifest = self.read_manifest(&backup_key(BACKUPS, id)?)?;
+        manifest.ok_or_else(|| RepositoryError::BackupNotFound(id.to_owned()))
+    }
+
+    /// Deletes a backup if it exists. Others stay complete, and [`Self::prune`] frees the space.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Protected`], or the store's error while Object Lock applies.
+    pub fn delete(&self, id: &str) -> Result<()> {
+        if self.exists(&backup_key(PROTECTED, id)?)? {
+            return Err(RepositoryError::Protected(id.to_owned()));
+        }
+        Ok(self.store.delete(&backup_key(BACKUPS, id)?)?)
+    }
+
+    /// Sets whether [`Self::delete`] refuses a backup.
+    ///
+    /// # Errors
+    /// [`RepositoryError::BackupNotFound`] when protecting a backup that does not exist.
+    pub fn set_protected(&self, id: &str, protected: bool) -> Result<()> {
+        let key = backup_key(PROTECTED, id)?;
+        if !protected {
+            return Ok(self.store.delete(&key)?);
+        }
+        if !self.exists(&backup_key(BACKUPS, id)?)? {
+            return Err(RepositoryError::BackupNotFound(id.to_owned()));
+        }
+        Ok(self.store.put(&key, &[])?)
+    }
+
+    /// Lists the ids of the protected backups.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn protected(&self) -> Result<BTreeSet<String>> {
+        self.ids(PROTECTED)
+    }
+
+    fn ids(&self, prefix: &str) -> Result<BTreeSet<String>> {
+        let mut ids = BTreeSet::new();
+        self.visit_ids(prefix, |id, _| _ = ids.insert(id.to_owned()))?;
+        Ok(ids)
+    }
+
+    /// Calls `visit(id, modified_ms)` for each object under `prefix`, ignoring foreign files.
+    pub(crate) fn visit_ids(&self, prefix: &str, mut visit: impl FnMut(&str, u64)) -> Result<()> {
+        for object in self.store.list(prefix)? {
+            let id = object.key.strip_prefix(prefix).unwrap_or_default();
+            if backup_key(prefix, id).is_ok() {
+                visit(id, object.modified_ms);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn exists(&self, key: &str) -> Result<bool> {
+        Ok(self.store.size(key)?.is_some())
+    }
+
+    pub(crate) fn read_manifest(&self, key: &str) -> Result<Option<Manifest>> {
+        let Some(mut sealed) = if_found(self.store.get(key))? else { return Ok(None) };
+        let plain = self.cipher.open(key.as_bytes(), &mut sealed);
+        let plain =
+            plain.ok_or_else(|| RepositoryError::damaged(key, "it fails authentication"))?;
+        Manifest::parse(key, plain, self.layout).map(Some)
+    }
+
+    pub(crate) fn list_packs(&self, group: Option<u64>) -> Result<PackListing> {
+        let folder = group.map(|group| format!("{group:016x}/")).unwrap_or_default();
+        let mut listing = PackListing::default();
+        // A prune deletes a pack before its marks. In this order, it never appears unmarked.
+        for object in self.store.list(&format!("{MARKS}{folder}"))? {
+            listing.marks.extend(Mark::parse(&object.key).map(|mark| (mark, object.modified_ms)));
+        }
+        for object in self.store.list(&format!("{PACKS}{folder}"))? {
+            let info = PackInfo { size_bytes: object.size, modified_ms: object.modified_ms };
+            listing.packs.extend(PackId::from_key(&object.key).map(|pack| (pack, info)));
+        }
+        Ok(listing)
+    }
+
+    pub(crate) fn read_pack(&self, pack: PackId, offset: u64, length: usize) -> Result<Vec<u8>> {
+        let key = pack.key();
+        self.store.get_range(&key, offset, length).map_err(|error| match error {
+            StoreError::NotFound(_) => RepositoryError::MissingPack(key),
+            StoreError::Truncated(_) => RepositoryError::damaged(&key, "it is truncated"),
+            other => other.into(),
+        })
+    }
+
+    pub(crate) fn read_blob(&self, blob: &BlobRef) -> Result<Vec<u8>> {
+        let BlobLocation { pack, offset, length } = blob.location;
+        let mut bytes = self.read_pack(pack, offset.into(), length as usize)?;
+        Ok(BlobDecoder::default().open(&self.cipher, blob, offset, &mut bytes)?.to_vec())
+    }
+
+    pub(crate) fn read_segment(&self, disk: &DiskIndex, number: usize) -> Result<SegmentIndex> {
+        let chunks = self.layout.chunks(self.layout.segment(disk.size_bytes, number)).count();
+        let Some(Some(segment)) = disk.segments.get(number) else { return Ok(vec![None; chunks]) };
+        parse_segment(&segment.index.location.pack.key(), &self.read_blob(&segment.index)?, chunks)
+    }
+}

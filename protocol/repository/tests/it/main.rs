@@ -1,0 +1,8 @@
+//! Integration tests of backup repositories.
+#![allow(clippy::unwrap_used)]
+
+mod backups;
+mod faults;
+mod retention;
+mod stores;
+mod support;
