@@ -157,11 +157,12 @@ mod tests {
     #[test]
     fn parent_is_the_latest_remaining_backup_of_the_group() {
         let (dir, progress) = (tempfile::tempdir().unwrap(), Progress::default());
-        let store = Arc::new(DirectoryStore::new(dir.path().to_owned()));
+        let store = Arc::new(DirectoryStore::new(dir.path()));
         let repository = Repository::init(store, &RepositoryKey::generate()).unwrap();
         for (id, group) in [("1", "db"), ("2", "db"), ("3", "web")] {
             let disk = id.as_bytes().to_vec();
-            let request = BackupRequest { id, group, disks: &[("root", &disk)], ..Default::default() };
+            let request =
+                BackupRequest { id, group, disks: &[("root", &disk)], ..Default::default() };
             repository.backup(&request, &progress).unwrap();
         }
         let parent = |group| repository.find_parent(group, &progress).unwrap().map(|it| it.id);
