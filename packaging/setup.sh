@@ -11,16 +11,18 @@
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
 #   packaging/setup.sh debian     tools that build a Debian guest image
 #   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
+#   packaging/setup.sh backup-peers   restic and borg, for the backup benchmark
 #   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs
 #
 # Accepts several modes at once. Idempotent.
 set -eu
 
-BUILD="gcc libc6-dev make libvirt-dev pkg-config"
+BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
-TEST="bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
-INTEGRATIONS="curl pebble python3-venv rsyslog"
+TEST="e2fsprogs fdisk mtools ntfs-3g xfsprogs
+      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
+INTEGRATIONS="curl lvm2 pebble python3-venv rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
@@ -84,6 +86,7 @@ require_tools() {
     have cc || die "no C compiler: install gcc"
     have pkg-config || die "no pkg-config: install it"
     pkg-config --exists libvirt || die "libvirt's headers are missing: install libvirt-devel"
+    pkg-config --exists libnbd || die "libnbd is missing: install libnbd-devel"
     case " $MODES " in
     *" lab "*)
         for tool in libvirtd virsh qemu-system-x86_64 qemu-img busybox cpio ip nsenter unshare; do
@@ -163,9 +166,10 @@ for mode in $MODES; do
         # Node.js packages from other sources include npm, and conflict with Debian's.
         have npm || packages="$packages nodejs npm"
         ;;
+    backup-peers) packages="$packages borgbackup e2fsprogs mtools restic syslinux" ;;
     hbal) packages="$packages ganeti-htools" ;;
     tools) ;;
-    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, hbal, integrations" ;;
+    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, hbal, backup-peers, integrations" ;;
     esac
 done
 

@@ -15,7 +15,7 @@ BASE=target/nspawn/base
 # Time limit of the test, in seconds.
 LIMIT=${LIMIT:-1800}
 PACKAGES=apparmor,ca-certificates,systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base
-LIBVIRT=libvirt-daemon,libvirt-daemon-system,libvirt-daemon-driver-qemu,libvirt-clients,qemu-system-x86,ovmf,swtpm-tools
+LIBVIRT=libnbd0,libvirt-daemon,libvirt-daemon-system,libvirt-daemon-driver-qemu,libvirt-clients,qemu-system-x86,ovmf,swtpm-tools
 
 [ "$(id -u)" -eq 0 ] || { echo "test-install: needs root" >&2; exit 1; }
 for tool in debootstrap systemd-nspawn; do

@@ -115,11 +115,12 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
 }
 
-/// Finds `unsafe` code outside the modules that may use it: the libvirt driver, malloc tuning, and
-/// the ioctls of the watchdog and the TUN device.
+/// Finds `unsafe` code outside the modules that may use it: libvirt and libnbd calls, malloc
+/// tuning, and the ioctls of the watchdog and the TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let may = [
         "agent/src/allocator.rs",
+        "agent/src/disk/nbd.rs",
         "agent/src/hypervisor/libvirt",
         "agent/src/fencing/daemon/watchdog.rs",
         "bench/emulator/src/tun.rs",
@@ -128,7 +129,7 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
         return Vec::new();
     }
     const RULE: &str =
-        "only the libvirt driver, malloc tuning, the watchdog and the TUN device may be unsafe";
+        "only libvirt and libnbd calls, malloc tuning, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }
