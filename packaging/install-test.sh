@@ -21,7 +21,7 @@ must test -s /usr/share/doc/novacron-agent/LICENSE-APACHE
 step "libvirt's AppArmor profiles include the packaged rules once, and compile"
 must dpkg -i "$PACKAGES"/novacron-agent_*.deb
 for profile in /etc/apparmor.d/{libvirt/TEMPLATE.qemu,usr.lib.libvirt.virt-aa-helper}; do
-    [ "$(apparmor_parser --preprocess "$profile" | grep -c '^/.*/novacron/')" = 1 ] || die "rules in $profile"
+    [ "$(apparmor_parser --preprocess "$profile" | grep -cE '^/.*/novacron/(migrations|agent)/')" = 1 ] || die "rules in $profile"
     must apparmor_parser --skip-kernel-load --skip-cache "$profile"
 done
 [ "$(grep -r novacron /etc/apparmor.d/local | wc -l)" = 2 ] || die "duplicate AppArmor includes"
@@ -43,6 +43,7 @@ must test ! -e /etc/novacron/controlplane.d/addresses.toml
 
 step "one command sets up a member and an agent that drives $1, and can be repeated"
 for _ in 1 2; do must novacron-setup --cluster-name packaged; done
+novacron repository check default | grep -x "the repository is ready" || die "a service cannot use the repository"
 if novacron-setup --address 192.0.2.9; then die "another address was accepted"; fi
 must cmp "$ADMIN" /root/.config/novacron/config.toml
 active novacron-controlplane
@@ -70,6 +71,16 @@ fi
 same_vms() {
     [ -z "$qemu" ] || [ "$(pgrep qemu-system | sort | tr '\n' ' ')" = "$qemu" ] || die "VMs were touched: $1"
 }
+
+if [ -n "$qemu" ]; then
+    step "running and stopped VMs are backed up"
+    must nc repository create local /var/backups/novacron/local --default
+    must nc backup create disk1
+    must nc vm create disk2 --image disk --memory 64MiB
+    must nc vm stop disk2 --force
+    must nc backup create disk2
+    must nc vm delete disk2
+fi
 
 step "a restart of the agent touches no VM"
 must systemctl restart novacron-agent

@@ -17,6 +17,15 @@ const OWNER_AND_ROOT: [u8; 44] = [
     255, 16, 0, 6, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
 ];
 
+/// The ACL `u::rwx,u:0:rwx,g::---,m::rwx,o::---` in Linux's xattr encoding (`posix_acl_xattr.h`).
+/// As a default ACL, it lets the agent connect to QEMU's sockets without `CAP_DAC_OVERRIDE`. An
+/// entry for others would not: `bind` applies the umask even under a default ACL, and libvirt
+/// starts QEMU with umask 002.
+const SOCKET_OWNER_AND_ROOT: [u8; 44] = [
+    2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 0, 0, 0, 0, 4, 0, 0, 0, 255, 255, 255,
+    255, 16, 0, 7, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
+];
+
 /// Creates `dir` with [`DIR_MODE`] if it does not exist.
 ///
 /// # Errors
@@ -37,6 +46,16 @@ pub fn restrict_access(path: &Path) {
     // On a file system without ACLs, the file keeps its original mode.
     let _ =
         rustix::fs::setxattr(path, "system.posix_acl_access", &OWNER_AND_ROOT, XattrFlags::empty());
+}
+
+/// Lets QEMU's user create sockets in `dir`. The directory becomes writable by everyone, so it must
+/// have a random name in a parent that cannot be listed.
+pub(crate) fn share_socket_dir(dir: &Path) -> io::Result<()> {
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o777))?;
+    // Ignore missing ACL support, which is harmless if QEMU runs as root.
+    let name = "system.posix_acl_default";
+    let _ = rustix::fs::setxattr(dir, name, &SOCKET_OWNER_AND_ROOT, XattrFlags::empty());
+    Ok(())
 }
 
 /// Removes a file if it exists.

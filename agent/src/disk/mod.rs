@@ -1,8 +1,10 @@
 //! Disk file primitives shared by the hypervisor drivers and storage.
 
 pub mod link;
+pub(crate) mod nbd;
 pub mod qemu_img;
 pub(crate) mod snapshot_image;
+pub mod tracking;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

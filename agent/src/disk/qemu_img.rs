@@ -12,6 +12,7 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 
 use crate::disk::link::{self, DiskFormat};
+use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
 use crate::disk::{StorageError, StorageResult, allocated_bytes};
 use crate::files;
 
@@ -111,7 +112,7 @@ pub(crate) fn remove_snapshot(path: &Path, name: &str) -> StorageResult<()> {
 }
 
 /// Runs a `qemu-img` subcommand on a qcow2 disk and returns its JSON output.
-fn query(args: &[&str], path: &Path) -> StorageResult<serde_json::Value> {
+pub(crate) fn query(args: &[&str], path: &Path) -> StorageResult<serde_json::Value> {
     let mut command = Command::new("qemu-img");
     command.args(args).args(["-f", "qcow2", "--output", "json"]).arg(path);
     let output = command.output().map_err(disk)?;
@@ -140,16 +141,62 @@ pub(crate) fn copy_bytes(path: &Path) -> u64 {
     allocated_bytes(path)
 }
 
+/// Lists the dirty bitmaps of an inactive disk, which may be a [link].
+pub(crate) fn bitmaps(path: &Path) -> StorageResult<DiskBitmaps> {
+    let ((file, format), size_bytes) = (link::resolve(path), size_of(path)?.0);
+    if format == DiskFormat::Raw {
+        return Ok(DiskBitmaps { size_bytes, ..DiskBitmaps::default() });
+    }
+    let info = query(&["info"], &file).map_err(|error| match error {
+        // A QEMU that is exiting still has its lock.
+        StorageError::Refused(text) if text.contains("\" lock") => StorageError::Unavailable(text),
+        other => other,
+    })?;
+    let details = &info["format-specific"]["data"];
+    let bitmaps = details["bitmaps"].as_array().into_iter().flatten().filter_map(|bitmap| {
+        // A crash leaves the flag `in-use`, and a disabled bitmap lacks `auto`.
+        Some((bitmap["name"].as_str()?.to_owned(), bitmap["flags"] == serde_json::json!(["auto"])))
+    });
+    let is_persistent = details["compat"] == "1.1";
+    Ok(DiskBitmaps { node: None, size_bytes, is_persistent, bitmaps: bitmaps.collect() })
+}
+
+/// Removes and adds dirty bitmaps of an inactive qcow2 disk.
+pub(crate) fn edit_bitmaps(path: &Path, edit: &BitmapEdit) -> StorageResult<()> {
+    let apply = |action: &[&str], name: &String| {
+        let mut command = Command::new("qemu-img");
+        command.arg("bitmap").args(action).args(["-f", "qcow2", "--"]).arg(path).arg(name);
+        run(&mut command, &default_deadline())
+    };
+    edit.remove.iter().try_for_each(|name| apply(&["--remove"], name))?;
+    edit.add
+        .iter()
+        .try_for_each(|name| apply(&["--add", "-g", &GRANULARITY_BYTES.to_string()], name))
+}
+
 /// Removes all dirty bitmaps from an inactive disk.
 pub(crate) fn remove_bitmaps(path: &Path) -> StorageResult<()> {
-    let info = query(&["info"], path)?;
-    let bitmaps = info["format-specific"]["data"]["bitmaps"].as_array().into_iter().flatten();
-    for name in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
-        let mut command = Command::new("qemu-img");
-        command.args(["bitmap", "--remove", "-f", "qcow2", "--"]).arg(path).arg(name);
-        run(&mut command, &default_deadline())?;
-    }
-    Ok(())
+    let remove = bitmaps(path)?.bitmaps.into_iter().map(|(name, _)| name).collect();
+    edit_bitmaps(path, &BitmapEdit { add: None, remove })
+}
+
+/// Creates an empty disk that need not survive a crash.
+pub(crate) fn create_temporary(path: &Path, size_bytes: u64) -> StorageResult<()> {
+    let mut command = Command::new("qemu-img");
+    command.args(["create", "-q", "-f", "qcow2"]).arg(path).arg(size_bytes.to_string());
+    run(&mut command, &default_deadline())
+}
+
+/// Durably writes the allocated clusters of `patch` to the inactive disk at `path`, whose backing
+/// file need not exist. Both must have the same cluster size. Idempotent.
+pub(crate) fn apply_patch(patch: &Path, path: &Path) -> StorageResult<()> {
+    let layer = |path: &Path, backing: serde_json::Value| {
+        let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
+        serde_json::json!({ "driver": "qcow2", "file": file, "backing": backing })
+    };
+    let chain = format!("json:{}", layer(patch, layer(path, serde_json::Value::Null)));
+    run(Command::new("qemu-img").args(["commit", "-q", "-d", &chain]), &|| false)?;
+    File::open(path).and_then(|file| file.sync_all()).map_err(disk)
 }
 
 /// Removes the disk's dependency on its backing image by copying the image's data into it.
@@ -221,8 +268,14 @@ pub fn grow(path: &Path, size: ByteCount) -> StorageResult<()> {
     }
     let mut command = Command::new("qemu-img");
     let (file, format) = link::resolve(path);
-    command.args(["resize", "-q", "-f", format.as_str()]).arg(file).arg(size.0.to_string());
-    run(&mut command, &default_deadline())
+    command.args(["resize", "-q", "-f", format.as_str()]).arg(&file).arg(size.0.to_string());
+    match run(&mut command, &default_deadline()) {
+        // A dirty bitmap that QEMU did not store before it crashed prevents resizing.
+        Err(error) if error.to_string().contains("is inconsistent") => {
+            remove_bitmaps(&file).and_then(|()| run(&mut command, &default_deadline()))
+        }
+        other => other,
+    }
 }
 
 /// Returns the virtual size of the disk at `path`.
@@ -268,6 +321,11 @@ pub fn measure(path: &Path, format: DiskFormat) -> Result<ByteCount, String> {
     rejection_of(&header).map_or(Ok(size), |text| Err(format!("the file {text}")))
 }
 
+/// Whether the qcow2 disk at `path`, which may be in use, has a backing file.
+pub(crate) fn has_backing_file(path: &Path) -> io::Result<bool> {
+    Ok(number(&header_of(path)?, BACKING_FILE_OFFSET) != Some(0))
+}
+
 fn header_of(path: &Path) -> io::Result<Vec<u8>> {
     let mut header = Vec::new();
     File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
@@ -308,7 +366,7 @@ fn default_deadline() -> impl Fn() -> bool {
 }
 
 /// Runs `command` to completion, killing it if `should_abort` returns true.
-fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> StorageResult<()> {
+pub(crate) fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> StorageResult<()> {
     let child = command
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -5,6 +5,7 @@
 //! for events again. The unsafe FFI code is in the submodules.
 
 mod adjust;
+mod backup;
 mod connection;
 mod console;
 mod copy;
@@ -23,6 +24,7 @@ mod unmanaged;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
@@ -43,6 +45,7 @@ use super::{
     Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
     unsupported,
 };
+use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskCopy, link};
 use connection::Connection;
 use copy::CopyPauses;
@@ -360,6 +363,36 @@ impl Hypervisor for Libvirt {
         should_abort: &dyn Fn() -> bool,
     ) -> HypervisorResult<Vec<DiskCopy>> {
         self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
+    }
+
+    fn start_pull(&self, vm: VmId, disk: &Path) -> HypervisorResult<()> {
+        self.call(|connection| copy::start_pull(&connection.domain(vm)?, disk))
+    }
+
+    fn pull_progress(&self, vm: VmId, disk: &Path) -> HypervisorResult<Option<ByteCount>> {
+        let job = self.call(|connection| copy::block_job(&connection.domain(vm)?, disk))?;
+        Ok(job.map(|job| ByteCount(job.cur)))
+    }
+
+    fn open_disks(&self, spec: &DomainSpec) -> HypervisorResult<BTreeMap<PathBuf, DiskBitmaps>> {
+        self.call(|connection| connection.open_disks(spec))
+    }
+
+    fn edit_bitmaps(
+        &self,
+        vm: VmId,
+        disk: &DiskBitmaps,
+        edit: &BitmapEdit,
+    ) -> HypervisorResult<()> {
+        self.call(|connection| connection.edit_bitmaps(vm, disk, edit))
+    }
+
+    fn begin_export(&self, vm: VmId, plan: &ExportPlan) -> HypervisorResult<bool> {
+        self.call(|connection| connection.begin_export(vm, plan))
+    }
+
+    fn end_export(&self, vm: VmId, freeze_marker: &Path) -> HypervisorResult<()> {
+        self.call(|connection| connection.end_export(vm, freeze_marker))
     }
 
     fn open_port(&self, vm: VmId, port: ConsoleKind) -> HypervisorResult<UnixStream> {

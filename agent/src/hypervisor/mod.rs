@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
@@ -36,6 +36,7 @@ use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use serde::Deserialize;
 
 use crate::blocking::WorkerError;
+use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskCopy, StorageError};
 
 pub use definition::DefinitionDigest;
@@ -144,6 +145,39 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _should_abort: &dyn Fn() -> bool,
     ) -> HypervisorResult<Vec<DiskCopy>> {
         Err(unsupported("disk copies"))
+    }
+
+    /// Starts copying the backing file's data into an active domain's `disk`. The disk has no
+    /// backing file once this block pull has succeeded.
+    fn start_pull(&self, _vm: VmId, _disk: &Path) -> HypervisorResult<()> {
+        Err(unsupported("block pulls"))
+    }
+
+    /// Returns the guest address that the block pull of `disk` has reached, if one is running.
+    fn pull_progress(&self, _vm: VmId, _disk: &Path) -> HypervisorResult<Option<ByteCount>> {
+        Ok(None)
+    }
+
+    /// Returns the dirty bitmaps of each file that the guest has open as a disk. Refuses if a disk
+    /// of the spec was replaced outside NovaCron, because its file is stale.
+    fn open_disks(&self, _spec: &DomainSpec) -> HypervisorResult<BTreeMap<PathBuf, DiskBitmaps>> {
+        Ok(BTreeMap::new())
+    }
+
+    /// Removes and adds dirty bitmaps of a disk from [`Self::open_disks`].
+    fn edit_bitmaps(&self, _vm: VmId, _disk: &DiskBitmaps, _edit: &BitmapEdit) -> HypervisorResult<()> {
+        Err(unsupported("dirty bitmaps"))
+    }
+
+    /// Serves a guest's disks over NBD as they are now. Returns whether its file systems were
+    /// frozen at that instant. [`Self::end_export`] must follow, also after a failure.
+    fn begin_export(&self, _vm: VmId, _plan: &ExportPlan) -> HypervisorResult<bool> {
+        Err(unsupported("NBD exports"))
+    }
+
+    /// Ends a guest's NBD exports, and thaws it if the file `freeze_marker` exists. Idempotent.
+    fn end_export(&self, _vm: VmId, _freeze_marker: &Path) -> HypervisorResult<()> {
+        Ok(())
     }
 
     /// Opens a guest's serial console or VNC display. Opening the console disconnects its previous

@@ -4,27 +4,17 @@
 //! sockets, so the directory is world-writable; it is protected by a random name in a parent that
 //! cannot be listed.
 
-use crate::files::DIR_MODE;
+use crate::files::{DIR_MODE, share_socket_dir};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::migration::MigrationSocket;
-use rustix::fs::XattrFlags;
 use tokio::net::UnixListener;
 
 /// Directory with one subdirectory of Unix sockets per migration. Must be the same on every host.
 const PARENT: &str = "/run/novacron/migrations";
-const SOCKET_DIR_MODE: u32 = 0o777;
-/// The ACL `u::rwx,u:0:rwx,g::---,m::rwx,o::---` in Linux's xattr encoding (`posix_acl_xattr.h`).
-/// As a default ACL, it lets the agent connect to QEMU's sockets without `CAP_DAC_OVERRIDE`. An
-/// entry for others would not: `bind` applies the umask even under a default ACL, and libvirt
-/// starts QEMU with umask 002.
-const OWNER_AND_ROOT: [u8; 44] = [
-    2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 0, 0, 0, 0, 4, 0, 0, 0, 255, 255, 255,
-    255, 16, 0, 7, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
-];
 
 /// A migration's socket directory, removed on drop.
 #[derive(Debug)]
@@ -41,15 +31,7 @@ impl SocketDir {
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(parent)?;
         let socket_dir = Self { dir: parent.join(format!("{id:032x}")) };
         fs::create_dir(&socket_dir.dir)?;
-        // Set the mode explicitly to bypass the umask.
-        fs::set_permissions(&socket_dir.dir, fs::Permissions::from_mode(SOCKET_DIR_MODE))?;
-        // Ignore missing ACL support, which is harmless if QEMU runs as root.
-        let _ = rustix::fs::setxattr(
-            &socket_dir.dir,
-            "system.posix_acl_default",
-            &OWNER_AND_ROOT,
-            XattrFlags::empty(),
-        );
+        share_socket_dir(&socket_dir.dir)?;
         Ok(socket_dir)
     }
 

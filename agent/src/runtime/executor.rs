@@ -12,6 +12,7 @@ use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
 use super::journal_writer::JournalWriter;
 use super::snapshots;
+use crate::backup::restore::Restorer;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
 use crate::disk::StorageResult;
@@ -32,6 +33,7 @@ pub(super) struct Executor {
     blobs: Arc<MemberBlobs>,
     journal: JournalWriter,
     pub(super) outbound: MigrationSource,
+    pub(super) restorer: Restorer,
     copier: DiskCopier,
     replica_store: ReplicaStore,
     /// Tokens for cancelling the tasks that are currently preparing a VM's disks or migrating a VM.
@@ -46,6 +48,7 @@ impl Executor {
         uplink: &Uplink,
         journal: JournalWriter,
         outbound: MigrationSource,
+        restorer: Restorer,
     ) -> Self {
         Self {
             calls,
@@ -57,6 +60,7 @@ impl Executor {
             blobs: Arc::new(uplink.blobs()),
             journal,
             outbound,
+            restorer,
             in_flight: BTreeMap::new(),
         }
     }
@@ -147,9 +151,11 @@ impl Executor {
             VmTask::Remove(desired) => {
                 let (vms, migration_cache) =
                     (self.vms.clone(), self.outbound.migration_cache().clone());
+                let restore_lock = self.restorer.file_lock(vm);
                 // Delete the VM's files without the hypervisor call timeout, because deleting large
                 // disks is slow.
                 let remove = move || {
+                    let _files = restore_lock.lock();
                     migration_cache.salvage(vm, &vms.partial_disks(&desired));
                     vms.release_retained(&desired)?;
                     Ok(vms.remove(vm)?)
@@ -250,9 +256,13 @@ impl Executor {
             (Arc::clone(&self.images), self.vms.clone(), Arc::clone(&self.blobs));
         let copier = self.copier.clone();
         let replica_store = self.replica_store.clone();
+        let restored = self.restorer.usable_disks(&desired, cancellation.clone());
         self.calls.spawn(vm, async move {
+            let holder = copier.clone();
+            let _hold = blocking::run(move || holder.hold(vm)).await;
             let copied = match desired.origin {
                 DiskOrigin::Image => Ok(TaskOutcome::Done),
+                DiskOrigin::Backup => Ok(restored.await),
                 DiskOrigin::Vm(source) => copier.copy(&desired, source, &cancellation).await,
                 DiskOrigin::Replica => {
                     let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
@@ -277,7 +287,15 @@ impl Executor {
         let copier = self.copier.clone();
         self.calls.spawn(vm, async move {
             let vms = copier.vms.clone();
-            let _hold = blocking::run(move || copier.hold(vm)).await;
+            let tracked = Arc::clone(&desired);
+            let hold = move || {
+                let hold = copier.hold(vm);
+                if let Err(error) = copier.stop_tracking(&tracked) {
+                    tracing::warn!(%vm, %error, "cannot remove dirty bitmaps before a migration");
+                }
+                hold
+            };
+            let _hold = blocking::run_long(hold).await;
             let outcome = Box::pin(outbound.migrate(&desired, cancellation)).await;
             if outcome == TaskOutcome::Done
                 && let Err(error) = blocking::run(move || vms.mark_departed(vm)).await

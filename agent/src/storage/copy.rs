@@ -1,11 +1,13 @@
-//! Point-in-time copies of VM disks, for cloning, replication and export.
+//! Point-in-time copies of VM disks, for backups, cloning, replication and export.
 //!
 //! A copy has the same backing image as its source. A running guest keeps running, so the copy is
 //! crash-consistent. The disks of a stopped VM are read as files, and the VM is not started until
 //! the copy ends.
 
+pub(crate) mod capture;
 mod claims;
 mod export;
+pub(crate) mod replica;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,17 +18,16 @@ use std::time::SystemTime;
 
 use novacron_agent_core::TaskOutcome;
 use novacron_daemon::Clock;
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::storage::replica::ReplicaFile;
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
 use crate::disk::{DiskCopy, StorageError, StorageResult, free_in, qemu_img};
-use crate::files::{Fsync, replace};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
-use crate::storage::layout::{VmFiles, file_name};
+use crate::storage::layout::VmFiles;
 use claims::{DiskClaim, DiskClaims};
 
 /// Copies VM disks within this host, for cloning, replication and export.
@@ -36,15 +37,8 @@ pub struct DiskCopier {
     pub(crate) vms: VmFiles,
     pub(crate) images: Arc<ImageStore>,
     claims: DiskClaims,
-}
-
-/// A point-in-time copy of a VM's disks, stored in separate files.
-#[derive(Debug)]
-pub(crate) struct PointInTimeCopy {
-    pub(crate) at: Timestamp,
-    pub(crate) files: Vec<(ReplicaFile, PathBuf)>,
-    /// Modification time and size of each source file, read before the copy started.
-    pub(crate) file_stamps: Vec<FileStamp>,
+    /// Locks on the files that are made for replicas, which outlive the claims on the disks.
+    outgoing: DiskClaims,
 }
 
 /// Modification time and size of a file, used to detect changes without reading it.
@@ -60,7 +54,8 @@ const CLONE_IN_PROGRESS: &str = "VM is being cloned and will start when the clon
 
 impl DiskCopier {
     pub fn new(hypervisor: &Arc<dyn Hypervisor>, vms: VmFiles, images: Arc<ImageStore>) -> Self {
-        Self { hypervisor: Arc::clone(hypervisor), vms, images, claims: DiskClaims::default() }
+        let (claims, outgoing) = Default::default();
+        Self { hypervisor: Arc::clone(hypervisor), vms, images, claims, outgoing }
     }
 
     /// Keeps disk replication from copying the VM's disks while the VM starts. Fails with `Busy` if
@@ -72,57 +67,12 @@ impl DiskCopier {
         }
     }
 
-    /// Cancels any disk copy for the replication of `vm`, and blocks new copies until the returned
-    /// guard is dropped.
+    /// Interrupts any backup, replication or export that is reading the disks of `vm`, and blocks
+    /// new ones until the returned guard is dropped.
     pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
-        self.claims.hold(vm)
-    }
-
-    /// Makes a temporary local copy of the disks of `vm`, to be replicated to another host.
-    /// [`Self::remove_replication_copy`] deletes the copy. Returns `None` if another operation on
-    /// the VM, such as a start or migration, prevents or interrupts the copying.
-    pub(crate) fn take_replication_copy(
-        &self,
-        vm: &DesiredVm,
-        clock: Clock,
-        cancellation: &CancellationToken,
-    ) -> StorageResult<Option<PointInTimeCopy>> {
-        let Some(_claim) = self.claims.copy(vm.id, cancellation) else { return Ok(None) };
-        // Remove files left by an earlier copy, because the destination disks must start empty.
-        self.vms.remove_outgoing(vm.id).map_err(disk)?;
-        let point_in_time = self.copy_to_outgoing(vm, clock, cancellation);
-        if cancellation.is_cancelled() || point_in_time.is_err() {
-            let _ = self.vms.remove_outgoing(vm.id);
-        }
-        if cancellation.is_cancelled() { Ok(None) } else { point_in_time.map(Some) }
-    }
-
-    fn copy_to_outgoing(
-        &self,
-        vm: &DesiredVm,
-        clock: Clock,
-        cancellation: &CancellationToken,
-    ) -> StorageResult<PointInTimeCopy> {
-        let file_stamps = self.file_stamps(vm)?;
-        let (mut files, copies): (Vec<_>, Vec<_>) = self
-            .vms
-            .outgoing(vm, &self.images)?
-            .into_iter()
-            .map(|(file, copy)| ((file, copy.to.clone()), copy))
-            .unzip();
-        check_free_space(&copies, free_in)?;
-        let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
-        let firmware = self.vms.firmware(vm.id).map_err(disk)?;
-        for (role, content) in
-            [(ReplicaFileRole::Nvram, firmware.nvram), (ReplicaFileRole::Tpm, firmware.tpm)]
-        {
-            let Some(content) = content else { continue };
-            let dir = files.first().and_then(|(_, path)| path.parent());
-            let path = dir.unwrap_or(Path::new("/")).join(file_name(&role));
-            replace(&path, &content, Fsync::No).map_err(disk)?;
-            files.push((ReplicaFile { role, pool: None }, path));
-        }
-        Ok(PointInTimeCopy { at, files, file_stamps })
+        let claim = self.claims.hold(vm);
+        self.end_stale_capture(vm);
+        claim
     }
 
     /// Returns the modification time and size of each replicated file of `vm`. Comparing two
@@ -142,12 +92,12 @@ impl DiskCopier {
         }
     }
 
-    /// Deletes the temporary disk copies made to replicate `vm`, unless a new copy is in progress.
+    /// Deletes the temporary disk copies made to replicate `vm`, unless a copy is in progress.
     pub(crate) fn remove_replication_copy(&self, vm: VmId) {
-        if let Some(_claim) = self.claims.between_copies(vm) {
-            let removed = self.vms.remove_outgoing(vm);
-            let _ = removed
-                .inspect_err(|error| tracing::warn!(%vm, %error, "cannot remove replication copy"));
+        if let Some(_writer) = self.outgoing.between_copies(vm)
+            && let Err(error) = self.vms.remove_outgoing(vm)
+        {
+            tracing::warn!(%vm, %error, "cannot remove replication copy");
         }
     }
 
@@ -198,6 +148,7 @@ impl DiskCopier {
                 "another clone of the source VM is in progress".to_owned(),
             ));
         };
+        self.end_stale_capture(source);
         let copied = self.clone_claimed(vm, source, cancellation);
         drop(claim);
         if cancellation.is_cancelled() { Ok(TaskOutcome::Abandoned) } else { copied }
@@ -444,11 +395,68 @@ mod tests {
         let Some(disks) = CopyFixture::new() else { return };
         let (copier, vm) = (&disks.copier, &disks.vms[0]);
         let point_in_time =
-            copier.take_replication_copy(vm, Clock::start(), &CancellationToken::new());
+            copier.take_replication_copy(vm, None, Clock::start(), &CancellationToken::new());
         assert_eq!(point_in_time.unwrap().unwrap().files.len(), 1);
         let _migration = copier.hold(vm.id);
         copier.remove_replication_copy(vm.id);
         assert_eq!(copier.vms.left_outgoing(), []);
+    }
+
+    fn qemu_io(path: &Path, commands: &[&str]) -> bool {
+        let commands = commands.iter().flat_map(|command| ["-c", command]);
+        Command::new("qemu-io").args(commands).arg(path).output().unwrap().status.success()
+    }
+
+    #[test]
+    fn patch_has_only_the_changes_including_discards() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let take = |parent| {
+            let (vm, token) = (&disks.vms[0], CancellationToken::new());
+            disks.copier.take_replication_copy(vm, parent, Clock::start(), &token).unwrap().unwrap()
+        };
+        let first = take(None);
+        fs::create_dir(disks.disk(1).parent().unwrap()).unwrap();
+        fs::rename(&first.files[0].1, disks.disk(1)).unwrap();
+        assert!(qemu_io(&disks.disk(0), &["discard 0 64k"]));
+        // This update never reaches the replica.
+        take(Some(first.point));
+        assert!(qemu_io(&disks.disk(0), &["write -P 9 200k 1k"]));
+        let update = take(Some(first.point));
+        assert_eq!(update.parent, Some(first.point));
+        assert!(fs::metadata(&update.files[0].1).unwrap().len() < 512 << 10);
+        qemu_img::apply_patch(&update.files[0].1, &disks.disk(1)).unwrap();
+        let mut expected = vec![7; 1 << 20];
+        expected[..64 << 10].fill(0);
+        expected[200 << 10..201 << 10].fill(9);
+        assert!(disks.content() == expected);
+        // A killed writer leaves the bitmaps inconsistent.
+        let crash = || assert!(!qemu_io(&disks.disk(0), &["write 0 1k", "flush", "sigraise 9"]));
+        crash();
+        assert_eq!(take(Some(update.point)).parent, None);
+        crash();
+        qemu_img::grow(&disks.disk(0), ByteCount::mib(2)).unwrap();
+    }
+
+    #[test]
+    fn start_interrupts_a_capture_whose_reader_is_idle() {
+        use capture::{CaptureError, Tracking};
+        use novacron_repository::DiskSource as _;
+
+        let Some(disks) = CopyFixture::new() else { return };
+        let (copier, vm, token) = (&disks.copier, &disks.vms[0], CancellationToken::new());
+        let claim = copier.claims.copy(vm.id, &token).unwrap();
+        let point = novacron_protocol::ObjectId::from_uuid(uuid::Uuid::nil());
+        let tracked = copier.track(vm, &Tracking { consumer: "a".to_owned(), parent: None }, point);
+        let tokens = [CancellationToken::new(), token];
+        let capture = copier.serve(claim, point, tracked.unwrap(), tokens).unwrap();
+        let mut sector = [0; 512];
+        capture.disks[0].read_at(512, &mut sector).unwrap();
+        assert_eq!(sector, [7; 512]);
+        assert!(!qemu_io(&disks.disk(0), &["write 0 1k"]), "the capture locks the disk");
+        let _start = copier.hold_to_start(vm.id).unwrap();
+        assert!(qemu_io(&disks.disk(0), &["write 0 1k"]));
+        capture.disks[0].read_at(512, &mut sector).unwrap_err();
+        assert!(matches!(capture.check(), Err(CaptureError::Interrupted(_))));
     }
 
     #[test]

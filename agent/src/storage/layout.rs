@@ -10,8 +10,10 @@ mod adopted;
 mod firmware;
 mod metadata;
 mod replicas;
+mod restored;
 mod retained;
 mod saved_snapshots;
+mod scratch;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +42,9 @@ use crate::storage::pools::StoragePools;
 use crate::storage::volumes::VolumeStore;
 use crate::{blocking, files};
 
+pub(crate) use firmware::FirmwareState;
 pub(crate) use replicas::file_name;
+pub(crate) use restored::RestoredDisk;
 
 /// Manages the directories and files of all VMs on this host.
 #[derive(Debug, Clone)]
@@ -165,6 +169,7 @@ impl VmFiles {
                 .into_iter()
                 .map(|(.., path)| link::resolve(&path).0)
                 .collect(),
+            pauses_on_read_error: vm.restore.as_ref().is_some_and(|restore| restore.live),
             nics: nics(vm),
             binding: self.binding(vm),
             pci_devices: vm.dedicated.iter().flat_map(|it| &it.devices).cloned().collect(),

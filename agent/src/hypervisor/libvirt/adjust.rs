@@ -14,7 +14,7 @@ use virt::error::Error;
 use virt::sys;
 
 use super::connection::Connection;
-use super::{CallError, CallResult, replaced};
+use super::{CallError, CallResult, backup, replaced};
 use crate::disk::qemu_img;
 use crate::hypervisor::domain_xml;
 use crate::hypervisor::xml::escape;
@@ -151,7 +151,13 @@ fn adjust_disks(
                 let Some(size) = disk.size else { continue };
                 if domain.block_info(&path, 0)?.capacity < size.0 {
                     let bytes = sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES;
-                    note(field, domain.block_resize(&path, size.0, bytes).map(drop));
+                    let resize = || domain.block_resize(&path, size.0, bytes).map(drop);
+                    let mut resized = resize();
+                    if resized.as_ref().is_err_and(|it| it.message().contains("is inconsistent")) {
+                        backup::remove_inconsistent_bitmaps(domain)?;
+                        resized = resize();
+                    }
+                    note(field, resized);
                 }
             }
         }

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::ffi::{CStr, c_int};
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -22,8 +23,9 @@ use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
-use super::CallResult;
 use super::connection::Connection;
+use super::{CallError, CallResult};
+use crate::files;
 
 /// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
 /// threads for up to a minute.
@@ -167,15 +169,10 @@ pub(super) fn shut_down(uri: &str, domain: &Domain, pending: &PendingShutdowns) 
 
 /// Runs `work` with the guest's file systems frozen, if its guest agent supports that.
 pub(super) fn with_frozen_file_systems<T>(domain: &Domain, work: impl FnOnce() -> T) -> T {
-    let runs = domain.state().is_ok_and(|(state, _)| state == DomainState::Running.into());
-    if !runs || !is_agent_connected(domain) {
+    if !is_running(domain) || !is_agent_connected(domain) {
         return work();
     }
-    // SAFETY: `domain` keeps the pointer valid; a null list selects all file systems.
-    let freeze = |domain: &Domain| {
-        checked(unsafe { sys::virDomainFSFreeze(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
-    };
-    let frozen = with_agent_timeout(domain, FREEZE_TIMEOUT_S, freeze);
+    let frozen = freeze(domain);
     let done = work();
     match frozen {
         Err(error) if !is_unresponsive(&error) => {
@@ -185,6 +182,52 @@ pub(super) fn with_frozen_file_systems<T>(domain: &Domain, work: impl FnOnce() -
         _ => thaw(domain),
     }
     done
+}
+
+/// Freezes the guest's file systems if its guest agent can, and returns whether it did. The file
+/// `marker` exists while they may be frozen, so that they are thawed after a crash too.
+pub(super) fn mark_and_freeze(domain: &Domain, marker: &Path) -> CallResult<bool> {
+    if !is_running(domain) || !is_agent_connected(domain) {
+        return Ok(false);
+    }
+    std::fs::write(marker, []).map_err(marker_error)?;
+    let Err(error) = freeze(domain) else { return Ok(true) };
+    tracing::info!(%error, "cannot freeze guest file systems; the copy is only crash-consistent");
+    // After a timeout or the loss of libvirtd, the freeze may still take effect.
+    if !is_unresponsive(&error) && domain.state().is_ok() {
+        files::remove(marker).map_err(marker_error)?;
+    }
+    Ok(false)
+}
+
+/// Undoes [`mark_and_freeze`]. Fails and keeps `marker` if the request may not have been sent.
+pub(super) fn thaw_if_marked(domain: &Domain, marker: &Path) -> CallResult<()> {
+    if !marker.exists() {
+        return Ok(());
+    }
+    let was_running = is_running(domain);
+    thaw(domain);
+    if !was_running || !is_running(domain) {
+        let why = "cannot thaw the guest's file systems until it runs and libvirt responds";
+        return Err(CallError::Busy(why.to_owned()));
+    }
+    files::remove(marker).map_err(marker_error)
+}
+
+fn marker_error(error: std::io::Error) -> CallError {
+    CallError::Refused(format!("cannot record whether the guest is frozen: {error}"))
+}
+
+fn is_running(domain: &Domain) -> bool {
+    domain.state().is_ok_and(|(state, _)| state == DomainState::Running.into())
+}
+
+fn freeze(domain: &Domain) -> Result<(), Error> {
+    // SAFETY: `domain` keeps the pointer valid; a null list selects all file systems.
+    let freeze = |domain: &Domain| {
+        checked(unsafe { sys::virDomainFSFreeze(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
+    };
+    with_agent_timeout(domain, FREEZE_TIMEOUT_S, freeze)
 }
 
 /// Thaws file systems that a previous agent process may have left frozen.
@@ -227,8 +270,8 @@ fn thaw_times_out(domain: &Domain) -> bool {
 
 /// Whether `error` is a guest agent timeout, as opposed to a rejection.
 fn is_unresponsive(error: &Error) -> bool {
-    use ErrorNumber::{AgentCommandTimeout, AgentUnresponsive, AgentUnsynced};
-    let timeouts = [AgentCommandTimeout, AgentUnresponsive, AgentUnsynced];
+    use ErrorNumber::{AgentCommandTimeout, AgentUnresponsive, AgentUnsynced, OperationTimeout};
+    let timeouts = [AgentCommandTimeout, AgentUnresponsive, AgentUnsynced, OperationTimeout];
     timeouts.iter().any(|number| error.code() == (*number).into())
 }
 

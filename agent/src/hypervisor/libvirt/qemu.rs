@@ -30,23 +30,28 @@ struct BlockJob {
     ready: bool,
 }
 
-/// The top block node of a drive, from `query-block`.
+/// A node of QEMU's block graph.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct BlockNode {
-    node_name: String,
+pub(super) struct BlockNode {
+    pub(super) node_name: String,
     drv: String,
-    ro: bool,
-    image: Value,
+    pub(super) ro: bool,
+    /// `None` before QEMU 10.
+    pub(super) active: Option<bool>,
+    pub(super) image: Value,
     #[serde(default)]
-    dirty_bitmaps: Vec<DirtyBitmap>,
+    pub(super) dirty_bitmaps: Vec<DirtyBitmap>,
 }
 
 #[derive(Debug, Deserialize)]
-struct DirtyBitmap {
+pub(super) struct DirtyBitmap {
     /// `None` for the private bitmap of a block job.
-    name: Option<String>,
+    pub(super) name: Option<String>,
     busy: bool,
+    pub(super) recording: bool,
+    #[serde(default)]
+    pub(super) inconsistent: bool,
 }
 
 impl QemuMonitor<'_> {
@@ -127,7 +132,7 @@ impl QemuMonitor<'_> {
     pub(super) fn remove_bitmaps(&self) -> CallResult<()> {
         let mut actions = Vec::new();
         for node in self.qcow2_disks()? {
-            for DirtyBitmap { name, busy } in &node.dirty_bitmaps {
+            for DirtyBitmap { name, busy, .. } in &node.dirty_bitmaps {
                 if *busy || name.is_none() {
                     let why = "a backup or copy of the VM's disks is in progress";
                     return Err(CallError::Refused(why.to_owned()));
@@ -155,7 +160,11 @@ impl QemuMonitor<'_> {
         Ok(jobs.into_iter().filter(|job| job.kind == "mirror"))
     }
 
-    fn execute<T: DeserializeOwned>(&self, command: &str, arguments: &Value) -> CallResult<T> {
+    pub(super) fn execute<T: DeserializeOwned>(
+        &self,
+        command: &str,
+        arguments: &Value,
+    ) -> CallResult<T> {
         #[derive(Deserialize)]
         struct Success<T> {
             r#return: T,

@@ -2,7 +2,7 @@
 //!
 //! Both disk replication and cloning copy a VM's disks. Another operation, such as starting the VM,
 //! can conflict with the copying. Replication is then cancelled. Cloning is not cancelled, so the
-//! other operation must wait. An export takes the same claim as replication.
+//! other operation must wait. Backups and exports take the same claim as replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,6 +58,11 @@ impl DiskClaims {
         self.0.claims.lock().cloned.contains(&vm)
     }
 
+    /// Whether an operation such as a start or migration is using the disks of `vm`.
+    pub(crate) fn is_held(&self, vm: VmId) -> bool {
+        self.0.claims.lock().held.contains_key(&vm)
+    }
+
     /// Locks the disks of `vm` for cloning, and cancels any copy in progress for replication.
     /// Returns `None` if `vm` is already being cloned.
     pub(crate) fn clone_from(&self, vm: VmId) -> Option<DiskClaim> {
@@ -80,9 +85,8 @@ impl DiskClaims {
         Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// Locks the disks of `vm` so that replication cannot start a new copy. The caller can then
-    /// safely delete the previous copy's files. Returns `None` if replication is already copying
-    /// the disks.
+    /// Locks the disks of `vm` so that no new copy can start. The caller can then safely clean up
+    /// after the previous one. Returns `None` if a copy is in progress.
     pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
         if all.copied.contains_key(&vm) {
@@ -110,6 +114,12 @@ impl DiskClaims {
         cancellation.cancel();
         let is_copied = |all: &mut ClaimTable| all.copied.contains_key(&vm);
         self.0.released.wait_while_for(&mut all, is_copied, CANCEL_TIMEOUT);
+    }
+}
+
+impl DiskClaim {
+    pub(crate) fn vm(&self) -> VmId {
+        self.vm
     }
 }
 

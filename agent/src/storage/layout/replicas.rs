@@ -156,7 +156,7 @@ pub(crate) fn file_name(role: &ReplicaFileRole) -> String {
     }
 }
 
-fn vms_in(dir: &Path) -> Vec<VmId> {
+pub(super) fn vms_in(dir: &Path) -> Vec<VmId> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }

@@ -1,5 +1,5 @@
-//! Removes the dirty bitmaps and checkpoints that backup tools leave on a domain. The tool's next
-//! backup then reads the whole disks.
+//! Removes the dirty bitmaps and checkpoints of a domain, including those of other backup tools.
+//! The next backup then reads the whole disks.
 
 #![allow(unsafe_code)]
 

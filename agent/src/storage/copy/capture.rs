@@ -1,0 +1,224 @@
+//! Captures: read-only views of all disks of a VM at one instant, with the ranges that changed
+//! since an earlier capture.
+//!
+//! QEMU serves the disks that a guest has open, and `qemu-nbd` the others. The guest never waits
+//! for the reader: data that it overwrites goes to a local scratch file first. A capture ends early
+//! if another operation needs the disks or the scratch space runs low.
+
+mod failure;
+mod reader;
+mod session;
+
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use novacron_daemon::Clock;
+use novacron_protocol::backup::catalog::BackupConsistency;
+use novacron_protocol::storage::replica::ReplicaFile;
+use novacron_protocol::vm::{DesiredVm, DiskOrigin};
+use novacron_protocol::{ObjectId, Timestamp, VmId};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::DiskCopier;
+use super::claims::DiskClaim;
+use crate::disk::nbd::QemuNbd;
+use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, ExportedDisk};
+use crate::disk::{link, qemu_img};
+use crate::storage::layout::{FirmwareState, file_name};
+use failure::{CaptureResult, FirstFailure};
+use session::{CaptureSession, SessionWatcher};
+
+pub(crate) use crate::disk::tracking::{FullRead, Tracking};
+pub(crate) use failure::CaptureError;
+pub(crate) use reader::CapturedDisk;
+pub(super) use session::check_reserve;
+
+const CLAIM_POLL: Duration = Duration::from_millis(20);
+
+/// All disks and the firmware state of a VM at one instant. Dropping it ends the capture.
+pub(crate) struct Capture {
+    /// The value for [`Tracking::parent`] once the consumer has stored this capture.
+    pub(crate) point: ObjectId,
+    pub(crate) at: Timestamp,
+    pub(crate) consistency: BackupConsistency,
+    pub(crate) disks: Vec<CapturedDisk>,
+    pub(crate) firmware: FirmwareState,
+    failure: FirstFailure,
+    _watcher: SessionWatcher,
+}
+
+impl Capture {
+    /// Fails with the reason for which the disks cannot be read any longer. Data that was read
+    /// before is valid regardless.
+    pub(crate) fn check(&self) -> CaptureResult<()> {
+        self.failure.check()
+    }
+}
+
+/// A disk whose changes are being recorded since a new point.
+pub(super) struct TrackedDisk {
+    file: ReplicaFile,
+    path: PathBuf,
+    found: DiskBitmaps,
+    /// The bitmap that has the changes since the parent.
+    pub(super) changes: Result<String, FullRead>,
+}
+
+impl DiskCopier {
+    /// Captures a running, paused or stopped VM. Blocks while another operation uses its disks.
+    /// The capture has no disks if the hypervisor runs no guests.
+    pub(crate) fn capture(
+        &self,
+        vm: &DesiredVm,
+        tracking: &Tracking,
+        cancellation: &CancellationToken,
+    ) -> CaptureResult<Capture> {
+        if vm.origin != DiskOrigin::Image || !vm.migration_role.is_resident() {
+            let text = "the VM is being migrated, cloned or restored";
+            return Err(CaptureError::Interrupted(text.to_owned()));
+        }
+        let preemption = CancellationToken::new();
+        let claim = self.await_claim(vm.id, &preemption, cancellation)?;
+        let point = ObjectId::from_uuid(Uuid::now_v7());
+        let disks = match self.hypervisor.needs_images() {
+            true => self.track(vm, tracking, point)?,
+            false => Vec::new(),
+        };
+        self.serve(claim, point, disks, [cancellation.clone(), preemption])
+    }
+
+    fn await_claim(
+        &self,
+        vm: VmId,
+        preemption: &CancellationToken,
+        cancellation: &CancellationToken,
+    ) -> CaptureResult<DiskClaim> {
+        let mut was_held = false;
+        while !cancellation.is_cancelled() {
+            was_held |= self.claims.is_held(vm);
+            match self.claims.copy(vm, preemption) {
+                // The VM may have other disks or another host by now.
+                Some(_) if was_held => return Err(CaptureError::preempted()),
+                Some(claim) => return Ok(claim),
+                None => thread::sleep(CLAIM_POLL),
+            }
+        }
+        Err(CaptureError::Cancelled)
+    }
+
+    /// Starts a dirty bitmap for `point` on each disk. The caller must have a claim.
+    ///
+    /// The bitmap suits any copy that is taken afterwards, because listing too many changes is
+    /// harmless.
+    pub(super) fn track(
+        &self,
+        vm: &DesiredVm,
+        tracking: &Tracking,
+        point: ObjectId,
+    ) -> CaptureResult<Vec<TrackedDisk>> {
+        self.end_capture(vm.id)?;
+        let mut disks = Vec::new();
+        for (file, path, found) in self.bitmaps(vm)? {
+            let (edit, changes) = found.plan(&file_name(&file.role), tracking, point);
+            // The agent may be unable to write to an adopted disk, but can still read it.
+            if let Err(error) = self.edit_bitmaps(vm.id, &path, &found, edit) {
+                tracing::warn!(vm = %vm.id, %error, "cannot track the changes of a disk");
+            }
+            disks.push(TrackedDisk { file, path, found, changes });
+        }
+        Ok(disks)
+    }
+
+    /// Removes the VM's dirty bitmaps before a migration. They do not reach the destination, and
+    /// QEMU 7.2 and 10.0 may never store them again if the migration is cancelled.
+    pub(crate) fn stop_tracking(&self, vm: &DesiredVm) -> CaptureResult<()> {
+        if !self.vms.is_tracked(vm.id) {
+            return Ok(());
+        }
+        for (_, path, found) in self.bitmaps(vm)? {
+            self.edit_bitmaps(vm.id, &path, &found, found.plan_removal())?;
+        }
+        Ok(())
+    }
+
+    fn bitmaps(&self, vm: &DesiredVm) -> CaptureResult<Vec<(ReplicaFile, PathBuf, DiskBitmaps)>> {
+        let disks = self.vms.captured_disks(vm)?;
+        let spec = self.vms.domain_spec(vm, &self.images)?;
+        let mut open = self.call(move |hypervisor| hypervisor.open_disks(&spec))?;
+        let describe = |(file, path): (ReplicaFile, PathBuf)| {
+            let found = open.remove(&link::resolve(&path).0);
+            let found = found.map_or_else(|| qemu_img::bitmaps(&path), Ok)?;
+            Ok((file, path, found))
+        };
+        disks.into_iter().map(describe).collect()
+    }
+
+    fn edit_bitmaps(
+        &self,
+        vm: VmId,
+        path: &Path,
+        found: &DiskBitmaps,
+        edit: BitmapEdit,
+    ) -> CaptureResult<()> {
+        self.vms.mark_tracked(vm)?;
+        if found.node.is_none() {
+            return Ok(qemu_img::edit_bitmaps(&link::resolve(path).0, &edit)?);
+        }
+        let found = found.clone();
+        Ok(self.call(move |hypervisor| hypervisor.edit_bitmaps(vm, &found, &edit))?)
+    }
+
+    /// Fixes the content of `disks` and makes it readable. `tokens` are the caller's cancellation
+    /// and the one that `claim` fires.
+    pub(super) fn serve(
+        &self,
+        claim: DiskClaim,
+        point: ObjectId,
+        disks: Vec<TrackedDisk>,
+        tokens: [CancellationToken; 2],
+    ) -> CaptureResult<Capture> {
+        let (vm, failure) = (claim.vm(), FirstFailure::default());
+        let mut session = CaptureSession::new(self.clone(), claim);
+        let plan = self.plan_export(vm, &disks)?;
+        let (mut consistency, mut guest_socket) = (BackupConsistency::Stopped, PathBuf::new());
+        if let Some(plan) = plan {
+            session.scratch = plan.disks.iter().map(|disk| disk.scratch.clone()).collect();
+            guest_socket.clone_from(&plan.socket);
+            consistency = match self.call(move |hypervisor| hypervisor.begin_export(vm, &plan))? {
+                true => BackupConsistency::Frozen,
+                false => BackupConsistency::Crash,
+            };
+        }
+        let (at, firmware) = (Clock::start().timestamp(), self.vms.firmware(vm)?);
+        let mut captured = Vec::new();
+        for TrackedDisk { file, path, found, changes } in disks {
+            let mut socket = guest_socket.clone();
+            if found.node.is_none() {
+                let server = QemuNbd::read_only(&path, changes.as_deref().ok())?;
+                socket = server.socket();
+                session.servers.push(server);
+            }
+            captured.push(CapturedDisk::new(file.role, socket, found, changes, failure.clone()));
+        }
+        let _watcher = session.watch(tokens, failure.clone())?;
+        Ok(Capture { point, at, consistency, disks: captured, firmware, failure, _watcher })
+    }
+
+    /// Creates the files with which QEMU serves the disks that it has open, if there are any.
+    fn plan_export(&self, vm: VmId, tracked: &[TrackedDisk]) -> CaptureResult<Option<ExportPlan>> {
+        let mut disks = Vec::new();
+        for TrackedDisk { file, found, changes, .. } in tracked {
+            let Some(node) = found.node.clone() else { continue };
+            let scratch = self.vms.make_scratch(vm, file.pool.as_ref(), found.size_bytes)?;
+            check_reserve(&scratch)?;
+            disks.push(ExportedDisk { node, scratch, bitmap: changes.clone().ok() });
+        }
+        if disks.is_empty() {
+            return Ok(None);
+        }
+        let socket = self.vms.make_capture_socket(vm)?;
+        Ok(Some(ExportPlan { socket, freeze_marker: self.vms.freeze_marker(vm), disks }))
+    }
+}

@@ -1,0 +1,118 @@
+//! The files of a capture: the disks that it reads, its scratch files and its socket.
+//!
+//! Scratch files are in `novacron-scratch/<vm>/` of their disk's storage directory. That folder of
+//! the default directory exists as long as QEMU may have a part of the capture.
+//!
+//! libvirt does not know these files, and the agent cannot give them to QEMU's user. They are
+//! therefore writable by everyone, and protected by random names in parents that cannot be listed.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::{DataDisk, DesiredVm};
+use novacron_protocol::{Name, VmId};
+use uuid::Uuid;
+
+use super::replicas::vms_in;
+use super::{VmFiles, disk};
+use crate::disk::{StorageError, StorageResult, qemu_img};
+use crate::files::{self, make_dir};
+
+/// `packaging/apparmor/libvirt-qemu` names both directories.
+const SCRATCH: &str = "novacron-scratch";
+const SOCKETS: &str = "/run/novacron/captures";
+/// Marker file of a VM whose disks may have dirty bitmaps.
+const TRACKED: &str = "tracked";
+
+impl VmFiles {
+    pub(crate) fn mark_tracked(&self, vm: VmId) -> io::Result<()> {
+        if self.is_tracked(vm) {
+            return Ok(());
+        }
+        files::replace(&self.of(vm).join(TRACKED), &[], files::Fsync::Yes)
+    }
+
+    pub(crate) fn is_tracked(&self, vm: VmId) -> bool {
+        self.of(vm).join(TRACKED).exists()
+    }
+
+    /// Lists the disks of `vm`. Omits an empty disk that will be created at the VM's next start.
+    pub(crate) fn captured_disks(
+        &self,
+        vm: &DesiredVm,
+    ) -> StorageResult<Vec<(ReplicaFile, PathBuf)>> {
+        if !self.dir_of(vm.id, None)?.is_dir() || self.copied_from(vm.id).is_some() {
+            return Err(StorageError::Unavailable("the VM has no disks yet".to_owned()));
+        }
+        let is_new = |data: &&DataDisk| {
+            data.volume.is_none()
+                && vm.boot.as_ref().is_none_or(|boot| boot.data_disk(&data.name).is_none())
+                && matches!(self.had_data_disk(vm.id, data), Ok(false))
+        };
+        let mut disks = Vec::new();
+        for (file, path) in self.copied_files(vm)?.into_iter().filter(|it| it.0.role.is_disk()) {
+            let is_this = |data: &DataDisk| file.role == ReplicaFileRole::Data(data.name.clone());
+            if path.try_exists().map_err(disk)? {
+                disks.push((file, path));
+            } else if path.is_symlink() || !vm.spec.disks.iter().filter(is_new).any(is_this) {
+                return Err(StorageError::Unavailable(format!(
+                    "disk {} is missing",
+                    path.display()
+                )));
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Creates an empty scratch disk in `pool`, and returns its path.
+    pub(crate) fn make_scratch(
+        &self,
+        vm: VmId,
+        pool: Option<&Name>,
+        size_bytes: u64,
+    ) -> StorageResult<PathBuf> {
+        let dir = self.dirs.require_mounted(pool)?.join(SCRATCH).join(vm.to_string());
+        make_dir(&self.scratch_dir(vm)).and_then(|()| make_dir(&dir)).map_err(disk)?;
+        let path = dir.join(Uuid::new_v4().simple().to_string());
+        qemu_img::create_temporary(&path, size_bytes)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o666)).map_err(disk)?;
+        Ok(path)
+    }
+
+    /// Returns a path at which QEMU can create a socket.
+    pub(crate) fn make_capture_socket(&self, vm: VmId) -> io::Result<PathBuf> {
+        let dir = Path::new(SOCKETS).join(format!("{vm}/{}", Uuid::new_v4().simple()));
+        make_dir(&dir)?;
+        files::share_socket_dir(&dir)?;
+        Ok(dir.join("nbd"))
+    }
+
+    /// Returns the path of the file that exists while a capture may have frozen the guest.
+    pub(crate) fn freeze_marker(&self, vm: VmId) -> PathBuf {
+        self.scratch_dir(vm).join("frozen")
+    }
+
+    pub(crate) fn has_scratch(&self, vm: VmId) -> bool {
+        self.scratch_dir(vm).exists()
+    }
+
+    pub(crate) fn vms_with_scratch(&self) -> Vec<VmId> {
+        vms_in(&self.dirs.default_dir().join(SCRATCH))
+    }
+
+    /// Removes the scratch files and the socket of the VM's capture.
+    pub(crate) fn remove_scratch(&self, vm: VmId) -> io::Result<()> {
+        files::remove_all(&Path::new(SOCKETS).join(vm.to_string()))?;
+        for (_, dir) in self.dirs.mounted().filter(|(pool, _)| pool.is_some()) {
+            files::remove_all(&dir.join(SCRATCH).join(vm.to_string()))?;
+        }
+        files::remove_all(&self.scratch_dir(vm))
+    }
+
+    fn scratch_dir(&self, vm: VmId) -> PathBuf {
+        self.dirs.default_dir().join(SCRATCH).join(vm.to_string())
+    }
+}
