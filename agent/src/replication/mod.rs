@@ -1,8 +1,9 @@
 //! Replication of VM disks to another host, for failover.
 //!
 //! The control plane chooses the host that stores a VM's disk replica. On the VM's own host, the
-//! [`Replicator`] takes a point-in-time copy of the disks. It fetches the block hashes of the
-//! previous replica and sends only the differences.
+//! [`Replicator`] reads the clusters that changed since the replica was taken, and sends them as a
+//! patch. Without a dirty bitmap it copies the disks, fetches the block hashes of the replica and
+//! sends only the differences.
 //!
 //! On the receiving host, the [`ReplicaStore`] writes the new files next to the old ones. It
 //! commits them by replacing the manifest, a file that lists the replica's current files.

@@ -15,12 +15,12 @@ use novacron_daemon::{Clock, clock};
 use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
-use novacron_protocol::storage::replica::ReplicaFile;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaVersion};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ByteCount, HostId, Timestamp, VmId};
+use novacron_protocol::{ByteCount, HostId, ObjectId, Timestamp, VmId};
 use novacron_transport::{Endpoint, Session};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
@@ -30,7 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::delta;
 use crate::blocking;
-use crate::storage::copy::{DiskCopier, FileStamp, PointInTimeCopy};
+use crate::storage::copy::replica::ReplicaUpdate;
+use crate::storage::copy::{DiskCopier, FileStamp};
 
 /// A VM to replicate and its replica host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +62,7 @@ pub(crate) struct Replicator {
 #[derive(Debug, Clone)]
 struct LastReplica {
     to: HostId,
+    point: ObjectId,
     file_stamps: Vec<FileStamp>,
     files: Vec<ReplicaFile>,
 }
@@ -208,7 +210,7 @@ impl Replicator {
         let session = session.map_err(failed)?;
         let vm = job.vm.id;
         let interval = job.interval().unwrap_or_default();
-        let age = request_age(&session, vm).await?;
+        let (age, parent) = request_state(&session, vm).await?;
         // If this agent process has not replicated the VM yet, the receiving host may still have a
         // recent replica, from before an agent restart or a migration. If so, skip this transfer.
         if let Some(age) = age.filter(|age| *age < interval)
@@ -217,10 +219,13 @@ impl Replicator {
             return Ok(age);
         }
         if let Some(copied) = self.copied.get(&vm).cloned()
+            && parent == Some(copied.point)
             && self.file_stamps(job).await? == copied.file_stamps
         {
             self.copied.remove(&vm);
-            self.publish(&session, vm, self.clock.timestamp(), copied.files.clone()).await?;
+            let version = ReplicaVersion { point: copied.point, parent };
+            self.publish(&session, vm, self.clock.timestamp(), copied.files.clone(), version)
+                .await?;
             self.copied.insert(vm, copied);
             return Ok(Duration::ZERO);
         }
@@ -229,18 +234,21 @@ impl Replicator {
         // Create the cleanup guard before copying the disks, so that the copies are removed even if
         // this future is cancelled.
         let _removal = CopyCleanup { copier: self.copier.clone(), vm };
-        let taken =
-            blocking::run_long(move || copier.take_replication_copy(&desired, clock, &token)).await;
+        let taken = blocking::run_long(move || {
+            copier.take_replication_copy(&desired, parent, clock, &token)
+        })
+        .await;
         let taken = taken.map_err(failed)?.map_err(failed)?.ok_or(ReplicationError::Preempted)?;
-        let PointInTimeCopy { at, files, file_stamps } = taken;
-        let mut sent_bytes = 0;
+        let ReplicaUpdate { at, point, parent, files, file_stamps } = taken;
+        let (incremental, mut sent_bytes) = (parent.is_some(), 0);
         for (file, path) in &files {
-            sent_bytes += send(&session, vm, file, path).await?;
+            sent_bytes +=
+                send(&session, vm, file, incremental && file.role.is_disk(), path).await?;
         }
         let files: Vec<ReplicaFile> = files.into_iter().map(|(file, _)| file).collect();
-        self.publish(&session, vm, at, files.clone()).await?;
-        tracing::info!(%vm, to = %job.to, sent_bytes, "replicated VM disks");
-        self.copied.insert(vm, LastReplica { to: job.to, file_stamps, files });
+        self.publish(&session, vm, at, files.clone(), ReplicaVersion { point, parent }).await?;
+        tracing::info!(%vm, to = %job.to, incremental, sent_bytes, "replicated VM disks");
+        self.copied.insert(vm, LastReplica { to: job.to, point, file_stamps, files });
         Ok(Duration::from(self.clock.timestamp() - at))
     }
 
@@ -256,8 +264,9 @@ impl Replicator {
         vm: VmId,
         at: Timestamp,
         files: Vec<ReplicaFile>,
+        version: ReplicaVersion,
     ) -> Result<(), ReplicationError> {
-        let request = CallRequest::CommitReplica { vm, at, files };
+        let request = CallRequest::CommitReplica { vm, at, files, version };
         let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
         expect_done(response.map_err(failed)?.0)
     }
@@ -282,14 +291,16 @@ impl Drop for CopyCleanup {
     }
 }
 
-/// Asks the remote host how old its disk replica of `vm` is. Returns `None` if it has no usable
-/// replica.
-async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, ReplicationError> {
+/// Asks the remote host for the age and the point of its disk replica of `vm`.
+async fn request_state(
+    session: &Session,
+    vm: VmId,
+) -> Result<(Option<Duration>, Option<ObjectId>), ReplicationError> {
     let began = clock::since_boot();
     loop {
         let result = session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await;
         match result.map_err(failed)?.0 {
-            CallResponse::Replica { age } => return Ok(age.map(Duration::from)),
+            CallResponse::Replica { age, point } => return Ok((age.map(Duration::from), point)),
             CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_))
                 if clock::since_boot().saturating_sub(began) < READY_TIMEOUT =>
             {
@@ -300,18 +311,19 @@ async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, Re
     }
 }
 
-/// Sends one file as a delta against the previous replica, and returns the bytes sent.
+/// Sends one file as a delta against what the replica host has of it, and returns the bytes sent.
 async fn send(
     session: &Session,
     vm: VmId,
     file: &ReplicaFile,
+    is_patch: bool,
     path: &Path,
 ) -> Result<u64, ReplicationError> {
     let io = |error: io::Error| ReplicationError::Failed(format!("cannot read the copy: {error}"));
     let measured = path.to_owned();
     let measured = blocking::run(move || delta::measure(&measured)).await;
     let (len, digest) = measured.map_err(io)?;
-    let signature = request_signature(session, vm, file, len).await?;
+    let signature = request_signature(session, vm, file, is_patch, len).await?;
     let (body, mut pipe) = tokio::io::duplex(PIPE_BYTES);
     let (path, runtime): (PathBuf, _) = (path.to_owned(), Handle::current());
     let link = session.clone();
@@ -321,7 +333,7 @@ async fn send(
             runtime.block_on(pipe.write_all(&bytes))
         })
     });
-    let request = CallRequest::ReplicaFile { vm, file: file.clone(), len, digest };
+    let request = CallRequest::ReplicaFile { vm, file: file.clone(), is_patch, len, digest };
     let response =
         session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
     // This wait ends even if the RPC failed. A failed RPC closes the pipe to which the delta
@@ -335,9 +347,10 @@ async fn request_signature(
     session: &Session,
     vm: VmId,
     file: &ReplicaFile,
+    is_patch: bool,
     len: ByteCount,
 ) -> Result<BaseSignature, ReplicationError> {
-    let request = CallRequest::ReplicaBase { vm, file: file.clone(), len };
+    let request = CallRequest::ReplicaBase { vm, file: file.clone(), is_patch, len };
     let result = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
     let (response, mut body) = result.map_err(failed)?;
     let CallResponse::DeltaSignature { signature_len } = response else {

@@ -7,8 +7,10 @@
 //! - `new.disk.qcow2`: a disk that is received, verified and fsynced, but not committed
 //! - `draft.disk.qcow2`: a disk that is being received
 //! - `part.disk.qcow2`: data of an aborted transfer, which the next transfer reuses
+//! - `<point>.patch.disk.qcow2`: committed changes that are not yet written to their disk
 //!
-//! The manifest is replaced atomically, so a crash leaves the old replica or the new one.
+//! The manifest is replaced atomically, so a crash leaves the old replica or the new one. Patches
+//! are applied only after that, and again before the disks are used if applying was interrupted.
 //!
 //! On failover the replica is promoted: its files are moved into the VM's directory. The manifest
 //! is removed last. After a crash, a remaining manifest lets an unfinished promotion continue. A
@@ -29,10 +31,14 @@ use novacron_daemon::Clock;
 use novacron_protocol::encoding::record;
 use novacron_protocol::limits::REPLICA_FILES_MAX;
 use novacron_protocol::storage::image::ImageFile;
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationSide};
+use novacron_protocol::storage::replica::{
+    ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicationSide,
+};
 use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Name, Timestamp, VmId};
+use novacron_protocol::{
+    ByteCount, Digest, Generation, HostId, Millis, Name, ObjectId, Timestamp, VmId,
+};
 use novacron_transport::{IncomingCall, SessionError};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -88,6 +94,8 @@ struct ReplicaManifest {
     at: Timestamp,
     /// When the replica was committed, by this host's clock.
     received_at: Timestamp,
+    /// Identifies the content, so that the sender can find the matching dirty bitmaps.
+    point: ObjectId,
     /// The files of this disk replica. Each is paired with its version number, which is the prefix
     /// of its file name.
     files: Vec<(ReplicaFile, u64)>,
@@ -253,6 +261,7 @@ impl ReplicaStore {
 
     /// Moves the remaining committed files out of a disk replica, then removes the replica.
     fn retain_and_remove(&self, lock: &ReplicaLock, project: Option<&Name>) -> StorageResult<()> {
+        self.apply_patches(lock.vm)?;
         let committed = self.manifest(lock.vm)?.map(|it| it.files).unwrap_or_default();
         for (file, number) in &committed {
             let dir = self.files.replica_dir(lock.vm, file.pool.as_ref())?;
@@ -302,8 +311,9 @@ impl ReplicaStore {
         };
         let store = self.clone();
         let result = match request {
-            CallRequest::ReplicaBase { file, len, .. } => {
-                let signed = blocking::run(move || store.sign((host, vm), &file, len)).await;
+            CallRequest::ReplicaBase { file, is_patch, len, .. } => {
+                let signed =
+                    blocking::run(move || store.sign((host, vm), &file, is_patch, len)).await;
                 match signed {
                     Ok(signature) => {
                         let response =
@@ -314,10 +324,11 @@ impl ReplicaStore {
                     Err(error) => Err(error),
                 }
             }
-            CallRequest::ReplicaFile { file, len, digest, .. } => {
+            CallRequest::ReplicaFile { file, is_patch, len, digest, .. } => {
                 let (bytes_tx, bytes_rx) = mpsc::channel(PIECES_MAX);
-                let written =
-                    blocking::run(move || store.write((host, vm), &file, (len, digest), bytes_rx));
+                let written = blocking::run(move || {
+                    store.write((host, vm), &file, is_patch, (len, digest), bytes_rx)
+                });
                 let fed = async {
                     // Stream errors can be ignored here, because a truncated file fails digest
                     // verification.
@@ -336,8 +347,8 @@ impl ReplicaStore {
                 };
                 tokio::join!(written, fed).0.map(|()| CallResponse::Done)
             }
-            CallRequest::CommitReplica { at, files, .. } => {
-                blocking::run(move || store.publish(vm, at, &files))
+            CallRequest::CommitReplica { at, files, version, .. } => {
+                blocking::run(move || store.publish(vm, at, &files, version))
                     .await
                     .map(|()| CallResponse::Done)
             }
@@ -412,29 +423,32 @@ impl ReplicaStore {
         let manifest = self
             .manifest(vm)?
             .filter(|manifest| is_complete(&self.files, vm, manifest) == Ok(true));
+        // A replica that cannot be patched is replaced as a whole.
+        let point = manifest.as_ref().map(|it| it.point).filter(|_| self.apply_patches(vm).is_ok());
         let age = manifest.and_then(|manifest| manifest.age(self.clock.timestamp()));
-        Ok(CallResponse::Replica { age })
+        Ok(CallResponse::Replica { age, point })
     }
 
     fn sign(
         &self,
         (host, vm): (HostId, VmId),
         file: &ReplicaFile,
+        is_patch: bool,
         len: ByteCount,
     ) -> StorageResult<Vec<u8>> {
-        let base = self.base(vm, file)?;
+        let base = self.base(vm, file, is_patch)?;
         let signed = delta::sign(base.as_deref(), len, || self.expects(host, vm));
         signed.map_err(disk)
     }
 
     /// Returns the local file against which a new version of `file` is delta-encoded: the committed
     /// version, or else the data of an aborted transfer.
-    fn base(&self, vm: VmId, file: &ReplicaFile) -> StorageResult<Option<PathBuf>> {
+    fn base(&self, vm: VmId, file: &ReplicaFile, is_patch: bool) -> StorageResult<Option<PathBuf>> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         let number = self.manifest(vm)?.and_then(|manifest| manifest.number(file));
-        let path = match number {
+        let path = match number.filter(|_| !is_patch) {
             Some(number) => dir.join(numbered(number, file)),
-            None => dir.join(format!("{PART}.{}", file_name(&file.role))),
+            None => dir.join(format!("{PART}.{}", sent_name(file, is_patch))),
         };
         Ok(path.exists().then_some(path))
     }
@@ -443,20 +457,23 @@ impl ReplicaStore {
         &self,
         (host, vm): (HostId, VmId),
         file: &ReplicaFile,
+        is_patch: bool,
         (len, digest): (ByteCount, Digest),
         mut bytes_rx: mpsc::Receiver<Bytes>,
     ) -> StorageResult<()> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         make_dir(&dir).map_err(disk)?;
         let free = ByteCount(free_in(&dir).map_err(disk)?);
-        if len > free {
+        // Applying a patch can grow the disk by the size of the patch.
+        let needed = ByteCount(len.0.saturating_mul(if is_patch { 2 } else { 1 }));
+        if needed > free {
             let text = format!(
-                "not enough disk space: the replica needs {len}, but {} has {free} left",
+                "not enough disk space: the replica needs {needed}, but {} has {free} left",
                 dir.display()
             );
             return Err(StorageError::Refused(text));
         }
-        let (base, name) = (self.base(vm, file)?, file_name(&file.role));
+        let (base, name) = (self.base(vm, file, is_patch)?, sent_name(file, is_patch));
         let temp_path = dir.join(format!("{DRAFT}.{name}"));
         let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();
         let mut written = options.open(&temp_path).map_err(disk)?;
@@ -473,12 +490,22 @@ impl ReplicaStore {
 
     /// Makes the received `files` the current version of the VM's disk replica. `at` is the time at
     /// which the VM's disks had this content.
-    fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> StorageResult<()> {
+    fn publish(
+        &self,
+        vm: VmId,
+        at: Timestamp,
+        files: &[ReplicaFile],
+        ReplicaVersion { point, parent }: ReplicaVersion,
+    ) -> StorageResult<()> {
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
         if files.is_empty() || files.len() > REPLICA_FILES_MAX || unique.len() < files.len() {
             return Err(StorageError::Refused("invalid list of replica files".to_owned()));
         }
         let before = self.manifest(vm)?;
+        if parent.is_some() && parent != before.as_ref().map(|manifest| manifest.point) {
+            let text = "the update is for another version of the replica";
+            return Err(StorageError::Refused(text.to_owned()));
+        }
         let next = before.as_ref().map_or(1, |manifest| manifest.last_number() + 1);
         let mut numbers = Vec::new();
         for file in files {
@@ -494,14 +521,39 @@ impl ReplicaStore {
             let number = number.filter(|number| dir.join(numbered(*number, file)).exists());
             let missing = || StorageError::Refused(format!("{} is missing", file_name(&file.role)));
             numbers.push((file.clone(), number.ok_or_else(missing)?));
+            let patch = |prefix: &str| dir.join(format!("{prefix}.{}", sent_name(file, true)));
+            if parent.is_some_and(|parent| parent != point) && file.role.is_disk() {
+                qemu_img::check_base(&patch(NEW))?;
+                files::rename_durably(&patch(NEW), &patch(&point.to_string())).map_err(disk)?;
+            }
         }
-        let manifest = ReplicaManifest { at, received_at: self.clock.timestamp(), files: numbers };
+        let manifest =
+            ReplicaManifest { at, received_at: self.clock.timestamp(), point, files: numbers };
         self.write_manifest(vm, &manifest).map_err(disk)?;
-        self.remove_others(vm, &manifest);
         let mut state = self.state.lock();
-        state.manifests.insert(vm, manifest);
+        state.manifests.insert(vm, manifest.clone());
         state.incomplete.remove(&vm);
         self.notify(&state);
+        drop(state);
+        self.apply_patches(vm)?;
+        self.remove_others(vm, &manifest);
+        Ok(())
+    }
+
+    /// Writes the committed patches of the VM's replica to its disks, and deletes them.
+    fn apply_patches(&self, vm: VmId) -> StorageResult<()> {
+        let Some(manifest) = self.manifest(vm)? else { return Ok(()) };
+        for (file, number) in &manifest.files {
+            let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
+            let patch = dir.join(format!("{}.{}", manifest.point, sent_name(file, true)));
+            let target = dir.join(numbered(*number, file));
+            if patch.try_exists().map_err(disk)? && target.try_exists().map_err(disk)? {
+                qemu_img::apply_patch(&patch, &target).map_err(|error| {
+                    StorageError::Unavailable(format!("cannot update the replica: {error}"))
+                })?;
+                files::remove(&patch).map_err(disk)?;
+            }
+        }
         Ok(())
     }
 
@@ -541,6 +593,7 @@ impl ReplicaStore {
             let text = "the VM's replica is no longer on this host";
             return Err(StorageError::Refused(text.to_owned()));
         };
+        self.apply_patches(vm.id)?;
         for (file, number) in &manifest.files {
             // Disks that were removed from the VM's spec become volumes below.
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
@@ -660,6 +713,11 @@ fn is_complete(files: &VmFiles, vm: VmId, manifest: &ReplicaManifest) -> Storage
         }
     }
     Ok(true)
+}
+
+/// Returns the name of a file or its patch, without the prefix that tells its state.
+fn sent_name(file: &ReplicaFile, is_patch: bool) -> String {
+    format!("{}{}", if is_patch { "patch." } else { "" }, file_name(&file.role))
 }
 
 fn numbered(number: u64, file: &ReplicaFile) -> String {

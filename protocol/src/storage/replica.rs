@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
-use crate::{HostId, Millis, Name, Timestamp, VmId};
+use crate::{HostId, Millis, Name, ObjectId, Timestamp, VmId};
 
 /// Interval between two replications of a VM's disks, written like `15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -52,6 +52,14 @@ pub enum ReplicaStatus {
     /// Error of the last replication attempt, empty on success. At most `REPLICA_ERROR_LEN_MAX`
     /// bytes.
     Sender(String),
+}
+
+/// Identifies the content of a replica after and before an update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct ReplicaVersion {
+    pub point: ObjectId,
+    /// The point that the replica must be at; `None` if the update replaces all disks.
+    pub parent: Option<ObjectId>,
 }
 
 /// One file of a VM's disk replica: a disk, the UEFI NVRAM or the TPM state.

@@ -8,13 +8,17 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::backup::catalog::{BackupProgress, BackupReport};
+use crate::backup::maintenance::{StepRequest, StepStatus};
+use crate::backup::schedule::RunReport;
+use crate::backup::files::{BackupFileRequest, FileReply};
 use crate::host::HostInventory;
 use crate::identity::pki::{TrustBundle, TrustStatus};
 use crate::identity::secret::SymmetricKey;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
 use crate::storage::export::ExportFile;
-use crate::storage::replica::ReplicaFile;
+use crate::storage::replica::{ReplicaFile, ReplicaVersion};
 use crate::storage::volume::VolumeRequest;
 use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
@@ -117,14 +121,15 @@ pub enum CallRequest {
     Replica { vm: VmId },
     /// Asks the host that stores a disk replica for the block hashes of its copy of `file`. The
     /// caller then sends only changed data. `len` is the current size of the caller's file.
-    ReplicaBase { vm: VmId, file: ReplicaFile, len: ByteCount },
+    ReplicaBase { vm: VmId, file: ReplicaFile, is_patch: bool, len: ByteCount },
     /// Sends an update of `file` to the host that stores the VM's disk replica. The data follows
     /// this request on the stream, delta-encoded by the compression crate `novacron-hde`.
-    ReplicaFile { vm: VmId, file: ReplicaFile, len: ByteCount, digest: Digest },
+    /// A patch is a qcow2 file in which only the changed clusters of a disk are allocated.
+    ReplicaFile { vm: VmId, file: ReplicaFile, is_patch: bool, len: ByteCount, digest: Digest },
     /// Completes an update of a VM's disk replica. `at` is the time at which the disks were copied.
     /// `files` lists all files of the replica. If a listed file was not sent during this update, it
     /// keeps its previous content.
-    CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
+    CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile>, version: ReplicaVersion },
     /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
     /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
@@ -156,6 +161,16 @@ pub enum CallRequest {
     AuditProgress,
     /// Fetches a block of archived audit records from another member.
     AuditBlock { number: u64 },
+    /// Asks an agent to list or read files in a backup.
+    BackupFiles(Box<BackupFileRequest>),
+    /// Asks a member to commit the result of a VM backup. Only hosts may ask.
+    RecordBackup(Box<BackupReport>),
+    /// Fetches the progress of a VM backup from its agent.
+    BackupProgress { manifest: crate::ObjectId },
+    /// Asks an agent to run a step of a repository's maintenance.
+    Maintenance(Box<StepRequest>),
+    /// Asks a member to record scheduled runs. The response is `Done` once they are committed.
+    ScheduleRuns(Vec<RunReport>),
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -217,8 +232,8 @@ pub enum CallResponse {
     /// Number of Raft snapshot bytes that the member already has.
     SnapshotOffset { len: u64 },
     /// Time since the last completed update of the VM's disk replica; `None` if there is no
-    /// complete replica.
-    Replica { age: Option<Millis> },
+    /// complete replica. `point` identifies its content, if it can be patched.
+    Replica { age: Option<Millis>, point: Option<crate::ObjectId> },
     /// The result of a command or file access in a guest.
     GuestAccess(GuestResponse),
     /// Hosts in the caller's site, with the addresses of their agents.
@@ -231,6 +246,12 @@ pub enum CallResponse {
     AuditProgress { through: u64 },
     /// A block of audit records, encoded with bincode and compressed with zstd.
     AuditBlock(Vec<u8>),
+    /// A directory of a backup, or the description of the content that follows on the stream.
+    BackupFiles(FileReply),
+    /// Backup progress; `None` if the agent does not know the backup.
+    BackupProgress(Option<BackupProgress>),
+    /// The response to [`CallRequest::Maintenance`].
+    Maintenance(StepStatus),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -65,6 +65,9 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
         assert_eq!(second.host, first.host);
 
         let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+        wait::for_true("an incremental update in the log", LIMIT, || {
+            Ok(lab.hosts[at].agent.count_in_log("incremental=true")? > 0)
+        })?;
         let started = Instant::now();
         lab.hosts[at].power_off()?;
         lab.network.cut(lab.hosts[at].number)?;

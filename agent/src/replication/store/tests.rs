@@ -10,6 +10,8 @@ use crate::testing::{desired_vm, vm_files};
 
 /// The host that runs the VM.
 const HOST: HostId = HostId::from_uuid(Uuid::from_u128(1));
+const WHOLE: ReplicaVersion =
+    ReplicaVersion { point: ObjectId::from_uuid(Uuid::from_u128(1)), parent: None };
 
 /// A replica store fixture for a VM with two disks.
 struct StoreFixture {
@@ -71,7 +73,7 @@ impl StoreFixture {
         let file = self.dir.path().join("outgoing");
         fs::write(&file, content).unwrap();
         let (len, digest) = delta::measure(&file).unwrap();
-        let signature = store.sign((HOST, self.vm.id), &role(name), len)?;
+        let signature = store.sign((HOST, self.vm.id), &role(name), false, len)?;
         let (bytes_tx, bytes_rx) = mpsc::channel(100);
         delta::encode(
             &file,
@@ -82,7 +84,7 @@ impl StoreFixture {
         .unwrap();
         drop(bytes_tx);
         meanwhile();
-        store.write((HOST, self.vm.id), &role(name), (len, digest), bytes_rx)
+        store.write((HOST, self.vm.id), &role(name), false, (len, digest), bytes_rx)
     }
 }
 
@@ -103,7 +105,7 @@ fn replica_is_replaced_atomically_across_restarts() {
         fixture.send(&store, name, content).unwrap();
     }
     assert_eq!(fixture.timestamp(&store), None, "the replica is not committed yet");
-    store.publish(vm, Timestamp(1), &both).unwrap();
+    store.publish(vm, Timestamp(1), &both, WHOLE).unwrap();
     fixture.send(&store, "a", "second").unwrap();
     // Restart the agent before the update of disk `a` is committed. The update must be discarded,
     // even though a later transfer commits an update of disk `b`.
@@ -111,11 +113,14 @@ fn replica_is_replaced_atomically_across_restarts() {
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
     store.begin(vm).unwrap();
     fixture.send(&store, "b", "third").unwrap();
-    store.publish(vm, Timestamp(3), &both).unwrap();
+    store.publish(vm, Timestamp(3), &both, WHOLE).unwrap();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(3)));
-    assert!(store.publish(vm, Timestamp(4), &[role("c")]).is_err(), "this disk was never sent");
+    assert!(
+        store.publish(vm, Timestamp(4), &[role("c")], WHOLE).is_err(),
+        "this disk was never sent"
+    );
     let many: Vec<_> = (0..=REPLICA_FILES_MAX).map(|n| role(&format!("d{n}"))).collect();
-    let refused = store.publish(vm, Timestamp(4), &many).unwrap_err().to_string();
+    let refused = store.publish(vm, Timestamp(4), &many, WHOLE).unwrap_err().to_string();
     assert_eq!(refused, "invalid list of replica files");
     let left = fs::read_dir(&fixture.files().replica_dirs(vm)[0]).unwrap().count();
     assert_eq!(left, 3, "two files and a manifest");
@@ -137,7 +142,7 @@ fn replica_is_not_reported_until_mounted() {
     let before = store();
     assert_eq!(fixture.timestamp(&before), None);
     fixture.send(&before, "a", "copied").unwrap();
-    before.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    before.publish(fixture.vm.id, Timestamp(1), &[role("a")], WHOLE).unwrap();
     fs::rename(&dir, &away).unwrap();
     let after = store();
     assert_eq!(after.watch().borrow().len(), 0);
@@ -155,20 +160,24 @@ fn replica_with_missing_file_must_be_resent() {
     for name in ["a", "b"] {
         fixture.send(&store, name, "copied").unwrap();
     }
-    store.publish(vm, Timestamp(1), &both).unwrap();
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: Some(_) })));
+    store.publish(vm, Timestamp(1), &both, WHOLE).unwrap();
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: Some(_), .. })));
     fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("b")))).unwrap();
-    let refused = store.publish(vm, Timestamp(2), &both).unwrap_err().to_string();
+    let refused = store.publish(vm, Timestamp(2), &both, WHOLE).unwrap_err().to_string();
     assert!(refused.ends_with("is missing"), "{refused}");
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None })));
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None, point: None })));
     fixture.send(&store, "b", "copied").unwrap();
-    store.publish(vm, Timestamp(3), &both).unwrap();
+    store.publish(vm, Timestamp(3), &both, WHOLE).unwrap();
 }
 
 #[test]
 fn replica_from_the_future_has_no_age() {
-    let manifest =
-        ReplicaManifest { at: Timestamp(1), received_at: Timestamp(5), files: Vec::new() };
+    let manifest = ReplicaManifest {
+        at: Timestamp(1),
+        received_at: Timestamp(5),
+        point: WHOLE.point,
+        files: Vec::new(),
+    };
     assert_eq!(manifest.age(Timestamp(4)), None);
     assert_eq!(manifest.age(Timestamp(7)), Some(Millis(2)));
 }
@@ -178,10 +187,10 @@ fn transfer_is_cancelled_when_source_host_is_lost() {
     let fixture = StoreFixture::new();
     let (store, vm) = (fixture.store(), fixture.vm.id);
     fixture.send(&store, "a", "copied").unwrap();
-    store.publish(vm, Timestamp(1), &[role("a")]).unwrap();
+    store.publish(vm, Timestamp(1), &[role("a")], WHOLE).unwrap();
     let lose = || store.state.lock().wanted.clear();
     let written = fixture.send_and(&store, "a", "newer", lose).unwrap_err().to_string();
-    let signed = store.sign((HOST, vm), &role("a"), ByteCount(6)).unwrap_err().to_string();
+    let signed = store.sign((HOST, vm), &role("a"), false, ByteCount(6)).unwrap_err().to_string();
     for error in [written, signed] {
         assert!(error.ends_with("the transfer was cancelled"), "{error}");
     }
@@ -195,7 +204,7 @@ fn replica_is_promoted_once() {
     for name in ["a", "b"] {
         fixture.send(&store, name, "copied").unwrap();
     }
-    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")]).unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")], WHOLE).unwrap();
     // Simulate a crash during failover, after the first replica file was moved into the VM's
     // directory.
     fs::create_dir_all(fixture.disk("a").parent().unwrap()).unwrap();
@@ -217,7 +226,7 @@ fn promotion_never_overwrites_a_file() {
     let fixture = StoreFixture::new();
     let store = fixture.store();
     fixture.send(&store, "a", "copied").unwrap();
-    store.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a")], WHOLE).unwrap();
     fs::create_dir_all(fixture.disk("a").parent().unwrap()).unwrap();
     fs::write(fixture.disk("a"), "existing").unwrap();
     let refused = fixture.promote(&store).unwrap_err().to_string();
@@ -232,7 +241,7 @@ fn only_unneeded_replicas_are_removed() {
     let mut fixture = StoreFixture::new();
     let store = fixture.store();
     fixture.send(&store, "a", "copied").unwrap();
-    store.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a")], WHOLE).unwrap();
     let has = |store: &ReplicaStore| {
         store.clear();
         // Wait for the background removal of replicas that `handle_desired` started.
@@ -268,7 +277,7 @@ fn store_both_disks(fixture: &StoreFixture) -> ReplicaStore {
     for name in ["a", "b"] {
         fixture.send(&store, name, name).unwrap();
     }
-    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")]).unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")], WHOLE).unwrap();
     store
 }
 
@@ -294,4 +303,43 @@ fn retained_replica_is_reported_until_its_last_disk_is_a_volume() {
     store.retain_pending();
     assert_eq!(volumes(&fixture), ["b"]);
     assert_eq!(fixture.timestamp(&store), None);
+}
+
+#[test]
+fn committed_patches_reach_all_disks_before_a_failover() {
+    let fixture = StoreFixture::new();
+    let (store, vm, both) = (fixture.store(), fixture.vm.id, [role("a"), role("b")]);
+    let dir = fixture.files().replica_dir(vm, None).unwrap();
+    make_dir(&dir).unwrap();
+    let qemu_io = |command: &str, path: &Path| {
+        let output = std::process::Command::new("qemu-io").args(["-c", command]).arg(path).output();
+        assert!(output.unwrap().status.success(), "{command}");
+    };
+    let receive = |is_patch, write: &str| {
+        for file in &both {
+            let path = dir.join(format!("{NEW}.{}", sent_name(file, is_patch)));
+            qemu_img::create_temporary(&path, 1 << 20).unwrap();
+            qemu_io(write, &path);
+        }
+    };
+    receive(false, "write -P 1 0 128k");
+    store.publish(vm, Timestamp(1), &both, WHOLE).unwrap();
+    receive(true, "write -P 2 0 64k");
+    let point = ObjectId::from_uuid(Uuid::from_u128(2));
+    let publish = |parent| store.publish(vm, Timestamp(2), &both, ReplicaVersion { point, parent });
+    let refused = publish(Some(ObjectId::from_uuid(Uuid::nil()))).unwrap_err().to_string();
+    assert!(refused.contains("another version"), "{refused}");
+    // A lock on the second disk interrupts the update after the first one.
+    let lock =
+        crate::disk::nbd::QemuNbd::read_only(&dir.join(numbered(1, &both[1])), None).unwrap();
+    publish(Some(WHOLE.point)).unwrap_err();
+    let store = fixture.store();
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { point: None, .. })));
+    fixture.promote(&store).expect_err("the disks are from different times");
+    drop(lock);
+    fixture.promote(&store).unwrap();
+    for name in ["a", "b"] {
+        qemu_io("read -P 2 0 64k", &fixture.disk(name));
+        qemu_io("read -P 1 64k 64k", &fixture.disk(name));
+    }
 }

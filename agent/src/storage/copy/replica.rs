@@ -1,0 +1,130 @@
+//! Prepares the files that update a VM's replica.
+//!
+//! If the changes of all disks since the replica are known, each disk yields a *patch*: a qcow2
+//! file in which only the changed clusters are allocated. Otherwise the disks are copied. Both are
+//! local files, so a slow link does not keep the VM's disks claimed.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use novacron_daemon::Clock;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::{ObjectId, Timestamp};
+use novacron_repository::DiskSource as _;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::capture::{CaptureError, CapturedDisk, Tracking, check_reserve};
+use super::claims::DiskClaim;
+use super::{DiskCopier, FileStamp, check_free_space};
+use crate::disk::nbd::{QemuNbd, RANGE_BYTES_MAX};
+use crate::disk::{free_in, qemu_img};
+use crate::files::{Fsync, replace, restrict_access};
+use crate::storage::layout::file_name;
+
+const CONSUMER: &str = "replica";
+const BUFFER_BYTES: u64 = 1 << 20;
+
+/// The files that bring a replica to one point in time.
+#[derive(Debug)]
+pub(crate) struct ReplicaUpdate {
+    pub(crate) at: Timestamp,
+    pub(crate) point: ObjectId,
+    /// If set, the disk files are patches for the replica of this point.
+    pub(crate) parent: Option<ObjectId>,
+    pub(crate) files: Vec<(ReplicaFile, PathBuf)>,
+    /// Modification time and size of each source file, read before the copy started.
+    pub(crate) file_stamps: Vec<FileStamp>,
+}
+
+impl DiskCopier {
+    /// Writes the update for a replica that is at the point `parent`.
+    /// [`Self::remove_replication_copy`] deletes the files. Returns `None` if another operation on
+    /// the VM, such as a start or migration, prevents or interrupts the copying.
+    pub(crate) fn take_replication_copy(
+        &self,
+        vm: &DesiredVm,
+        parent: Option<ObjectId>,
+        clock: Clock,
+        cancellation: &CancellationToken,
+    ) -> Result<Option<ReplicaUpdate>, CaptureError> {
+        let Some(claim) = self.claims.copy(vm.id, cancellation) else { return Ok(None) };
+        let Some(_writer) = self.outgoing.between_copies(vm.id) else { return Ok(None) };
+        // Remove files left by an earlier copy, because the destination disks must start empty.
+        self.vms.remove_outgoing(vm.id)?;
+        let update = self.write_update(vm, claim, parent, clock, cancellation);
+        if cancellation.is_cancelled() || update.is_err() {
+            let _ = self.vms.remove_outgoing(vm.id);
+        }
+        if cancellation.is_cancelled() { Ok(None) } else { update.map(Some) }
+    }
+
+    fn write_update(
+        &self,
+        vm: &DesiredVm,
+        claim: DiskClaim,
+        parent: Option<ObjectId>,
+        clock: Clock,
+        cancellation: &CancellationToken,
+    ) -> Result<ReplicaUpdate, CaptureError> {
+        let outgoing = self.vms.outgoing(vm, &self.images)?.into_iter();
+        let (mut files, copies): (Vec<_>, Vec<_>) =
+            outgoing.map(|(file, copy)| ((file, copy.to.clone()), copy)).unzip();
+        let point = ObjectId::from_uuid(Uuid::now_v7());
+        let disks = self.track(vm, &Tracking { consumer: CONSUMER.to_owned(), parent }, point)?;
+        let file_stamps = self.file_stamps(vm)?;
+        let known = disks.iter().filter(|disk| disk.changes.is_ok()).count();
+        let parent = parent.filter(|_| known == copies.len());
+        let (at, firmware) = if parent.is_some() {
+            let tokens = [cancellation.clone(), cancellation.clone()];
+            let (capture, at) = (self.serve(claim, point, disks, tokens)?, clock.timestamp());
+            for (disk, copy) in capture.disks.iter().zip(&copies) {
+                qemu_img::create_temporary(&copy.to, disk.size())?;
+                restrict_access(&copy.to);
+                write_patch(disk, &copy.to)?;
+            }
+            (at, capture.firmware)
+        } else {
+            check_free_space(&copies, free_in)?;
+            let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
+            (at, self.vms.firmware(vm.id)?)
+        };
+        for (role, content) in
+            [(ReplicaFileRole::Nvram, firmware.nvram), (ReplicaFileRole::Tpm, firmware.tpm)]
+        {
+            let Some(content) = content else { continue };
+            let dir = files.first().and_then(|(_, path)| path.parent());
+            let path = dir.unwrap_or(Path::new("/")).join(file_name(&role));
+            replace(&path, &content, Fsync::No)?;
+            files.push((ReplicaFile { role, pool: None }, path));
+        }
+        Ok(ReplicaUpdate { at, point, parent, files, file_stamps })
+    }
+}
+
+/// Writes the changed clusters of `disk` to the empty qcow2 file at `path`.
+fn write_patch(disk: &CapturedDisk, path: &Path) -> io::Result<()> {
+    let server = QemuNbd::writable(path)?;
+    let (patch, mut buffer) = (server.connect()?, vec![0; BUFFER_BYTES as usize]);
+    for window in split(0..disk.size(), RANGE_BYTES_MAX) {
+        for changed in disk.changed(window.clone())?.unwrap_or_else(|| Vec::from([window])) {
+            // A discarded cluster must become a zero cluster. An unallocated one means no change.
+            patch.zero(changed.clone())?;
+            for part in disk.allocated(changed)?.into_iter().flat_map(|it| split(it, BUFFER_BYTES))
+            {
+                let data = &mut buffer[..(part.end - part.start) as usize];
+                check_reserve(path)?;
+                disk.read_at(part.start, data)?;
+                patch.write_at(part.start, data)?;
+            }
+        }
+    }
+    patch.flush()
+}
+
+fn split(range: Range<u64>, part_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range.step_by(part_bytes as usize).map(move |start| start..end.min(start + part_bytes))
+}
