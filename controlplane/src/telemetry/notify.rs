@@ -104,15 +104,8 @@ pub async fn deliver(
 ) -> Result<(), DeliveryError> {
     match target {
         ReceiverTarget::Webhook { url, .. } => {
-            let body = json!({ "text": chat_text(alerts), "alerts": alerts }).to_string();
-            let now_s = i64::try_from(now.0 / 1000).unwrap_or(i64::MAX);
-            let mut request = json_request(url.as_deref().unwrap_or_default())?
-                .header(HEADER_WEBHOOK_ID, id)
-                .header(HEADER_WEBHOOK_TIMESTAMP, now_s);
-            if let Some(secret) = secret {
-                request = request.header(HEADER_WEBHOOK_SIGNATURE, sign(secret, id, now_s, &body)?);
-            }
-            post(http, request, body).await
+            let body = json!({ "text": chat_text(alerts), "alerts": alerts });
+            post_webhook(http, url.as_deref().unwrap_or_default(), secret, id, &body, now).await
         }
         ReceiverTarget::Alertmanager { url } => {
             let mut request =
@@ -139,6 +132,24 @@ pub async fn deliver(
             Ok(())
         }
     }
+}
+
+/// Posts `body` with the headers of Standard Webhooks, and signs it if there is a `secret`.
+pub(crate) async fn post_webhook(
+    http: &Outbound,
+    url: &str,
+    secret: Option<&str>,
+    id: &str,
+    body: &Value,
+    now: Timestamp,
+) -> Result<(), DeliveryError> {
+    let (body, now_s) = (body.to_string(), i64::try_from(now.0 / 1000).unwrap_or(i64::MAX));
+    let mut request =
+        json_request(url)?.header(HEADER_WEBHOOK_ID, id).header(HEADER_WEBHOOK_TIMESTAMP, now_s);
+    if let Some(secret) = secret {
+        request = request.header(HEADER_WEBHOOK_SIGNATURE, sign(secret, id, now_s, &body)?);
+    }
+    post(http, request, body).await
 }
 
 fn json_request(url: &str) -> Result<request::Builder, DeliveryError> {

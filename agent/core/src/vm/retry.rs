@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use novacron_protocol::limits::TEXT_LEN_MAX;
+
 use super::transition::VmStep;
 
 /// The last error of a VM and the time of the next retry.
@@ -34,3 +36,12 @@ pub(super) const WAITING_BACKOFF: (Duration, Duration) =
 /// host.
 pub(super) const CRASHED_BACKOFF: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(64));
+
+/// Shortens the reason for a failure to the length that a report allows.
+pub(super) fn truncate_reason(mut text: String) -> String {
+    if text.len() > TEXT_LEN_MAX {
+        let end = (0..=TEXT_LEN_MAX).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+        text.truncate(end);
+    }
+    text
+}

@@ -2,7 +2,7 @@
 //!
 //! Throughout this module, a `project` of `None` stands for cluster-wide.
 
-use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
 use novacron_protocol::{Name, UserId};
 
 use super::State;
@@ -33,22 +33,32 @@ impl State {
     /// Returns the cluster-wide permissions of `who` and those in `project`, limited by the scope
     /// of their token. Reads only the bindings of this user and their groups.
     pub fn permissions(&self, who: &Principal, project: Option<&Name>) -> Permissions {
-        let Some(user) = self.user(who.user).filter(|user| !user.spec.disabled) else {
+        self.permissions_of(who.user, &who.groups, &who.scope, project)
+    }
+
+    pub(super) fn permissions_of(
+        &self,
+        id: UserId,
+        groups: &[String],
+        token: &TokenScope,
+        project: Option<&Name>,
+    ) -> Permissions {
+        let Some(user) = self.user(id).filter(|user| !user.spec.disabled) else {
             return Permissions::NONE;
         };
         let mut held = own_role(&user.spec);
         for scope in std::iter::once(None).chain(project.map(Some)) {
-            for subject in subjects(who.user, &who.groups) {
+            for subject in subjects(id, groups) {
                 let key = BindingKey::Grant(subject, scope.cloned());
                 for binding in self.resources.bindings.with_key(&key) {
                     held = held | self.granted_by(&binding.spec.role, scope).unwrap_or_default();
                 }
             }
         }
-        if let Some(role) = &who.scope.role {
-            held = held & self.granted_by(role, who.scope.project.as_ref()).unwrap_or_default();
+        if let Some(role) = &token.role {
+            held = held & self.granted_by(role, token.project.as_ref()).unwrap_or_default();
         }
-        match &who.scope.project {
+        match &token.project {
             None => held,
             Some(only) if project == Some(only) => held.within_project(),
             Some(_) => Permissions::NONE,

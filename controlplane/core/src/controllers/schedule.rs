@@ -1,0 +1,74 @@
+//! The leader's part in schedules: its own jobs, reviews, and the runs of VMs that left a host.
+
+use novacron_protocol::backup::schedule::{
+    AttemptStatus, CronTimes, RunKey, RunState, ScheduleRun, ScheduledJob,
+};
+use novacron_protocol::{Millis, Timestamp, VmId};
+
+use crate::command::ScheduleCommand;
+use crate::resources::backup::schedule::Schedule;
+use crate::state::State;
+
+/// Time that a host gets to report its last runs after a VM has left it.
+const REPORT_GRACE: Millis = Millis(60_000);
+const DEPARTURES_PER_PASS: usize = 64;
+/// Maximum number of missed runs that are counted for a departure: ten weeks of one per minute.
+const UNREPORTED_MAX: usize = 100_000;
+
+/// A command, and the run for which to start an attempt once the command has been accepted.
+pub type ScheduleStep = (ScheduleCommand, Option<RunKey>);
+
+/// Returns the next steps for `schedule` at the wall-clock time `now`. `times` is its parsed
+/// expression, and `attempt` describes the attempt that this leader last started for it.
+pub fn reconcile(
+    state: &State,
+    schedule: &Schedule,
+    times: &CronTimes,
+    now: Timestamp,
+    attempt: AttemptStatus,
+) -> Vec<ScheduleStep> {
+    let (id, settings) = (schedule.meta.id, &schedule.spec.settings);
+    let Some(activity) = state.schedule_activity(id) else { return Vec::new() };
+    if state.review_of(schedule) != activity.review {
+        return vec![(ScheduleCommand::Review { schedule: id }, None)];
+    }
+    if settings.action.runs_on_agent() {
+        let overdue = activity.departures.iter().take_while(|(key, _)| key.0 + REPORT_GRACE <= now);
+        let commands = overdue.take(DEPARTURES_PER_PASS).map(|(&departure, target)| {
+            let through = target.through;
+            let applies = !settings.paused && through >= activity.since;
+            let missed = unreported_runs(times, through, departure).filter(|_| applies);
+            (ScheduleCommand::CloseDeparture { schedule: id, departure, through, missed }, None)
+        });
+        return commands.collect();
+    }
+    let job = ScheduledJob {
+        schedule: id,
+        vm: None,
+        settings,
+        times,
+        // The cluster may have run the job between its backup and its restore.
+        since: activity.since.max(state.last_restore().map(|it| it.at).unwrap_or_default()),
+        requested_at: activity.requested_at,
+        may_start: activity.review.problem.is_none(),
+    };
+    let mut new = Box::new(activity.job.clone());
+    let actions = new.step(&job, now, attempt);
+    if *new == activity.job {
+        return Vec::new();
+    }
+    let old = Box::new(activity.job.clone());
+    vec![(ScheduleCommand::Step { schedule: id, old, new, runs: actions.records }, actions.start)]
+}
+
+fn unreported_runs(
+    times: &CronTimes,
+    through: Timestamp,
+    (left_at, vm): (Timestamp, VmId),
+) -> Option<ScheduleRun> {
+    let due = times.after(through).take_while(|due| *due <= left_at).take(UNREPORTED_MAX);
+    let (due, count) = due.zip(1..).last()?;
+    let run = ScheduleRun::pending(RunKey { due, vm: Some(vm), manual: false });
+    let reason = "the VM was migrating or had no host, or its host was lost";
+    Some(ScheduleRun { count, ..run }.finish(RunState::Missed, left_at, reason))
+}

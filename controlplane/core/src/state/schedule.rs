@@ -1,0 +1,140 @@
+//! Queries on schedules: their VMs, their permissions and their part of a host's desired state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use novacron_protocol::backup::restore::RestorePurpose;
+use novacron_protocol::backup::schedule::{DesiredSchedule, ScheduleAction, ScheduleSettings};
+use novacron_protocol::encoding::tagged;
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::limits::DESIRED_BYTES_MAX;
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::{HostId, Name, ObjectId};
+
+use super::State;
+use super::selection::VmFilter;
+use crate::rejection::Rejection;
+use crate::resources::backup::schedule::{Schedule, ScheduleActivity, ScheduleReview};
+use crate::resources::vm::Vm;
+use crate::store::DEFAULT_PROJECT;
+
+impl Schedule {
+    pub(crate) fn selects(&self, vm: &Vm) -> bool {
+        let purpose = vm.status.restore.as_ref().map(|restore| &restore.purpose);
+        vm.meta.project == self.meta.project
+            && !matches!(purpose, Some(RestorePurpose::BootTest(_)))
+            && vm.status.target != TargetState::Absent
+            && self.spec.settings.selects(&vm.meta.labels)
+    }
+}
+
+impl State {
+    /// All schedules, each with its jobs and history.
+    pub fn schedules(&self) -> impl Iterator<Item = (&Schedule, &ScheduleActivity)> {
+        let all = self.resources.schedules.iter();
+        all.filter_map(|it| Some((it, self.schedule_activity(it.meta.id)?)))
+    }
+
+    pub fn schedule_activity(&self, id: ObjectId) -> Option<&ScheduleActivity> {
+        self.schedule_activities.get(&id).map(AsRef::as_ref)
+    }
+
+    /// The VMs that match the selector of `schedule`, in id order.
+    pub fn selected_by<'a>(&'a self, schedule: &'a Schedule) -> impl Iterator<Item = &'a Vm> {
+        let mut filters = vec![VmFilter::Project(&schedule.meta.project)];
+        if let Some(selector) = &schedule.spec.settings.selector {
+            filters.extend(selector.iter().map(|(key, value)| VmFilter::Label(key, value)));
+        }
+        self.vms_like(&filters, None).filter(|vm| schedule.selects(vm))
+    }
+
+    /// Whether a backup schedule that is neither paused nor blocked selects `vm`.
+    pub fn has_backup_schedule(&self, vm: &Vm) -> bool {
+        self.resources.schedules.with_key(&vm.meta.project).any(|schedule| {
+            let activity = self.schedule_activity(schedule.meta.id);
+            matches!(schedule.spec.settings.action, ScheduleAction::Backup { .. })
+                && !schedule.spec.settings.paused
+                && activity.is_some_and(|it| it.targets.contains_key(&vm.meta.id))
+        })
+    }
+
+    /// The repositories to which `host` makes scheduled backups. May contain duplicates.
+    pub fn scheduled_repositories(&self, host: HostId) -> impl Iterator<Item = ObjectId> + use<> {
+        self.desired_schedules(host).into_iter().filter_map(|schedule| schedule.repository)
+    }
+
+    /// Lists the schedules that `host` runs. They get the part of the message that the VMs leave
+    /// free, so that no project can make the host's desired state too large to send.
+    pub(crate) fn desired_schedules(&self, host: HostId) -> Vec<DesiredSchedule> {
+        let projects: BTreeSet<&Name> = self.vms_on(host).map(|vm| &vm.meta.project).collect();
+        let used: u64 = self.vms_on(host).map(|vm| vm.status.entry_bytes.0).sum();
+        let mut free = DESIRED_BYTES_MAX.0.saturating_sub(used);
+        (projects.into_iter().flat_map(|project| self.resources.schedules.with_key(project)))
+            .filter_map(|schedule| self.desired_schedule(schedule, host))
+            .filter(|desired| {
+                let rest = free.checked_sub(tagged::encoded_len(desired) as u64);
+                free = rest.unwrap_or(free);
+                rest.is_some()
+            })
+            .collect()
+    }
+
+    fn desired_schedule(&self, schedule: &Schedule, host: HostId) -> Option<DesiredSchedule> {
+        let activity = self.schedule_activity(schedule.meta.id)?;
+        let vms = BTreeMap::from_iter(self.vms_on(host).filter_map(|vm| {
+            let target = activity.targets.get(&vm.meta.id)?;
+            (target.host == Some(host)).then_some((vm.meta.id, target.since))
+        }));
+        (!vms.is_empty()).then(|| DesiredSchedule {
+            id: schedule.meta.id,
+            name: schedule.meta.name.clone(),
+            settings: ScheduleSettings { selector: None, ..schedule.spec.settings.clone() },
+            repository: activity.review.repository,
+            requested_at: activity.requested_at,
+            vms,
+        })
+    }
+
+    /// Checks that the author of `schedule` may perform its action, and finds its repository.
+    pub(crate) fn review_of(&self, schedule: &Schedule) -> ScheduleReview {
+        let (author, action) = (&schedule.spec.author, &schedule.spec.settings.action);
+        let project = &schedule.meta.project;
+        let mut groups = author.provider_groups.clone();
+        groups.extend(self.user(author.user).into_iter().flat_map(|it| it.spec.groups.clone()));
+        let mut needed = action.permissions().iter().chain(&[(Verb::Write, AccessKind::Schedules)]);
+        let missing = needed.find(|(verb, kind)| {
+            let scope = kind.in_project().then_some(project);
+            !self.permissions_of(author.user, &groups, &author.scope, scope).contains(*verb, *kind)
+        });
+        let problem = match (missing, self.repository_of_action(project, action)) {
+            (None, Ok(repository)) => return ScheduleReview { repository, problem: None },
+            (None, Err(rejection)) => rejection.message,
+            (Some((verb, kind)), _) => format!(
+                "its author {} lacks the permission `{verb} {kind}`; save it as another user",
+                author.name
+            ),
+        };
+        ScheduleReview { repository: None, problem: Some(problem) }
+    }
+
+    pub(crate) fn repository_of_action(
+        &self,
+        project: &Name,
+        action: &ScheduleAction,
+    ) -> Result<Option<ObjectId>, Rejection> {
+        let Some(name) = action.repository() else { return Ok(None) };
+        let find = |name: Option<&Name>, field: &str| {
+            // Maintenance needs a cluster-wide permission, so it is open to any repository.
+            let any = (name.filter(|_| !action.runs_on_agent()))
+                .and_then(|it| self.resources.repositories.by_name(DEFAULT_PROJECT, it));
+            let found = any.map_or_else(|| self.repository_for(project, name), Ok);
+            found.map(|it| it.meta.id).map_err(|error| Rejection::invalid(field, error.message))
+        };
+        let id = find(name, "action/repository")?;
+        if let ScheduleAction::Sync { to, .. } = action
+            && find(Some(to), "action/to")? == id
+        {
+            return Err(Rejection::invalid("action/to", "cannot sync a repository to itself"));
+        }
+        Ok(Some(id))
+    }
+}

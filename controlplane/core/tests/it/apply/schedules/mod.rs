@@ -1,0 +1,75 @@
+//! Tests of the assignment of schedules to hosts, and of their history.
+
+mod year;
+
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::{ScheduleCommand, VmAction};
+use novacron_controlplane_core::resources::backup::schedule::{ScheduleAuthor, ScheduleSpec};
+use novacron_controlplane_core::store::Manifest;
+use novacron_protocol::backup::schedule::{
+    RunKey, RunReport, RunState, ScheduleAction, ScheduleRun, ScheduleSettings,
+};
+use novacron_protocol::identity::access::TokenScope;
+use novacron_protocol::{Labels, ObjectId, UserId};
+
+use crate::fixture::{Fixture, event_lines, host, id, name, new_vm, vm};
+
+/// Creates schedule `n` as the administrator.
+fn create(lab: &mut Fixture, n: u128, settings: ScheduleSettings) -> ObjectId {
+    let author = ScheduleAuthor {
+        user: UserId::from_uuid(id(8)),
+        name: name("admin"),
+        provider_groups: Vec::new(),
+        scope: TokenScope::default(),
+    };
+    let (id, spec) = (ObjectId::from_uuid(id(n)), ScheduleSpec { settings, author });
+    lab.apply(Command::create(Manifest::new(id, name(&format!("s{n}")), spec))).unwrap();
+    id
+}
+
+/// Builds a cluster with VM 1 on host 1, and a schedule that selects `labels`.
+fn cluster(labels: &Labels) -> (Fixture, ObjectId) {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    lab.run_vm(1, "db", 1);
+    let settings = ScheduleSettings::new("@daily", ScheduleAction::Stop, Some(labels.clone()));
+    let schedule = create(&mut lab, 1, settings);
+    (lab, schedule)
+}
+
+#[test]
+fn host_gets_a_schedule_while_it_has_a_matching_vm() {
+    let labels = Labels::from_pairs(["tier=db"]).unwrap();
+    let (mut lab, schedule) = cluster(&labels);
+    let set = |lab: &Fixture, n| lab.state.desired_set(host(n)).unwrap();
+    let run_now = || Command::Schedule(ScheduleCommand::RunNow { schedule });
+    assert!(lab.apply(run_now()).unwrap_err().message.contains("selects no VM"));
+
+    let mut spec = *new_vm(1, "db").spec;
+    spec.labels = labels;
+    lab.edit(1, spec, 201).unwrap();
+    let before = set(&lab, 1);
+    assert!(before.schedules[0].vms.contains_key(&vm(1)) && set(&lab, 2).schedules.is_empty());
+    lab.apply(run_now()).unwrap();
+    let after = set(&lab, 1);
+    assert!(after.generation > before.generation && after.schedules[0].requested_at.is_some());
+
+    lab.act(1, VmAction::Delete { keep_disks: false }, 202).unwrap();
+    assert!(set(&lab, 1).schedules.is_empty());
+}
+
+#[test]
+fn run_counts_once_and_only_from_the_host_of_its_vm() {
+    let (mut lab, schedule) = cluster(&Labels::default());
+    let run = ScheduleRun::pending(RunKey { due: lab.clock(), vm: Some(vm(1)), manual: false });
+    let run = run.finish(RunState::Failed, lab.clock(), "private");
+    for (from, failed) in [(2, 0), (1, 1), (1, 1)] {
+        let reports = vec![RunReport { schedule, run: run.clone() }];
+        lab.apply(Command::Schedule(ScheduleCommand::Report { host: host(from), reports })).unwrap();
+        let activity = lab.state.schedule_activity(schedule).unwrap();
+        assert_eq!((activity.totals.failed, activity.has_failed()), (failed, failed > 0));
+    }
+    let events = event_lines(&lab.state);
+    assert!(events.matches("schedule.failed").count() == 1 && !events.contains("private"));
+}

@@ -1,0 +1,17 @@
+//! Schedules: actions that run at the times of a cron expression.
+//!
+//! A schedule has one *job* for each VM that it selects, which the VM's agent runs, or a single job
+//! that the leader runs. Both use [`JobState`] to decide when to start a *run*.
+
+mod cron;
+mod job;
+mod run;
+mod spec;
+
+pub use cron::{CronError, CronTimes};
+pub use job::{AttemptError, AttemptResult, AttemptStatus, JobActions, JobState, ScheduledJob};
+pub use run::{
+    DesiredSchedule, NextRuns, RunKey, RunList, RunReport, RunState, RunTotals, RunView,
+    ScheduleRun, ScheduleView,
+};
+pub use spec::{MissedRunPolicy, OverlapPolicy, ScheduleAction, ScheduleSettings};
