@@ -1,5 +1,5 @@
-//! The crate's only wall clock, used for certificate validity. All other timing uses tokio's
-//! monotonic clock.
+//! The crate's only wall clock, used for certificate validity and to align congestion probes. All
+//! other timing uses tokio's monotonic clock.
 
 use std::time::{Duration, SystemTime};
 

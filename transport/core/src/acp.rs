@@ -10,7 +10,7 @@
 //!            queue or plateau            drained
 //!  Starting ------------------> Draining -------> Steady <------> ProbingRtt (every few seconds)
 //!     ^                                           |    ^
-//!     | persistent loss (from any)  queue persists|    | queue drains
+//!     | persistent loss (from any)  queue persists|    | no cross traffic
 //!     +---                                        v    |
 //!                                               Competing
 //! ```
@@ -28,6 +28,10 @@
 //! so faster flows slow down and slower flows speed up until their rates are equal. The idea is
 //! from Copa (Arun and Balakrishnan, NSDI 2018), with a curve that tolerates OS scheduling noise.
 //!
+//! Two patterns in the rate's [`trend`] change the strategy. After a gradual decline, a [`hold`]
+//! tests for cross traffic, and a competing flow then measures and corrects its [`share`]. Repeated
+//! jumps indicate a link of [`variable`] capacity, which needs a longer queue.
+//!
 //! Random loss is estimated and ignored ([`loss`]). Peer timestamps separate reverse-path queueing,
 //! where ACKs wait behind the peer's bulk data, from forward-path queueing ([`transit`]).
 //!
@@ -38,13 +42,17 @@ mod base_rtt;
 mod compete;
 mod cubic;
 mod epoch;
+mod hold;
 mod loss;
 mod meter;
 mod pacer;
+mod share;
 mod start;
 mod state;
 mod steady;
 mod transit;
+mod trend;
+mod variable;
 
 use std::time::Duration;
 
@@ -55,12 +63,16 @@ pub use state::AcpState;
 use base_rtt::BaseRtt;
 use compete::CompeteState;
 use epoch::Epoch;
+use hold::HoldState;
 use loss::LossFloor;
 use meter::DeliveryMeter;
 use pacer::Pacer;
-use start::StartupState;
+use share::ShareCorrection;
+use start::{JoinedPath, StartupState};
 use steady::SteadyState;
 use transit::{OneWayDelay, TimestampedAck};
+use trend::RateTrend;
+use variable::VariableState;
 
 /// Severity of a packet loss event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +108,11 @@ pub struct Acp {
     app_limited_at: Option<Duration>,
     start: StartupState,
     steady: SteadyState,
+    /// Unix time that corresponds to the timestamp zero.
+    origin: Duration,
+    joined: Option<JoinedPath>,
+    trend: RateTrend,
+    correction: ShareCorrection,
 }
 
 #[derive(Debug, Clone)]
@@ -110,6 +127,12 @@ enum AcpPhase {
     ProbingRtt {
         until: Duration,
         gain: f64,
+    },
+    Variable {
+        variable: VariableState,
+    },
+    Holding {
+        hold: HoldState,
     },
     Competing {
         compete: CompeteState,
@@ -146,7 +169,18 @@ impl Acp {
             app_limited_at: None,
             start: StartupState::new((WINDOW_INITIAL * mtu) as f64),
             steady: SteadyState::default(),
+            origin: Duration::ZERO,
+            joined: None,
+            trend: RateTrend::default(),
+            correction: ShareCorrection::default(),
         }
+    }
+
+    /// Sets the Unix time that corresponds to the timestamp zero. Flows that agree on the time to
+    /// about 50 ms can tell each other from cross traffic.
+    #[must_use]
+    pub fn with_origin(self, origin: Duration) -> Self {
+        Self { origin, ..self }
     }
 
     /// Records that an ack-eliciting packet was sent.
@@ -203,7 +237,7 @@ impl Acp {
                 self.enter_steady(now);
             }
             AcpPhase::Competing { compete } => compete.handle_acked(now, rtt, batch.bytes),
-            AcpPhase::Draining { .. } | AcpPhase::Steady | AcpPhase::ProbingRtt { .. } => {}
+            _ => {}
         }
         if let Some(sample) = self.epoch.finish(now, batch.newest, self.transit.reverse_delay()) {
             self.transit.handle_epoch();
@@ -311,7 +345,9 @@ impl Acp {
             AcpPhase::Draining { .. } => AcpState::Draining { rate, queue },
             AcpPhase::Steady if self.steady.is_rising() => AcpState::Rising { rate },
             AcpPhase::Steady if self.steady.is_yielding() => AcpState::Yielding { rate, queue },
-            AcpPhase::Steady => AcpState::Steady { rate, queue },
+            AcpPhase::Steady | AcpPhase::Variable { .. } | AcpPhase::Holding { .. } => {
+                AcpState::Steady { rate, queue }
+            }
             AcpPhase::ProbingRtt { .. } => AcpState::ProbingRtt { rate, queue },
             AcpPhase::Competing { .. } => AcpState::Competing { rate, queue },
         }
@@ -341,7 +377,10 @@ impl Acp {
             AcpPhase::Draining { .. } => self.rate,
             AcpPhase::Steady => self.rate * (1.0 + self.steady.trim()),
             AcpPhase::ProbingRtt { gain, .. } => self.rate * gain,
-            AcpPhase::Competing { compete } => COMPETE_PACING * compete.window_bytes() / seconds,
+            AcpPhase::Variable { variable } => variable.pacing_gain(base) * self.rate,
+            AcpPhase::Holding { .. } | AcpPhase::Competing { .. } => {
+                COMPETE_PACING * self.window() / seconds
+            }
         }
     }
 
@@ -353,6 +392,12 @@ impl Acp {
             AcpPhase::Starting => self.start.window(),
             AcpPhase::Draining { .. } => self.rate * base,
             AcpPhase::ProbingRtt { .. } if !paced => self.rate * base * 0.9,
+            AcpPhase::Variable { variable } => {
+                let target = variable.target(self.rate, self.base());
+                let ack_burst = if target.is_zero() { 0.0 } else { self.ack_burst_bytes };
+                self.rate * (base + target.as_secs_f64()) + ack_burst
+            }
+            AcpPhase::Holding { hold } => hold.window_bytes(),
             AcpPhase::Steady | AcpPhase::ProbingRtt { .. } => {
                 let slack = if paced { base / 4.0 + SLACK.as_secs_f64() } else { 0.0 };
                 let target = self.steady.target(self.rate, self.base()).as_secs_f64();

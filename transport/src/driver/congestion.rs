@@ -39,7 +39,9 @@ pub(crate) struct AcpFactory;
 
 impl ControllerFactory for AcpFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let acp = Acp::new(Duration::ZERO, current_mtu);
+        // Unit tests run in virtual time and must not depend on the wall clock.
+        let origin = Duration::from_millis(if cfg!(test) { 0 } else { crate::clock::now().0 });
+        let acp = Acp::new(Duration::ZERO, current_mtu).with_origin(origin);
         let throughput = ThroughputMeter::default();
         let state = Mutex::new(CongestionState {
             acp,

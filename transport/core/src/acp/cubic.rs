@@ -38,6 +38,14 @@ impl CubicWindow {
         self.window * self.mtu
     }
 
+    /// Multiplies the window by `factor`, and shifts the growth curve with it.
+    pub(super) fn scale(&mut self, factor: f64) {
+        let change = (self.window * factor).max(WINDOW_MIN) - self.window;
+        self.window += change;
+        self.window_max += change;
+        self.reno += change;
+    }
+
     /// Grows the window to `W_cubic(t) = C (t - K)^3 + W_max` or the Reno estimate, whichever is
     /// larger (RFC 9438, sections 4.2 to 4.5).
     pub(super) fn handle_acked(&mut self, now: Duration, rtt: Duration, bytes: u64) {

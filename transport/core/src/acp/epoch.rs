@@ -19,6 +19,8 @@ pub(super) struct Epoch {
     /// Lowest RTT sample in the first and in the second half of this measurement interval.
     rtt_min: [Duration; 2],
     samples: [u32; 2],
+    /// Sum of the RTT samples in seconds, each multiplied by the bytes that it acknowledged.
+    rtt_sum: f64,
     app_limited: bool,
     half_at: Duration,
 }
@@ -36,6 +38,8 @@ pub(super) struct EpochSample {
     /// Minimum RTT in the second half of the control interval, which reflects the current standing
     /// queue. Taking the minimum filters out delayed ACKs and OS scheduling noise.
     pub(super) rtt: Duration,
+    /// Mean RTT of the acknowledged bytes.
+    pub(super) rtt_mean: Duration,
     /// Whether the sender ran out of data, in which case the rates understate path capacity.
     pub(super) app_limited: bool,
 }
@@ -49,12 +53,14 @@ impl Epoch {
             lost: 0,
             rtt_min: [Duration::MAX; 2],
             samples: [0; 2],
+            rtt_sum: 0.0,
             app_limited: false,
             half_at: now + rtt.max(EPOCH_MIN) / 2,
         }
     }
 
     pub(super) fn handle_acked(&mut self, now: Duration, rtt: Duration, bytes: u64) {
+        self.rtt_sum += rtt.as_secs_f64() * bytes as f64;
         let half = usize::from(now >= self.half_at);
         self.rtt_min[half] = self.rtt_min[half].min(rtt);
         self.samples[half] += 1;
@@ -100,6 +106,7 @@ impl Epoch {
             delivered: self.delivered,
             lost: self.lost,
             rtt,
+            rtt_mean: Duration::from_secs_f64(self.rtt_sum / self.delivered.max(1) as f64),
             app_limited: self.app_limited,
         })
     }

@@ -10,7 +10,7 @@ use super::loss::LossLevel;
 use super::{Acp, AcpPhase, steady};
 
 /// Congestion controller state during startup (slow start).
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct StartupState {
     window: f64,
     /// Number of consecutive ACKs whose RTT was significantly above the path's minimum RTT.
@@ -20,13 +20,21 @@ pub(super) struct StartupState {
     /// Time since which every ACK has shown at least a small queueing delay; `None` if the latest
     /// ACK did not.
     queued_since: Option<Duration>,
+    first_base: Option<Duration>,
     best: f64,
     stalled: u32,
 }
 
+/// A flow that started on a busy path, where a standing queue may have inflated its base RTT.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct JoinedPath {
+    base: Duration,
+    epochs: u32,
+}
+
 impl StartupState {
     pub(super) fn new(window: f64) -> Self {
-        Self { window, late_run: 0, late_since: None, queued_since: None, best: 0.0, stalled: 0 }
+        Self { window, ..Self::default() }
     }
 
     pub(super) fn window(&self) -> f64 {
@@ -37,6 +45,7 @@ impl StartupState {
 impl Acp {
     pub(super) fn handle_acks_starting(&mut self, now: Duration, rtt: Duration, bytes: u64) {
         let base = self.base();
+        self.start.first_base.get_or_insert(base);
         let rate = self.start.window / base.as_secs_f64();
         let target = steady::queue_target(rate, base);
         let is_late = rtt > base + (target * 2).max(base / 6);
@@ -115,6 +124,9 @@ impl Acp {
         let delivered = rates.into_iter().fold(least, f64::max);
         self.rate = delivered / (1.0 - self.loss.baseline());
         self.phase = AcpPhase::Draining { until: now + base * 4 };
+        if base >= steady::SHORT_RTT && self.start.first_base > Some(base + HIDDEN_QUEUE_MIN) {
+            self.joined = Some(JoinedPath { base, epochs: 0 });
+        }
     }
 
     /// Ends slow start on a bottleneck that other flows also use. This flow does not drain the
@@ -128,10 +140,33 @@ impl Acp {
         self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
         self.enter_steady(now);
         self.steady.start_rebalance();
+        self.trend.handle_cross_traffic(now);
+        self.joined = Some(JoinedPath { base: self.base(), epochs: 0 });
+    }
+
+    /// Drains the queue once, soon after joining a busy path. If that reveals a much lower base
+    /// RTT, cross traffic was filling the buffer before. Returns whether the phase changed.
+    pub(super) fn handle_epoch_joined(&mut self, now: Duration, sample: &EpochSample) -> bool {
+        let base = self.base();
+        let Some(joined) = &mut self.joined else { return false };
+        joined.epochs += 1;
+        if joined.epochs == JOINED_PROBE_EPOCH {
+            self.phase = AcpPhase::ProbingRtt { until: now + base, gain: JOINED_PROBE_GAIN };
+            return true;
+        }
+        let Some(joined) = self.joined.take_if(|it| it.epochs > JOINED_PROBE_EPOCH) else {
+            return false;
+        };
+        let was_queued = joined.base > base + (base / 4).max(HIDDEN_QUEUE_MIN);
+        if was_queued {
+            self.enter_competing(now, self.rate * joined.base.max(sample.rtt).as_secs_f64());
+        }
+        was_queued
     }
 
     pub(super) fn enter_steady(&mut self, now: Duration) {
         self.phase = AcpPhase::Steady;
+        self.trend.handle_gap();
         self.epoch = Epoch::new(now, self.base(), self.transit.reverse_delay());
         self.steady.handle_entered(now, self.base());
     }
@@ -143,6 +178,8 @@ const LATE_ACKS: u32 = 6;
 /// Minimum RTT increase that counts as a lasting queue during startup. OS scheduling on busy hosts
 /// can add nearly this much delay for a whole RTT.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
+/// ACP flows keep the queue shorter than this.
+const HIDDEN_QUEUE_MIN: Duration = Duration::from_millis(12);
 /// Bytes added to the congestion window per acknowledged byte during slow start, while there is no
 /// queueing delay. The window thus triples each RTT.
 ///
@@ -169,3 +206,6 @@ const GAINING_SHARED: f64 = 1.25;
 const JOINING_MAX: f64 = 1.5;
 /// Minimum interval for measuring the delivery rate. ACK aggregation dominates shorter ones.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);
+/// The epoch after joining in which the queue is drained, when rates have roughly equalized.
+const JOINED_PROBE_EPOCH: u32 = 11;
+const JOINED_PROBE_GAIN: f64 = 0.3;

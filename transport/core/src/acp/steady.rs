@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::epoch::EpochSample;
+use super::hold::HoldState;
 use super::loss::{LossLevel, SHARE_RANDOM_MAX};
 use super::{Acp, AcpPhase};
 
@@ -69,11 +70,19 @@ impl SteadyState {
     }
 
     pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
-        let Self { competed, peak, .. } = *self;
+        let Self { competed, peak, cooldown, cooldown_low_share, .. } = *self;
         // For a few RTTs, do not let packet loss trigger a new measurement of the minimum RTT. Loss
         // is detected late, so it may stem from the previous phase, such as slow start.
         let trusted_until = now + base * LOSS_DETECTION_ROUNDS;
-        *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
+        *self = Self {
+            skip: 1,
+            competed,
+            peak,
+            cooldown,
+            cooldown_low_share,
+            trusted_until,
+            ..Self::default()
+        };
     }
 
     /// Returns the queueing delay with jitter removed, and the jitter estimate.
@@ -101,7 +110,7 @@ impl SteadyState {
         self.cooldown_low_share = REBALANCE_EPOCHS + COOLDOWN_EPOCHS_LOW_SHARE;
     }
 
-    fn handle_rate(&mut self, rate: f64, elapsed: Duration) {
+    pub(super) fn handle_rate(&mut self, rate: f64, elapsed: Duration) {
         let faded = self.peak * (1.0 - elapsed.as_secs_f64() / PEAK_DECAY_S).max(0.0);
         self.peak = faded.max(rate);
     }
@@ -175,19 +184,29 @@ impl Acp {
                     queue_threshold(queue_target(self.rate, base), base, self.packet_time());
                 if now >= until || self.queue <= least.max(PROBE_MARGIN) {
                     self.base.handle_probe_done(now);
-                    self.phase = AcpPhase::Steady;
-                    self.steady.skip = 1;
-                    self.steady.trim = 0.0;
-                    self.steady.last_queues = [None; 2];
+                    self.resume_steady();
                 }
             }
+            AcpPhase::Variable { .. } => self.handle_epoch_variable(now, sample),
+            AcpPhase::Holding { .. } => self.handle_epoch_holding(now, sample),
             AcpPhase::Competing { .. } => self.handle_epoch_competing(now, sample),
         }
+    }
+
+    /// Returns to the steady phase after a brief change of the rate.
+    pub(super) fn resume_steady(&mut self) {
+        self.phase = AcpPhase::Steady;
+        self.steady.skip = 1;
+        self.steady.trim = 0.0;
+        self.steady.last_queues = [None; 2];
     }
 
     fn handle_epoch_steady(&mut self, now: Duration, sample: &EpochSample, loss: LossLevel) {
         if self.steady.skip > 0 {
             self.steady.skip -= 1;
+            return;
+        }
+        if self.handle_epoch_joined(now, sample) {
             return;
         }
         let (queue, jitter) = self.steady.filter(self.queue);
@@ -203,6 +222,24 @@ impl Acp {
             self.steady.idle_run = 0;
             self.rate = self.rate.max(sample.send_rate);
             self.steady.trim = 0.0;
+            self.trend.handle_gap();
+            return;
+        }
+        if self.base() >= TREND_RTT_MIN && !is_app_limited {
+            let is_idle = self.steady.idle_run >= IDLE_EPOCHS;
+            self.trend.handle_epoch(now, sample.delivery_rate, is_idle);
+        }
+        let is_variable = self.trend.is_variable(now);
+        let is_settled = self.steady.idle_run == 0 && self.steady.last_queues[0].is_some();
+        if is_variable && is_settled && queue < queue_target(self.rate, self.base()) * 2 {
+            return self.enter_variable(now, sample);
+        }
+        // A much longer queue leads to competing without a test.
+        let is_moderate = (target..target + self.base() / 2).contains(&self.queue);
+        if self.trend.is_declining(now) && is_moderate && self.steady.rebalance_epochs == 0 {
+            let rtt = sample.rtt + self.transit.reverse_delay();
+            let window = self.rate * rtt.as_secs_f64() + self.ack_burst_bytes;
+            self.phase = AcpPhase::Holding { hold: HoldState::new(window, target) };
             return;
         }
         let high = target + (target / 2).max(self.base() / 12).max(QUEUE_NOISE) + jitter;
@@ -216,7 +253,7 @@ impl Acp {
         let has_low_share = self.queue > target
             && self.rate < LOW_SHARE * self.steady.peak
             && self.steady.cooldown_low_share == 0;
-        if (has_long_queue || has_low_share) && self.base() >= REBALANCE_RTT_MIN {
+        if (has_long_queue || has_low_share) && self.base() >= REBALANCE_RTT_MIN && !is_variable {
             self.steady.start_rebalance();
         }
         if queue >= target {
@@ -250,6 +287,10 @@ impl Acp {
                 self.rate += gain * (send_rate - self.rate);
             } else {
                 self.rise(sample, target, round);
+                if self.steady.idle_run > RISE_AFTER + 3 {
+                    // A steep rise explains the loss that follows it.
+                    self.steady.trusted_until = self.steady.trusted_until.max(now + round * 10);
+                }
             }
         }
         self.rate = self.rate.max(self.mtu as f64);
@@ -310,7 +351,8 @@ impl Acp {
         if cross_traffic.epochs >= epochs_min {
             let rtt = self.base() + queue;
             let share = (self.steady.peak * PEAK_SHARE).max(self.rate) * rtt.as_secs_f64();
-            self.enter_competing(now, again.map_or(share, |(_, window)| window.max(share)));
+            let window = again.map_or(share, |(_, window)| window.max(share));
+            self.enter_competing(now, window);
         }
     }
 
@@ -349,6 +391,8 @@ impl Acp {
 /// Fraction of the gap between measured and target queueing delay that is corrected per control
 /// interval. Only half, because feedback lags by one RTT.
 const TRIM_GAIN: f64 = 0.5;
+/// Below this base RTT, the delivery rate depends more on the hosts' CPUs than on the link.
+const TREND_RTT_MIN: Duration = Duration::from_millis(8);
 const FOLLOW_GAIN: f64 = 0.5;
 const FOLLOW_MAX: f64 = 1.05;
 /// The send rate starts to increase after this many control intervals without queueing delay.
@@ -414,6 +458,8 @@ const PROBE_MARGIN: Duration = Duration::from_millis(1);
 const VERIFY_GAIN: f64 = 0.2;
 const VERIFY_INTERVAL_ROUNDS: u32 = 50;
 const LOSS_DETECTION_ROUNDS: u32 = 5;
+/// The bottleneck counts as idle after this many control intervals without a queue.
+const IDLE_EPOCHS: u32 = 3;
 
 #[cfg(test)]
 mod tests {

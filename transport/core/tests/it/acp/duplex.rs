@@ -92,6 +92,12 @@ fn check_asymmetric_path(runs: &Runs) {
     }
 }
 
+#[test]
+fn separate_connections_fill_an_asymmetric_path() {
+    let links = [50.0, 10.0].map(|it| LinkConfig::path(Rate::mbps(it), MS(40), Loss::None, 1.0));
+    check(SHORT_RUN, "separate connections", links, HostModel::ONE_WAY);
+}
+
 mod long {
     use super::*;
 

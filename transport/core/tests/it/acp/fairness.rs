@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate};
 
+use crate::acp::goodput::percentile;
 use crate::acp::sim::{HostModel, Network};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -135,12 +136,56 @@ fn check_against_cubic(cases: &[(f64, u64, u64)], seeds: u64) {
         println!(
             "beside CUBIC, {buffer_bdp} BDP, from {acp_start} s and {cubic_start} s: {indices:.3?}"
         );
-        assert!(mean >= 0.85, "{buffer_bdp} BDP, {acp_start} s, {cubic_start} s: {indices:?}");
+        assert!(mean >= 0.95, "{buffer_bdp} BDP, {acp_start} s, {cubic_start} s: {indices:?}");
     }
+}
+
+#[test]
+fn a_flow_that_starts_after_cubic_gets_half_of_the_link() {
+    check_after_cubic(100.0, 40, 1.0, 1);
+}
+
+/// Asserts a share of 35 to 65 % from 10 to 20 s after the start.
+fn check_after_cubic(mbps: f64, rtt_ms: u64, buffer_bdp: f64, seed: u64) {
+    let config = LinkConfig::path(Rate::mbps(mbps), MS(rtt_ms), Loss::None, buffer_bdp);
+    let mut network = Network::new(config, seed);
+    network.join_acp(S(5) + MS(seed * 190), HostModel::ONE_WAY);
+    network.join_cubic(S(0));
+    network.run_until(S(25));
+    let packets: u64 = network.flows[0].receiver.per_second[15..25].iter().sum();
+    let share = packets as f64 * 12e-3 / 10.0 / mbps;
+    assert!((0.35..0.65).contains(&share), "{mbps} Mbit/s, {rtt_ms} ms, seed {seed}: {share}");
+}
+
+/// Each flow starts while the others have a long queue, and mistakes them for cross traffic.
+#[test]
+fn acp_flows_stop_competing_with_each_other() {
+    let mut network = Network::new(LinkConfig::path(Rate::mbps(20.0), MS(50), Loss::None, 4.0), 0);
+    for flow in 0..3 {
+        network.join_acp(MS(503 * flow), HostModel::ONE_WAY);
+    }
+    network.run_until(S(30));
+    let rtts = network.flows[0].sender.rtts.iter().filter(|(at, _)| *at > S(15));
+    let median = percentile(rtts.map(|(_, rtt)| *rtt).collect(), 50);
+    assert!(median < MS(65), "{median:?}");
 }
 
 mod long {
     use super::*;
+
+    #[test]
+    fn a_flow_that_starts_after_cubic_gets_half_of_other_paths() {
+        let paths = [
+            (100.0, 50, 2.0),
+            (100.0, 20, 1.0),
+            (50.0, 100, 1.0),
+            (20.0, 50, 1.0),
+            (50.0, 40, 0.5),
+        ];
+        for (mbps, rtt_ms, buffer_bdp) in paths {
+            (0..3).for_each(|seed| check_after_cubic(mbps, rtt_ms, buffer_bdp, seed));
+        }
+    }
 
     #[test]
     fn staggered_flows_share_fairly_for_many_seeds() {

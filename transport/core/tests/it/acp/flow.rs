@@ -273,8 +273,8 @@ pub(crate) struct Receiver {
     pub(crate) received: u64,
     /// Number of ACKs sent.
     pub(crate) acks: u64,
-    /// Earliest time at which the next ACK may carry a receiver timestamp.
-    clock_at: Duration,
+    /// Earliest time and packet count at which the next ACK may carry a receiver timestamp.
+    clock_at: (Duration, u64),
     clock_runs_fast: bool,
 }
 
@@ -292,7 +292,7 @@ impl Receiver {
             per_tenth: Vec::new(),
             received: 0,
             acks: 0,
-            clock_at: Duration::ZERO,
+            clock_at: (Duration::ZERO, 0),
             clock_runs_fast,
         }
     }
@@ -330,9 +330,10 @@ impl Receiver {
             self.recent.pop_front();
         }
         self.acks += 1;
-        let is_clock_due = now >= self.clock_at;
+        let is_clock_due = now >= self.clock_at.0 && self.received >= self.clock_at.1;
         if is_clock_due {
-            self.clock_at = now + TIMESTAMP_INTERVAL;
+            let (interval, packets) = self.hosts.timestamp_every;
+            self.clock_at = (now + interval, self.received + packets);
         }
         let numbers = self.recent.iter().flatten().copied().collect();
         Some((numbers, is_clock_due.then(|| self.clock(now))))
@@ -350,6 +351,4 @@ impl Receiver {
     }
 }
 
-/// Minimum interval between ACKs that carry a receiver timestamp, as in the production QUIC driver.
-const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(1);
 const CLOCK_OFFSET: Duration = Duration::from_millis(777);

@@ -76,7 +76,30 @@ fn a_rate_that_changes_each_second_is_followed() {
     let offered = rate.bytes_between(S(2), S(32)).expect("a trace has a finite rate") as f64;
     let share = (network.flows[0].receiver.received - before) as f64 * 1_500.0 / offered;
     println!("changing rate: {share:.3} of capacity");
-    assert!(share >= 0.9, "{share}");
+    assert!(share >= 0.97, "{share}");
+}
+
+#[test]
+fn the_queue_is_long_only_while_the_capacity_keeps_changing() {
+    let mbps = [[30.0, 30.0, 20.0, 28.0, 18.0, 25.0].to_vec(), vec![20.0; 30]].concat();
+    let config = LinkConfig { rate: Rate::Trace { mbps, step: S(1) }, ..path(20.0, 50) };
+    let [changing, constant] = [7, 20]
+        .map(|from| measure_flow(config.clone(), 20.0, HostModel::QUIET, S(from), S(from + 3), 1));
+    assert!((MS(25)..MS(45)).contains(&changing.queue_p99), "{changing:?}");
+    assert!(constant.queue_p99 < MS(13), "{constant:?}");
+}
+
+#[test]
+fn a_longer_route_is_not_taken_for_cross_traffic_for_long() {
+    for loss in [Loss::None, Loss::percent(1.0)] {
+        let mut network = Network::new(LinkConfig { loss, ..path(20.0, 50) }, 1);
+        network.join_acp(S(0), HostModel::QUIET);
+        network.run_until(S(3));
+        network.add_delay(MS(40));
+        network.run_until(S(20));
+        let packets = &network.flows[0].receiver.per_second;
+        assert!(packets[16..20].iter().sum::<u64>() * 12_000 / 4 > 18_000_000, "{packets:?}");
+    }
 }
 
 #[test]

@@ -35,6 +35,8 @@ pub(crate) struct HostModel {
     /// Packets per ACK during continuous traffic.
     pub(crate) ack_every: u32,
     pub(crate) max_ack_delay: Duration,
+    /// Minimum time and number of packets between two ACKs with a timestamp.
+    pub(crate) timestamp_every: (Duration, u64),
 }
 
 impl HostModel {
@@ -44,6 +46,13 @@ impl HostModel {
         granularity: Duration::from_millis(1),
         ack_every: 2,
         max_ack_delay: Duration::from_millis(5),
+        timestamp_every: (Duration::from_millis(1), 0),
+    };
+    /// Hosts whose connection carries data in one direction, so the driver sends fewer timestamps.
+    pub(crate) const ONE_WAY: Self = Self {
+        noise: Duration::from_micros(500),
+        timestamp_every: (Duration::from_millis(5), 8),
+        ..Self::QUIET
     };
     pub(crate) const BUSY: Self = Self { noise: Duration::from_millis(2), ..Self::QUIET };
     /// Simulated hosts that react to packets and timers up to 6 ms late.
