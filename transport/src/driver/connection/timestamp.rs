@@ -8,9 +8,9 @@
 //!   0xc1 | microseconds since the connection began, u64 big-endian
 //! ```
 //!
-//! Timestamps are omitted while we send almost only ACKs, because so little traffic cannot congest
-//! our direction. They would then reflect only CPU scheduling delay, which the peer could mistake
-//! for congestion.
+//! While we send almost only ACKs, other connections can still congest our direction. Timestamps
+//! are then less frequent, because the peer must acknowledge each. On a LAN they are omitted: they
+//! would reflect only CPU scheduling delay, which the peer could mistake for congestion.
 
 use std::time::Duration;
 
@@ -27,14 +27,21 @@ const INTERVAL: Duration = Duration::from_millis(1);
 const UNACKED_BYTES_MIN: u64 = 2 * 1_200;
 
 /// If we receive at least this many times as many bytes as we send, our traffic is assumed to be
-/// only ACKs. No timestamps are sent in that case.
+/// only ACKs.
 const ACKS_SHARE: u64 = 32;
+/// Minimum time and received bytes between two timestamps while we send only ACKs.
+const ACKS_INTERVAL: Duration = Duration::from_millis(5);
+const ACKS_INTERVAL_BYTES: u64 = 10_000;
+/// Paths with a lower base RTT count as a LAN.
+const WAN_RTT_MIN: Duration = Duration::from_millis(4);
 
 /// Decides which outgoing ACKs carry a timestamp. The peer's congestion controller uses the
 /// timestamps to tell which direction is congested.
 #[derive(Debug, Default)]
 pub(crate) struct TimestampSender {
     sent_at: Duration,
+    /// Value of `received_bytes` when the last timestamp was sent.
+    stamped_bytes: u64,
     /// Total UDP bytes received as of the last `is_due` call.
     received_bytes: u64,
     /// Value of `received_bytes` when the last ACK was sent.
@@ -51,8 +58,13 @@ impl TimestampSender {
     ///
     /// - The packet is expected to contain an ACK.
     /// - [`INTERVAL`] has passed since the last timestamp.
-    /// - This side is sending data, not only ACKs.
-    pub(crate) fn is_due(&mut self, now: Duration, quic: &ConnectionStats) -> bool {
+    /// - This side is sending data, or the path is a WAN and [`ACKS_INTERVAL`] has passed.
+    pub(crate) fn is_due(
+        &mut self,
+        now: Duration,
+        quic: &ConnectionStats,
+        base_rtt: Duration,
+    ) -> bool {
         if quic.frame_tx.acks != self.acks {
             (self.acks, self.acked_bytes) = (quic.frame_tx.acks, self.received_bytes);
         }
@@ -65,11 +77,14 @@ impl TimestampSender {
         let counted = (quic.udp_tx.bytes, quic.udp_rx.bytes);
         let (sent, received) = std::mem::replace(&mut self.counted, counted);
         (counted.0 - sent) * ACKS_SHARE > counted.1 - received
+            || base_rtt >= WAN_RTT_MIN
+                && now >= self.sent_at + ACKS_INTERVAL
+                && self.received_bytes >= self.stamped_bytes + ACKS_INTERVAL_BYTES
     }
 
     /// Builds the timestamp datagram and records it as sent.
     pub(crate) fn encode(&mut self, now: Duration) -> Bytes {
-        self.sent_at = now;
+        (self.sent_at, self.stamped_bytes) = (now, self.received_bytes);
         let mut out = BytesMut::with_capacity(1 + 8);
         out.put_u8(KIND);
         out.put_u64(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
@@ -94,18 +109,31 @@ mod tests {
     fn timestamps_are_sent_every_millisecond_under_bidirectional_load() {
         let (mut sender, mut quic) = (TimestampSender::default(), ConnectionStats::default());
         quic.udp_rx.bytes = 1_500;
-        assert!(!sender.is_due(MS(5), &quic));
+        assert!(!sender.is_due(MS(5), &quic, MS(1)));
         (quic.udp_tx.bytes, quic.udp_rx.bytes) = (1_500, 3_000);
-        assert!(sender.is_due(MS(5), &quic));
+        assert!(sender.is_due(MS(5), &quic, MS(1)));
         assert_eq!(parse(&sender.encode(MS(5))), Some(MS(5)));
         quic.frame_tx.acks = 1;
-        assert!(!sender.is_due(MS(6), &quic), "all is acknowledged");
+        assert!(!sender.is_due(MS(6), &quic, MS(1)), "all is acknowledged");
         quic.udp_rx.bytes = 6_000;
-        assert!(!sender.is_due(MS(5), &quic), "too early");
+        assert!(!sender.is_due(MS(5), &quic, MS(1)), "too early");
         quic.udp_tx.bytes = 3_000;
-        assert!(sender.is_due(MS(6), &quic));
+        assert!(sender.is_due(MS(6), &quic, MS(1)));
         (quic.udp_tx.bytes, quic.udp_rx.bytes) = (3_045, 9_000);
-        assert!(!sender.is_due(MS(7), &quic), "only an acknowledgement was sent");
+        assert!(!sender.is_due(MS(7), &quic, MS(1)), "only an acknowledgement was sent");
+    }
+
+    #[test]
+    fn a_receiver_sends_occasional_timestamps_except_on_a_lan() {
+        let (mut sender, mut quic) = (TimestampSender::default(), ConnectionStats::default());
+        quic.udp_rx.bytes = 12_000;
+        assert!(!sender.is_due(MS(5), &quic, MS(1)));
+        assert!(sender.is_due(MS(5), &quic, MS(40)));
+        sender.encode(MS(5));
+        assert!(!sender.is_due(MS(10), &quic, MS(40)), "too little data");
+        quic.udp_rx.bytes = 24_000;
+        assert!(!sender.is_due(MS(9), &quic, MS(40)), "too early");
+        assert!(sender.is_due(MS(10), &quic, MS(40)));
     }
 
     #[test]

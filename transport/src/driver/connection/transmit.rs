@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::acp::Acp;
 use novacron_transport_core::outage::OutageProbe;
 use quinn_proto::{FrameStats, Transmit};
 
@@ -160,7 +161,8 @@ impl ConnectionState {
     /// Builds the next burst of at most `packets_max` packets.
     fn next_burst(&mut self, now: Instant, packets_max: usize) -> Option<Transmit> {
         let budget = self.path.budget(now);
-        let timestamp_due = self.clock.is_due(self.since(now), &self.quic.stats());
+        let base_rtt = self.path.with_acp(Acp::min_rtt);
+        let timestamp_due = self.clock.is_due(self.since(now), &self.quic.stats(), base_rtt);
         if self.error().is_some() {
             self.silence = OutageProbe::default();
             // `CONNECTION_CLOSE` must not wait for the congestion window.
