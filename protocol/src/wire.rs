@@ -5,6 +5,7 @@
 //! | [`hello`] | any two nodes | first frame of every session |
 //! | [`join`] | joining node and member | a separate ALPN that needs no client certificate |
 //! | [`agent`] | agent and member | one long-lived stream per traffic class (send priority) |
+//! | [`site_link`] | agent and leader | parts of [`agent`] messages |
 //! | [`member`] | two members | long-lived streams and RPCs |
 //! | [`raft`] | two members | frames in traffic class `lease` |
 //! | [`call`] | any two nodes | one stream per RPC |
@@ -18,6 +19,7 @@ pub mod join;
 pub mod join_token;
 pub mod member;
 pub mod raft;
+pub mod site_link;
 pub mod telemetry;
 
 pub use class::TrafficClass;

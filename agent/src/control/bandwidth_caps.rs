@@ -1,8 +1,9 @@
-//! Enforces the configured bandwidth caps on this host's traffic to and from the control plane.
+//! Enforces the site's bandwidth caps on this host's traffic to the control plane and to remote
+//! repositories.
 //!
-//! The agent has one session (connection) to each control-plane member. The caps apply to the sum
-//! of all sessions, so each session gets a share based on its recent traffic. The agent limits its
-//! own send rate, and asks each member to limit the rate in the other direction.
+//! The leader grants the host a share of the site's cap. The agent divides that share by demand
+//! among its sessions to the members and its repositories. It limits its own send rate, and asks
+//! each member to limit the rate in the other direction. Pairs are `[upload, download]`.
 //!
 //! The bytes used so far are saved to disk, so that daily and monthly quotas survive restarts.
 
@@ -10,117 +11,239 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_daemon::clock;
+use novacron_protocol::limits::CAP_MIN;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::wire::site_link::LinkGrant;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 use novacron_transport::Session;
-use novacron_transport::pba::{BandwidthCaps, QuotaMeter, divide};
+use novacron_transport::pba::{BandwidthCaps, HostShare, demand, divide};
 
+use super::throttle::LinkThrottle;
 use crate::files;
 
-/// How often the agent recomputes each control-plane connection's share of the host's bandwidth
-/// cap.
+/// How often the agent measures its traffic and divides its share of the cap.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of one-second ticks between saves of the bandwidth usage to disk. A crash loses at most a
 /// minute of accounting.
 const TICKS_PER_SAVE: u32 = 60;
 const FILE: &str = "link.bin";
 
-/// A control-plane link with bandwidth caps.
+/// This host's use of a link with bandwidth caps.
 #[derive(Debug)]
 pub(crate) struct CappedLink {
     caps: BandwidthCaps,
-    meter: QuotaMeter,
+    share: HostShare,
     path: PathBuf,
-    /// Each session's byte counters when the bandwidth cap was last divided, by session id.
-    usages: BTreeMap<u64, SessionUsage>,
+    /// Traffic of each session to a member, by session id.
+    sessions: BTreeMap<u64, SessionUsage>,
+    repositories: [RateUsage; 2],
+    throttle: Arc<LinkThrottle>,
+    measured_at: Duration,
     ticks: u32,
 }
 
-/// Traffic counters of one session.
+/// Traffic of one session.
 #[derive(Debug, Clone, Copy, Default)]
 struct SessionUsage {
-    /// Bytes sent since the session started.
-    sent: u64,
-    received: u64,
+    /// Bytes since the session started.
+    totals: [u64; 2],
+    rates: [RateUsage; 2],
     /// The inbound rate limit that this host last sent to the control-plane member. The member
     /// enforces the limit when it sends to this host.
     announced_rate: Option<Bitrate>,
 }
 
+/// Demand and limit of one session, or of all repositories, in one direction.
+#[derive(Debug, Clone, Copy, Default)]
+struct RateUsage {
+    wanted: Bitrate,
+    limit: Option<Bitrate>,
+    /// The lowest limit since the last measurement. A grant can change the limit at any time.
+    limit_min: Option<Bitrate>,
+}
+
+impl RateUsage {
+    fn measure(&mut self, used: Bitrate) {
+        self.wanted = demand(used, self.limit_min.take());
+    }
+
+    /// Sets the limit to at least [`CAP_MIN`], so that the host can always renew its lease.
+    fn set_limit(&mut self, limit: Option<Bitrate>) {
+        self.limit = limit.map(|limit| limit.max(CAP_MIN));
+        self.limit_min = self.limit_min.into_iter().chain(self.limit).min();
+    }
+}
+
 impl CappedLink {
     /// Loads the saved bandwidth usage. If the file is unreadable, logs the error and counts from
     /// zero, so that the agent can still start.
-    pub(crate) fn open(data_dir: &Path, caps: BandwidthCaps) -> Self {
+    pub(crate) fn open(data_dir: &Path, caps: BandwidthCaps, throttle: &Arc<LinkThrottle>) -> Self {
         let path = data_dir.join(FILE);
-        let meter = match fs::read(&path) {
-            Ok(bytes) => QuotaMeter::decode(&bytes).unwrap_or_else(|error| {
+        let share = match fs::read(&path) {
+            Ok(bytes) => HostShare::decode(&bytes).unwrap_or_else(|error| {
                 let path = path.display();
                 tracing::error!(%path, %error, "bandwidth usage file is corrupt; counting from zero");
-                QuotaMeter::default()
+                HostShare::default()
             }),
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
                     tracing::error!(path = %path.display(), %error, "cannot read bandwidth usage file");
                 }
-                QuotaMeter::default()
+                HostShare::default()
             }
         };
-        Self { caps, meter, path, usages: BTreeMap::new(), ticks: 0 }
+        Self {
+            caps,
+            share,
+            path,
+            sessions: BTreeMap::new(),
+            repositories: Default::default(),
+            throttle: Arc::clone(throttle),
+            measured_at: clock::since_boot(),
+            ticks: 0,
+        }
     }
 
-    /// Records the control-plane traffic since the last call, and divides this host's bandwidth cap
-    /// among `sessions`.
-    pub(crate) fn rebalance(&mut self, at: Timestamp, sessions: &[Session]) {
-        let mut usages = Vec::new();
-        let (mut sent, mut received) = (Vec::new(), Vec::new());
-        for session in sessions {
-            let stats = session.stats();
-            let before = self.usages.get(&session.stable_id()).copied().unwrap_or_default();
-            let now =
-                SessionUsage { sent: stats.sent_bytes, received: stats.received_bytes, ..before };
-            sent.push(ByteCount(now.sent - before.sent));
-            received.push(ByteCount(now.received - before.received));
-            usages.push(now);
+    /// Records the traffic since the last call, reports this host's demand to the `leader`, and
+    /// updates all limits.
+    pub(crate) fn rebalance(
+        &mut self,
+        at: Timestamp,
+        sessions: &[Session],
+        leader: Option<&Session>,
+    ) {
+        let now = clock::since_boot();
+        let bytes = self.measure(now, sessions);
+        self.share.handle_transferred(now, &self.caps, at, bytes);
+        let wanted = [0, 1].map(|direction: usize| {
+            let sessions = self.sessions.values().map(|it| it.rates[direction].wanted);
+            sessions.sum::<Bitrate>() + self.repositories[direction].wanted
+        });
+        let cap = self.share.site_cap(&self.caps, at);
+        if let Some(leader) = leader
+            && let Some(demand) = self.share.poll_demand(now, cap, wanted)
+        {
+            // If the send queue is full, the next report replaces this one.
+            let _ = leader.try_send(TrafficClass::Command, &FromAgent::LinkDemand(demand));
         }
-        let all = sent.iter().chain(&received).copied().sum();
-        self.meter.handle_transferred(&self.caps, at, all);
-        let rate_max = self.meter.rate_max(&self.caps, at);
-        for (session, rate) in std::iter::zip(sessions, shares(rate_max, &sent)) {
-            session.set_rate_max(rate);
-        }
-        let inward = shares(rate_max, &received);
-        for ((session, usage), rate) in sessions.iter().zip(&mut usages).zip(inward) {
-            // Tell the control-plane member how fast it may send to this host. If the send queue is
-            // full, the next call to `rebalance` tries again.
-            if usage.announced_rate != rate
-                && session.try_send(TrafficClass::Command, &FromAgent::RateMax(rate)).is_ok()
-            {
-                usage.announced_rate = rate;
-            }
-        }
-        let ids = sessions.iter().map(Session::stable_id);
-        self.usages = ids.zip(usages).collect();
+        self.apply(at, sessions);
         self.ticks += 1;
         if self.ticks.is_multiple_of(TICKS_PER_SAVE) {
             self.save();
         }
     }
 
+    /// Applies a new share at once, because the leader may already be granting the rest.
+    pub(crate) fn handle_grant(&mut self, at: Timestamp, sessions: &[Session], grant: LinkGrant) {
+        let hosts = self.share.hosts();
+        self.share.handle_grant(clock::since_boot(), grant);
+        self.apply(at, sessions);
+        if self.share.hosts() != hosts {
+            tracing::info!(hosts = grant.hosts, "sharing the site's bandwidth cap");
+            self.save();
+        }
+    }
+
+    /// Updates all demands, and returns the bytes sent and received since the last call.
+    fn measure(&mut self, now: Duration, sessions: &[Session]) -> ByteCount {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.measured_at, now));
+        let mut total = ByteCount::ZERO;
+        let mut record = |rates: &mut [RateUsage; 2], bytes: [ByteCount; 2]| {
+            for (rate, bytes) in rates.iter_mut().zip(bytes) {
+                rate.measure(bytes / elapsed.max(REBALANCE_INTERVAL / 10));
+                total += bytes;
+            }
+        };
+        record(&mut self.repositories, self.throttle.take_transferred());
+        let known = std::mem::take(&mut self.sessions);
+        for session in sessions {
+            let mut usage = known.get(&session.stable_id()).copied().unwrap_or_default();
+            let (stats, [sent, received]) = (session.stats(), usage.totals);
+            usage.totals = [stats.sent_bytes, stats.received_bytes];
+            let bytes = [stats.sent_bytes - sent, stats.received_bytes - received];
+            record(&mut usage.rates, bytes.map(ByteCount));
+            self.sessions.insert(session.stable_id(), usage);
+        }
+        total
+    }
+
+    /// Divides this host's share and enforces the resulting limits.
+    fn apply(&mut self, at: Timestamp, sessions: &[Session]) {
+        let cap = self.share.site_cap(&self.caps, at);
+        let shares = cap.map(|cap| self.share.rates(clock::since_boot(), cap));
+        for (direction, repositories) in self.repositories.iter_mut().enumerate() {
+            let rates = self.sessions.values_mut().map(|it| &mut it.rates[direction]).collect();
+            set_limits(shares.map(|shares| shares[direction]), rates, repositories);
+        }
+        self.throttle.set_limits(self.repositories.map(|rate| rate.limit));
+        for session in sessions {
+            let Some(usage) = self.sessions.get_mut(&session.stable_id()) else { continue };
+            let [upload, download] = usage.rates.map(|rate| rate.limit);
+            session.set_rate_max(upload);
+            // Changes below 1 % are not worth a message on a metered link.
+            let is_current = match (usage.announced_rate, download) {
+                (Some(old), Some(new)) => old.0.abs_diff(new.0) < new.0 / 100,
+                (old, new) => old == new,
+            };
+            // If the send queue is full, the next call tries again.
+            if !is_current
+                && session.try_send(TrafficClass::Command, &FromAgent::RateMax(download)).is_ok()
+            {
+                usage.announced_rate = download;
+            }
+        }
+    }
+
     /// Saves the bandwidth quota usage to disk.
     pub(crate) fn save(&self) {
-        if let Err(error) = files::replace(&self.path, &self.meter.encode(), files::Fsync::No) {
+        if let Err(error) = files::replace(&self.path, &self.share.encode(), files::Fsync::No) {
             tracing::error!(path = %self.path.display(), %error, "cannot save bandwidth usage file");
         }
     }
 }
 
-/// Divides the bandwidth cap `rate_max` among the control-plane sessions according to their recent
-/// traffic. `carried` holds each session's byte count in the capped direction.
-fn shares(rate_max: Option<Bitrate>, carried: &[ByteCount]) -> Vec<Option<Bitrate>> {
-    let Some(rate_max) = rate_max else { return vec![None; carried.len()] };
-    let carried: Vec<Bitrate> = carried.iter().map(|bytes| *bytes / REBALANCE_INTERVAL).collect();
-    divide(rate_max, &carried).into_iter().map(Some).collect()
+/// Divides the host's `share` in one direction among its sessions' `rates` and its `repositories`.
+fn set_limits<'a>(
+    share: Option<Bitrate>,
+    mut rates: Vec<&'a mut RateUsage>,
+    repositories: &'a mut RateUsage,
+) {
+    if repositories.wanted == Bitrate::ZERO {
+        // A transfer starts with the bandwidth that the sessions do not need.
+        let needed: Bitrate = rates.iter().map(|rate| rate.wanted).sum();
+        let spare = |share: Bitrate| share.saturating_sub(needed).max(Bitrate(share.0 / 32));
+        repositories.set_limit(share.map(spare));
+    } else {
+        rates.push(repositories);
+    }
+    let wanted: Vec<u64> = rates.iter().map(|rate| rate.wanted.0).collect();
+    let mut parts = share.into_iter().flat_map(|share| divide(share.0, &wanted));
+    for rate in rates {
+        rate.set_limit(parts.next().map(Bitrate));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repositories_and_sessions_divide_one_share() {
+        let limits = |share: Option<u64>, wanted: [u64; 2]| {
+            let [mut session, mut repositories] =
+                wanted.map(|it| RateUsage { wanted: Bitrate::kbit(it), ..RateUsage::default() });
+            set_limits(share.map(Bitrate::kbit), vec![&mut session], &mut repositories);
+            [session, repositories].map(|rate| rate.limit.map(|limit| limit.0 / 1_000))
+        };
+        assert_eq!(limits(Some(640), [900, 900]), [Some(320), Some(320)]);
+        assert_eq!(limits(Some(640), [0, 900]), [Some(10), Some(630)]);
+        assert_eq!(limits(Some(640), [40, 0]), [Some(640), Some(600)]);
+        assert_eq!(limits(Some(0), [900, 900]), [Some(8), Some(8)]);
+        assert_eq!(limits(None, [900, 900]), [None, None]);
+    }
 }

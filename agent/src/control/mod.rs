@@ -4,5 +4,6 @@ pub(crate) mod bandwidth_caps;
 pub mod join;
 pub mod members;
 pub mod rpc;
+pub mod throttle;
 mod trust;
 pub mod uplink;

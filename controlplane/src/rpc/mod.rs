@@ -3,3 +3,4 @@
 pub mod admission;
 pub mod bandwidth_profile;
 pub mod sessions;
+pub mod site_links;

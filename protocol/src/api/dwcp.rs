@@ -48,7 +48,7 @@ pub struct DwcpSession {
     pub bandwidth_bps: u64,
     /// Pacing rate in bit/s: the rate at which the session sends when it has enough data queued.
     pub pacing_rate_bps: u64,
-    /// Bandwidth cap configured on the host, if any.
+    /// This session's current share of the bandwidth cap of the host's site, if any.
     pub rate_max_bps: Option<u64>,
     /// Payload rate over the last second, excluding headers and retransmissions.
     pub goodput_bps: u64,

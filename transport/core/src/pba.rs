@@ -31,6 +31,7 @@ mod profile;
 mod quantiles;
 mod quota;
 mod seconds;
+mod site;
 
 #[cfg(test)]
 mod tests;
@@ -38,11 +39,12 @@ mod tests;
 pub use budget::{ClassBudgets, PerClass};
 pub use calendar::UtcOffset;
 pub use caps::{BandwidthCaps, CapsError, ClauseError};
-pub use division::divide;
+pub use division::{demand, divide};
 pub use experts::{EXPERTS, ForecastMethod};
 pub use prediction::{Prediction, PredictionBasis, TypicalBandwidth};
 pub use profile::{BandwidthProfile, ProfileError, SITE_BYTES_MAX};
 pub use quota::{QuotaMeter, RemainingQuota};
+pub use site::{HostShare, SiteAllocator};
 
 use experts::{Experts, Forecasts, PRIOR_LOSS};
 use horizon::{HorizonPredictor, IntervalForecast};

@@ -10,6 +10,11 @@ use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 
 impl State {
+    /// Lists the hosts of `site` from the label index.
+    pub fn site_hosts(&self, site: &str) -> impl Iterator<Item = HostId> {
+        self.resources.hosts.ids_with_label("site", site).into_iter()
+    }
+
     /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts
     /// with older VMs come first, because they are the most likely to have the whole image.
     pub fn site_peers(&self, host: HostId, image: ImageId) -> Vec<(HostId, SocketAddr)> {

@@ -26,19 +26,13 @@ fn sent_mib(lab: &Lab) -> Result<u64> {
 fn image_crosses_the_site_link_once_and_a_damaged_peer_is_skipped() -> Result<()> {
     let plan = Plan { name: "site".to_owned(), members: 1, hosts: 3, driver: Driver::Qemu };
     with_lab(plan, CpuLoad::Low, |lab| {
-        let root = lab.dir().to_owned();
-        for host in &mut lab.hosts {
-            let config = root.join(host.name()).join("agent.toml");
-            fs::write(
-                &config,
-                fs::read_to_string(&config)?.replace("rack =", "site = 'shop', rack ="),
-            )?;
-            // A slow link makes the downloads overlap.
-            host.configure("link_caps = '20Mbit/s'")?;
-        }
+        // A slow link makes the downloads overlap.
+        lab.form_site("60Mbit/s")?;
         let (fleet, dir) = (lab.fleet(), folder(lab)?);
-        wait::for_true("site labels", LIMIT, || {
-            Ok(fleet.hosts()?.iter().all(|host| host.meta.labels.value("site").is_some()))
+        wait::for_true("three hosts to share one cap", LIMIT, || {
+            let status: DwcpStatus = fleet.cli.json(&["dwcp", "status"])?;
+            let caps: Vec<u64> = status.sessions.iter().filter_map(|it| it.rate_max_bps).collect();
+            Ok(caps.len() == 3 && caps.iter().sum::<u64>().abs_diff(60_000_000) < 3_000_000)
         })?;
         sh(
             &dir,

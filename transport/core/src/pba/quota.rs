@@ -1,26 +1,16 @@
 //! Tracks traffic against daily and monthly data transfer quotas.
 
 use bincode::{Decode, Encode};
-use novacron_protocol::encoding::record::{self, RecordError};
+use novacron_protocol::wire::site_link::PeriodUsage;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 
 use super::caps::BandwidthCaps;
 
-/// Format version of [`QuotaMeter::encode`].
-const VERSION: u16 = 1;
-
-/// Bytes transferred in the current local day and billing month. Persist it with
-/// [`QuotaMeter::encode`].
+/// Bytes transferred in the current local day and billing month.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct QuotaMeter {
     day: PeriodUsage,
     month: PeriodUsage,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-struct PeriodUsage {
-    start: Timestamp,
-    used: ByteCount,
 }
 
 /// Unused part of a daily or monthly data transfer quota.
@@ -35,9 +25,9 @@ impl QuotaMeter {
     /// Records `bytes` sent or received over the link.
     pub fn handle_transferred(&mut self, caps: &BandwidthCaps, at: Timestamp, bytes: ByteCount) {
         let local = caps.local(at);
-        self.day.add(local.day_start(), bytes);
+        self.day.record(local.day_start(), bytes);
         let (month, _) = local.month(caps.per_month().map_or(1, |month| month.first_day));
-        self.month.add(month, bytes);
+        self.month.record(month, bytes);
     }
 
     /// Returns the smaller of the remaining daily and monthly quotas, or `None` if neither is
@@ -70,32 +60,14 @@ impl QuotaMeter {
         }
     }
 
-    /// Serializes the daily and monthly byte counts, with a checksum, for storage on disk.
-    pub fn encode(&self) -> Vec<u8> {
-        record::encode(VERSION, self).expect("encoding numbers cannot fail")
+    /// Returns the counts as `[day, month]`.
+    pub(super) fn usage(&self) -> [PeriodUsage; 2] {
+        [self.day, self.month]
     }
 
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// [`RecordError`] if the record is corrupt or has another version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        record::decode(VERSION, bytes)
-    }
-}
-
-impl PeriodUsage {
-    fn add(&mut self, start: Timestamp, bytes: ByteCount) {
-        // Reset the counter only when a later day or month starts. If the clock steps back, a reset
-        // could let traffic exceed the quota and incur charges.
-        if start > self.start {
-            *self = Self { start, used: ByteCount::ZERO };
-        }
-        self.used += bytes;
-    }
-
-    fn used_since(&self, start: Timestamp) -> ByteCount {
-        if start > self.start { ByteCount::ZERO } else { self.used }
+    /// Adopts each count that is higher, or for a later period.
+    pub(super) fn raise_to(&mut self, [day, month]: [PeriodUsage; 2]) {
+        (self.day, self.month) = (self.day.max(day), self.month.max(month));
     }
 }
 
@@ -160,23 +132,11 @@ mod tests {
         assert_eq!(meter.allowance(&caps, yesterday).unwrap().remaining, ByteCount(5_000_000_000));
     }
 
-    #[test]
-    fn meter_round_trips_and_matches_snapshot() {
-        let mut meter = QuotaMeter::default();
-        meter.handle_transferred(&caps("1TB/month"), at("2026-11-30T01:00:00Z"), ByteCount(4_000));
-        let bytes = meter.encode();
-        assert_eq!(QuotaMeter::decode(&bytes), Ok(meter));
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        insta::assert_snapshot!(hex);
-    }
-
     proptest! {
         #[test]
-        fn arbitrary_bytes_and_times_never_panic(
-            bytes in prop::collection::vec(any::<u8>(), 0..64), ms in any::<u64>(), used in any::<u64>(),
-        ) {
+        fn arbitrary_counts_and_times_never_panic(ms in any::<u64>(), used in any::<u64>()) {
             let caps = caps("utc-11; 10GB/day; 15GB/month from 28");
-            let mut meter = QuotaMeter::decode(&bytes).unwrap_or_default();
+            let mut meter = QuotaMeter::default();
             meter.handle_transferred(&caps, Timestamp(ms), ByteCount(used));
             meter.rate_max(&caps, Timestamp(ms));
         }
