@@ -21,6 +21,7 @@ mod footprint;
 pub(crate) mod import;
 pub(crate) mod peer;
 pub(crate) mod quorum;
+pub(crate) mod site;
 pub(crate) mod start;
 mod switch;
 

@@ -10,6 +10,7 @@ use super::TransportBench;
 use super::bulk::{SLACK, micros};
 use super::exchange::{EventLog, WorkloadRun};
 use super::link::{Network, NetworkPath};
+use super::node::NodePair;
 use super::runs::{ComparisonCase, Measurement};
 use super::system::{SenderPlan, System};
 
@@ -30,6 +31,8 @@ pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
 fn shares(bench: &mut TransportBench) -> Result<()> {
     let case = with(PATH.case("fairness"), "against", json!("one tcp-cubic"));
     measure(bench, case, against_cubic)?;
+    measure(bench, PATH.case("after cubic"), after_cubic)?;
+    measure(bench, PATH.case("both directions"), both_directions)?;
     let flow_counts: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
     for &flows in flow_counts {
         let case = with(PATH.case("fairness"), "flows", json!(flows));
@@ -75,6 +78,44 @@ fn against_cubic(bench: &TransportBench, system: System, seed: u64) -> Result<Ve
         ("jain", jain(&[own, theirs]), ""),
         ("goodput", own, "Mbit/s"),
         ("tcp_cubic_goodput", theirs, "Mbit/s"),
+    ])
+}
+
+/// Starts a flow 5 s after a kernel TCP CUBIC flow, and measures its share of the link from 10 to
+/// 20 s after its start.
+fn after_cubic(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<Measurement>> {
+    let (head_start, length) = (Duration::from_secs(5), Duration::from_secs(20));
+    let network = Network::create(PATH.config(), seed)?;
+    let windows = Some(PATH.window_bytes());
+    let mut cubic = WorkloadRun::start(bench, System::TcpCubic, network.nodes(), windows)?;
+    let mut late = WorkloadRun::start(bench, system, network.nodes(), windows)?;
+    cubic.send(bench, &SenderPlan::bulk(1, Duration::ZERO, head_start + length + SLACK * 4))?;
+    thread::sleep(head_start);
+    let began_us = late.send(bench, &SenderPlan::bulk(1, Duration::ZERO, length + SLACK))?;
+    let [own, theirs] = [late.finish(length + SLACK)?, cubic.finish(length)?]
+        .map(|log| log.mbps(0, began_us + micros(length / 2), began_us + micros(length)));
+    Ok(vec![("share", PATH.share(own) * 100.0, "%"), ("tcp_cubic_goodput", theirs, "Mbit/s")])
+}
+
+/// Runs one connection in each direction, like a backup beside a restore, and measures the link
+/// utilization of the slower one.
+fn both_directions(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<Measurement>> {
+    let length = PATH.warm_up() + Duration::from_secs(if bench.quick { 6 } else { 20 });
+    let network = Network::create(PATH.config(), seed)?;
+    let windows = Some(PATH.window_bytes());
+    let NodePair { sender, server } = network.nodes().clone();
+    let opposite = NodePair { sender: server, server: sender };
+    let mut forward = WorkloadRun::start(bench, system, network.nodes(), windows)?;
+    let mut reverse = WorkloadRun::start(bench, system, &opposite, windows)?;
+    let plan = SenderPlan::bulk(1, Duration::ZERO, length + SLACK * 2);
+    forward.send(bench, &plan)?;
+    let began_us = reverse.send(bench, &plan)?;
+    let [forward, reverse] = [forward.finish(length + SLACK)?, reverse.finish(length + SLACK)?]
+        .map(|log| log.mbps(0, began_us + micros(PATH.warm_up()), began_us + micros(length)));
+    Ok(vec![
+        ("share", PATH.share(forward.min(reverse)) * 100.0, "%"),
+        ("forward_goodput", forward, "Mbit/s"),
+        ("reverse_goodput", reverse, "Mbit/s"),
     ])
 }
 

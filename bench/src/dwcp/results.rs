@@ -31,7 +31,7 @@ enum Better {
     Less,
 }
 
-const TOPICS: [Topic; 16] = [
+const TOPICS: [Topic; 17] = [
     topic("Goodput, Mbit/s", "goodput", "goodput", Better::More),
     topic("Goodput, % of the maximum for 1500-byte packets", "goodput", "share", Better::More),
     topic("RTT during the transfer, p95, ms", "goodput", "rtt_p95", Better::Less),
@@ -57,6 +57,7 @@ const TOPICS: [Topic; 16] = [
     ),
     topic("Bulk goodput without commands, Mbit/s", "command", "bulk_alone", Better::More),
     topic("Bulk goodput with commands, Mbit/s", "command", "bulk_beside", Better::More),
+    topic("Utilization of the slower direction", "both directions", "share", Better::More),
     topic("Fairness, Jain's index", "fairness", "jain", Better::More),
     topic(
         "Total goodput of each transport's flows on a shared link, Mbit/s",

@@ -113,6 +113,18 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
             "time_to_share",
             |case| Some(AtMost(rtt(case) / 100.0)),
         ),
+        cells.worst("share after TCP CUBIC", "%", "after cubic", "share", |_| Some(AtLeast(35.0))),
+        cells.worst("share after TCP CUBIC", "%", "after cubic", "share", |_| Some(AtMost(65.0))),
+        cells.worst("utilization in both directions", "%", "both directions", "share", |_| {
+            Some(AtLeast(80.0))
+        }),
+        cells.worst_ratio(
+            "utilization on traces / best baseline",
+            "trace",
+            "share",
+            &PEERS,
+            |_| Some(AtLeast(0.98)),
+        ),
         cells.worst("link utilization on bandwidth traces", "%", "trace", "share", |_| {
             Some(AtLeast(90.0))
         }),
