@@ -70,6 +70,11 @@ pub enum AccessKind {
     HostDevices,
     /// Adopting a host's unmanaged libvirt domains.
     Adoption,
+    /// VM backups. `connect` reads their contents.
+    Backups,
+    Schedules,
+    /// Backup repositories. `reveal` exports their keys.
+    Repositories,
 }
 
 impl AccessKind {
@@ -80,7 +85,8 @@ impl AccessKind {
         use Verb::{Delete, Read, Reveal, Write};
         match self {
             Self::Vms => Verb::ALL,
-            Self::Secrets => &[Read, Write, Delete, Reveal],
+            Self::Secrets | Self::Repositories => &[Read, Write, Delete, Reveal],
+            Self::Backups => &[Read, Write, Delete, Verb::Connect],
             Self::Keys => &[Read, Write, Reveal],
             Self::Images
             | Self::Volumes
@@ -88,6 +94,7 @@ impl AccessKind {
             | Self::Projects
             | Self::Hosts
             | Self::Members
+            | Self::Schedules
             | Self::Scheduling
             | Self::Alerts
             | Self::Receivers
@@ -113,6 +120,8 @@ impl AccessKind {
                 Self::Vms
                     | Self::Images
                     | Self::Volumes
+                    | Self::Backups
+                    | Self::Schedules
                     | Self::Secrets
                     | Self::Operations
                     | Self::Events

@@ -9,32 +9,32 @@ use crate::resources::user::Role;
 
 /// A set of permissions, with one bit for each verb and kind. The bits are never stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Permissions(u128);
+pub struct Permissions([u64; Verb::ALL.len()]);
 
-const _: () = assert!(Verb::ALL.len() * AccessKind::ALL.len() <= u128::BITS as usize);
+const _: () = assert!(AccessKind::ALL.len() <= u64::BITS as usize);
 
 impl Permissions {
-    pub const NONE: Self = Self(0);
+    pub const NONE: Self = Self([0; Verb::ALL.len()]);
 
     /// Collects the permissions of `rules`, skipping verbs that do not apply to a kind.
     pub fn of(rules: &[PermissionRule]) -> Self {
-        let mut bits = 0;
+        let mut bits = Self::NONE;
         for rule in rules {
             for &kind in &rule.kinds {
                 let verbs = kind.verbs().iter().filter(|verb| rule.verbs.contains(verb));
                 bits = verbs.fold(bits, |bits, &verb| bits | bit(verb, kind));
             }
         }
-        Self(bits)
+        bits
     }
 
     fn matching(wanted: impl Fn(Verb, AccessKind) -> bool) -> Self {
         let pairs = all_pairs().filter(|&(verb, kind)| wanted(verb, kind));
-        Self(pairs.fold(0, |bits, (verb, kind)| bits | bit(verb, kind)))
+        pairs.fold(Self::NONE, |bits, (verb, kind)| bits | bit(verb, kind))
     }
 
     pub const fn contains(self, verb: Verb, kind: AccessKind) -> bool {
-        self.0 & bit(verb, kind) != 0
+        self.0[verb as usize] & (1 << kind as usize) != 0
     }
 
     /// Returns a permission of this set that `held` lacks.
@@ -75,8 +75,10 @@ impl Permissions {
     }
 }
 
-const fn bit(verb: Verb, kind: AccessKind) -> u128 {
-    1 << (kind as usize * Verb::ALL.len() + verb as usize)
+const fn bit(verb: Verb, kind: AccessKind) -> Permissions {
+    let mut bits = Permissions::NONE;
+    bits.0[verb as usize] = 1 << kind as usize;
+    bits
 }
 
 fn all_pairs() -> impl Iterator<Item = (Verb, AccessKind)> {
@@ -87,7 +89,7 @@ impl BitOr for Permissions {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
-        Self(self.0 | other.0)
+        Self(std::array::from_fn(|verb| self.0[verb] | other.0[verb]))
     }
 }
 
@@ -95,7 +97,7 @@ impl BitAnd for Permissions {
     type Output = Self;
 
     fn bitand(self, other: Self) -> Self {
-        Self(self.0 & other.0)
+        Self(std::array::from_fn(|verb| self.0[verb] & other.0[verb]))
     }
 }
 
@@ -136,7 +138,8 @@ impl BuiltInRole {
     fn has(self, verb: Verb, kind: AccessKind) -> bool {
         use AccessKind as K;
         let is_workload =
-            matches!(kind, K::Vms | K::Images | K::Volumes | K::Secrets | K::Operations);
+            matches!(kind, K::Vms | K::Images | K::Volumes | K::Secrets | K::Operations)
+                || matches!(kind, K::Backups | K::Schedules);
         match (self, verb) {
             (Self::Admin, _) | (Self::Auditor, Verb::Read) => true,
             (Self::Viewer | Self::Operator, Verb::Read) => !matches!(
