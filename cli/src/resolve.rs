@@ -35,10 +35,12 @@ resource_views! {
     novacron_protocol::identity::secret::SecretView => "secret",
     api::vm::VmView => "vm",
     api::volume::VolumeView => "volume",
+    novacron_protocol::backup::view::BackupView => "backup",
     novacron_protocol::identity::project::ProjectView => "project",
     novacron_protocol::identity::access::BindingView => "binding",
     novacron_protocol::identity::access::RoleView => "role",
     novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
+    novacron_protocol::backup::schedule::ScheduleView => "schedule",
 }
 
 /// Metadata fields common to the API responses for all resource kinds.

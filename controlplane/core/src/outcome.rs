@@ -30,6 +30,8 @@ pub enum Outcome {
         host: HostId,
         operation: OperationId,
     },
+    /// This operation has started.
+    Operation(OperationId),
 }
 
 /// The result of applying one command.

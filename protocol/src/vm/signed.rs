@@ -33,7 +33,7 @@ const ENCODES: &str = "a desired set always encodes";
 impl SignedDesiredSet {
     /// Encodes a host's desired state without signing it. The `signature` field is left empty.
     pub fn unsigned(set: &DesiredSet) -> Self {
-        let header = DesiredSet { vms: Vec::new(), replicas: set.replicas.clone(), ..*set };
+        let header = DesiredSet { vms: Vec::new(), ..set.clone() };
         Self {
             header: tagged::encode(&header).expect(ENCODES),
             vms: set.vms.iter().map(|vm| (vm.id, tagged::encode(vm).expect(ENCODES))).collect(),

@@ -34,25 +34,30 @@ impl Transaction<'_> {
         kind: OperationKind,
         subject: OperationSubject,
     ) -> Result<(), Rejection> {
-        if self.open_operation_on(subject).is_none() {
+        // The operations on a repository form a queue.
+        let supersedes = !matches!(subject, OperationSubject::Repository(_));
+        if !supersedes || self.open_operation_on(subject).is_none() {
             check_limit(self.open_operation_count(), OPERATIONS_OPEN_MAX, "open operations")?;
         }
         if self.operation(id).is_some() {
             return Err(conflict!("operation {id} already exists"));
         }
-        let reason = format!("superseded by {kind} {id}");
-        self.end_operation_on(subject, OperationStatus::Cancelled { reason });
+        if supersedes {
+            let reason = format!("superseded by {kind} {id}");
+            self.end_operation_on(subject, OperationStatus::Cancelled { reason });
+        }
         let previous_target = match subject {
             OperationSubject::Vm(vm) => self.vm(vm).map(|vm| vm.status.target),
-            OperationSubject::Image(_) | OperationSubject::Host(_) => None,
+            _ => None,
         };
         let (actor, deadline) = (self.actor.clone(), self.clock + kind.timeout());
         let trace = self.trace;
         let spec = OperationSpec { kind, subject, previous_target, actor, deadline, trace };
         let project = match subject {
             OperationSubject::Vm(vm) => self.project_of(ResourceId::Vm(vm)).cloned(),
+            OperationSubject::Backup(id) => self.project_of(ResourceId::Backup(id)).cloned(),
             OperationSubject::Image(image) => self.project_of(ResourceId::Image(image)).cloned(),
-            OperationSubject::Host(_) => Some(default_project()),
+            OperationSubject::Host(_) | OperationSubject::Repository(_) => Some(default_project()),
         };
         // A VM or image that is being created is not stored yet.
         let project = project.unwrap_or_else(|| self.target_project());
@@ -131,6 +136,14 @@ impl Transaction<'_> {
             self.end_operation(id, OperationStatus::Cancelled { reason });
             return Ok(Outcome::Done);
         }
+        if let (OperationKind::CreateBackup, OperationSubject::Backup(backup)) = (kind, subject) {
+            self.cancel_backup(backup, reason);
+            return Ok(Outcome::Done);
+        }
+        if let OperationSubject::Repository(_) = subject {
+            self.end_operation(id, OperationStatus::Cancelled { reason });
+            return Ok(Outcome::Done);
+        }
         if let OperationSubject::Host(host) = subject {
             self.cancel_drain(host, reason);
             return Ok(Outcome::Done);
@@ -140,6 +153,9 @@ impl Transaction<'_> {
                 self.resources.vms.require(vm)?.check_deletable()?;
                 self.keep_unreported_writes(vm);
                 (vm, TargetState::Absent, StopMode::Force)
+            }
+            (OperationKind::RestoreVm | OperationKind::TestBackup, OperationSubject::Vm(vm), _) => {
+                return self.cancel_restore(vm, reason);
             }
             (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
                 (vm, before, StopMode::Graceful)
@@ -166,6 +182,10 @@ impl Transaction<'_> {
                     (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
                         self.stop_drain_for(vm, "did not migrate in time");
                         self.cancel_migration(vm);
+                    }
+                    (_, OperationSubject::Backup(backup)) => self.expire_backup(backup, &reason),
+                    (OperationKind::TestBackup, OperationSubject::Vm(vm)) => {
+                        self.expire_boot_test(vm, &reason);
                     }
                     (_, OperationSubject::Host(host)) => drop(self.take_drain(host)),
                     _ => {}
@@ -226,6 +246,11 @@ impl State {
     /// Describes for users why an open operation has not finished.
     pub fn waits_for(&self, operation: &Operation) -> String {
         let vm = match operation.spec.subject {
+            OperationSubject::Backup(backup) => return self.backup_waits_for(backup),
+            OperationSubject::Repository(id) => {
+                let running = self.maintenance_queue(id).next();
+                return running.map(|it| format!("task {} is running", it.task)).unwrap_or_default();
+            }
             OperationSubject::Image(_) => {
                 return "the image is being replicated to the members".to_owned();
             }
@@ -252,6 +277,12 @@ impl State {
         if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
             let to = self.host_name(Some(migration.peer));
             return format!("the VM is migrating from {host} to host {to}");
+        }
+        if let Some(progress) = self.restore_progress(vm)
+            && self.is_connected(host.meta.id)
+            && (operation.spec.kind == OperationKind::RestoreVm || progress.error.is_some())
+        {
+            return format!("on {host}: {progress}");
         }
         match self.observed(vm) {
             ObservedState::Unknown { .. } => {

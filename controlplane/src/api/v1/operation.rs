@@ -12,6 +12,7 @@ use novacron_protocol::api::Page;
 use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 use novacron_protocol::identity::access::AccessKind;
 
+use super::backup::catalog;
 use super::view;
 use super::vm::migration;
 use crate::api::context::{Api, SharedApi};
@@ -80,6 +81,12 @@ async fn get(mut ctx: RequestContext, stopping: ShutdownSignal) -> ApiResult {
         let reason = body.reason.unwrap_or_default();
         body.reason = Some(format!("{reason}: {}", migration::describe_progress(&progress)));
     }
+    if let OperationSubject::Backup(id) = operation.spec.subject
+        && let Some(backup) = read.state.backup(id)
+        && let Some(progress) = catalog::progress(&ctx.api, backup).await
+    {
+        body.reason = Some(progress.to_string());
+    }
     Ok(ApiResponse::ok(&body).etag(operation.meta.generation).read_from(&read))
 }
 
@@ -93,7 +100,7 @@ async fn wait_for_end(api: &SharedApi, id: OperationId, wait: Duration, stopping
     }
 }
 
-/// Cancel a VM creation, start or migration, or a host drain.
+/// Cancel a VM creation, start, migration or backup, or a host drain.
 ///
 /// Cancelling a creation deletes the VM. Cancelling a start restores the previous target state. A
 /// migration can be cancelled until switchover. A cancelled drain starts no further migrations.

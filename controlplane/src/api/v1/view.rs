@@ -47,6 +47,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         pin: vm.status.pin.clone(),
         dedicated: vm.status.host.and_then(|host| vm.assignment_on(host)).cloned(),
         preempted: vm.status.preemption.is_some(),
+        restore: state.restore_progress(vm),
         host: host.map(host_ref),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
@@ -204,6 +205,12 @@ pub(crate) fn operation_status(operation: &Operation) -> OperationStatus {
 fn subject(state: &State, subject: OperationSubject) -> SubjectView {
     let (kind, id, name) = match subject {
         OperationSubject::Vm(id) => ("vm", id.to_string(), state.vm(id).map(|vm| &vm.meta.name)),
+        OperationSubject::Backup(id) => {
+            ("backup", id.to_string(), state.backup(id).map(|backup| &backup.meta.name))
+        }
+        OperationSubject::Repository(id) => {
+            ("repository", id.to_string(), state.repository(id).map(|it| &it.meta.name))
+        }
         OperationSubject::Image(id) => {
             ("image", id.to_string(), state.image(id).map(|image| &image.meta.name))
         }

@@ -63,6 +63,7 @@ impl KindCheck<'_> {
             match self.kind.name.as_str() {
                 "member" | "operation" => {}
                 "token" => _ = member.post("/tokens", json!({ "role": "host" })).expect(201),
+                "backup" => _ = member.failed_backup("default", name),
                 "host" => _ = member.host(name),
                 "volume" => _ = member.volume(name, member.host(&format!("storage-{name}"))),
                 "image" => self.create(name, &json!({ "manifest": member.upload_image(name) })),
@@ -117,7 +118,7 @@ impl KindCheck<'_> {
         assert!(self.items("label=no=match").is_empty());
         // Kinds that belong to the cluster ignore the project.
         let project_kinds =
-            ["vm", "image", "volume", "secret", "binding", "operation", "instance-group"];
+            ["vm", "image", "volume", "secret", "binding", "backup", "operation", "schedule", "instance-group"];
         let status = if project_kinds.contains(&self.kind.name.as_str()) { 404 } else { 200 };
         self.member.get(&format!("{}?project=other", self.path)).expect(status);
         self.member.get(&format!("{}?unknown=1", self.path)).expect(400);

@@ -25,11 +25,15 @@ use novacron_controlplane::telemetry::Telemetry;
 use novacron_controlplane::telemetry::export::Exporter;
 use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane::telemetry::spans::SpanForwarder;
-use novacron_controlplane_core::command::{
+use novacron_controlplane_core::command::{BackupCommand, 
     ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
 };
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
+use novacron_protocol::backup::catalog::{BackupOrigin, BackupOutcome, BackupReport, DesiredBackup};
+use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
+use novacron_protocol::identity::secret::Sealed;
+use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_protocol::api::Problem;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::storage::image::{
@@ -39,7 +43,7 @@ use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{ObservedVm, VmState};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
-use novacron_protocol::{
+use novacron_protocol::{ObjectId, 
     ByteCount, Digest, HostId, ImageId, Labels, MemberId, Timestamp, TokenId, VcpuCount, VmId,
     VolumeId,
 };
@@ -325,6 +329,27 @@ impl TestMember {
         });
         self.propose(HostCommand::SetInventory { host, inventory }.into());
         id
+    }
+
+    /// Records a failed backup of a deleted VM, in a repository of its own. Needs a host.
+    pub(crate) fn failed_backup(&self, project: &str, vm_name: &str) -> ObjectId {
+        let [manifest, repository] = [Uuid::now_v7(), Uuid::now_v7()].map(ObjectId::from_uuid);
+        let settings = RepositorySettings::new(RepositoryLocation::Directory { path: format!("/{repository}") });
+        let spec = RepositorySpec { settings, secrets: Sealed { key: 1, bytes: Vec::new() }, imported: true };
+        self.propose(Command::create(Manifest::unnamed(repository, spec)));
+        let origin = BackupOrigin {
+            vm: VmId::from_uuid(Uuid::now_v7()),
+            vm_name: vm_name.parse().unwrap(),
+            project: project.parse().unwrap(),
+            schedule: "nightly".parse().ok(),
+            started_at: self.clock.timestamp(),
+        };
+        let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+        let outcome = BackupOutcome::Failed { reason: "no space".to_owned() };
+        let host = self.state().hosts().next().unwrap().meta.id;
+        let report = Box::new(BackupReport { request, outcome });
+        self.propose(BackupCommand::Record { host, report }.into());
+        manifest
     }
 
     pub(crate) fn put_blob(&self, content: &[u8]) -> TestResponse {

@@ -3,7 +3,7 @@
 use novacron_protocol::identity::audit::{AuditResult, ChainLink, RequestOrigin};
 
 use crate::audit::{AuditEntry, BLOCK_RECORDS};
-use crate::command::{AuditCommand, Command, Envelope, HostCommand, OperationCommand, VmCommand};
+use crate::command::{AuditCommand, BackupCommand, Command, Envelope, HostCommand, OperationCommand, ScheduleCommand, VmCommand};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::{AnyManifest, ResourceId};
 use crate::state::State;
@@ -125,6 +125,7 @@ fn acts_in_project(command: &Command) -> bool {
     matches!(
         command,
         Command::Vm(_)
+            | Command::Backup(_)
             | Command::Image(_)
             | Command::Host(HostCommand::RecordVolume { .. })
             | Command::Create(AnyManifest::Secret(_))
@@ -137,6 +138,10 @@ fn target_of(command: &Command) -> Option<ResourceId> {
     use {HostCommand as H, VmCommand as V};
     match command {
         Command::Delete { id, .. } => Some(*id),
+        Command::Backup(
+            BackupCommand::Delete { backup, .. } | BackupCommand::SetProtected { backup, .. },
+        ) => Some(ResourceId::Backup(*backup)),
+        Command::Schedule(ScheduleCommand::RunNow { schedule }) => Some(ResourceId::Schedule(*schedule)),
         Command::Update { manifest, .. } => Some(manifest.id()),
         Command::Operation(OperationCommand::Cancel { operation }) => {
             Some(ResourceId::Operation(*operation))

@@ -77,6 +77,7 @@ impl TwoProjects {
             ("operation", id_of(&vm["operation"])),
             ("volume", volume.to_string()),
             ("secret", id_of(&secret)),
+            ("backup", member.failed_backup("hidden", "hidden").to_string()),
             ("binding", id_of(&member.get("/bindings/hidden?project=hidden").json)),
             ("user", id_of(&member.get("/users/hidden").json)),
         ]);
@@ -144,6 +145,8 @@ fn no_route_reveals_another_project() {
         "vms",
         "images",
         "volumes",
+        "backups",
+        "backup-coverage",
         "operations",
         "secrets",
         "bindings",

@@ -1,0 +1,335 @@
+//! Starts, records, protects and deletes VM backups.
+
+use std::sync::Arc;
+
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::backup::catalog::{
+    BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState, BackupStatistics,
+};
+use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, VmId};
+use uuid::Uuid;
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::command::{BackupCommand, NewBackup};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::rejection::check_limit;
+use crate::resources::backup::catalog::{Backup, BackupJob, BackupSpec};
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::{ResourceId, ResourceKind};
+use crate::store::{Manifest, name_with_id_suffix};
+
+/// Number of failed backups that the catalog keeps per VM and repository.
+const FAILURES_RETAINED: usize = 3;
+
+impl Lifecycle for BackupSpec {
+    const UNSUPPORTED: Option<&str> = Some("backups are created and deleted by operations");
+}
+
+impl Transaction<'_> {
+    pub(crate) fn execute_backup(&mut self, command: &BackupCommand) -> ApplyResult {
+        match command {
+            BackupCommand::Start(new) => self.start_backup(new),
+            BackupCommand::Record { host, report } => self.record_backup_report(*host, report),
+            BackupCommand::SetProtected { backup, protected } => {
+                self.protect_backup(*backup, *protected)
+            }
+            BackupCommand::Delete { backup, operation, expected } => {
+                self.delete_backup(*backup, *operation, *expected)
+            }
+        }
+    }
+
+    fn start_backup(&mut self, new: &NewBackup) -> ApplyResult {
+        let NewBackup { id, operation, full, protected, .. } = *new;
+        let vm = self.resources.vms.require(new.vm)?;
+        let repository = self.repository_for(&vm.meta.project, new.repository.as_ref())?.meta.id;
+        let refuse = |cause: &str| Err(conflict!("cannot back up {vm}: {cause}"));
+        let Some(host) = vm.status.host else { return refuse("it has no host yet") };
+        if vm.status.target == TargetState::Absent {
+            return refuse("it is being deleted");
+        }
+        if vm.status.origin != DiskOrigin::Image {
+            return refuse("its disks are still being cloned or restored");
+        }
+        let is_sibling = |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
+        if let Some(other) = self.backup_jobs_on(host).find(is_sibling) {
+            return refuse(&format!("{other} is still running"));
+        }
+        let jobs = self.backup_jobs_on(host).count();
+        check_limit(jobs, BACKUP_JOBS_PER_HOST_MAX, "running backups per host")?;
+        let origin = BackupOrigin {
+            vm: new.vm,
+            vm_name: vm.meta.name.clone(),
+            project: vm.meta.project.clone(),
+            schedule: None,
+            started_at: self.clock,
+        };
+        let message = format!("backup of {vm} started");
+        let latest = self.backups_of(new.vm).rfind(|it| is_sibling(it) && it.status.metadata.is_some());
+        let parent = latest.map(|backup| backup.spec.manifest);
+        let mut backup = self.new_backup(repository, id, &origin)?;
+        backup.spec.protected = protected;
+        backup.status.job = Some(BackupJob { host, operation, parent, full });
+        let id = backup.meta.id;
+        self.target_project = Some(origin.project);
+        self.begin_operation(operation, OperationKind::CreateBackup, OperationSubject::Backup(id))?;
+        self.put(backup);
+        self.touch_host(host);
+        self.emit(EventKind::Created(ResourceKind::Backup), ResourceId::Backup(id), message);
+        Ok(Outcome::Operation(operation))
+    }
+
+    /// Builds a catalog entry with a free id and name, without storing it.
+    fn new_backup(
+        &self,
+        repository: ObjectId,
+        manifest: ObjectId,
+        origin: &BackupOrigin,
+    ) -> Result<Backup, Rejection> {
+        let (store, project) = (&self.resources.backups, origin.project.clone());
+        self.require_project(&project)?;
+        let repository_name = &self.resources.repositories.require(repository)?.meta.name;
+        self.repository_for(&project, Some(repository_name))?;
+        // Otherwise a failover could restore a VM from data that another project has written.
+        if self.vm(origin.vm).is_some_and(|vm| vm.meta.project != project) {
+            return Err(conflict!("VM {} is not in project {project}", origin.vm));
+        }
+        check_limit(self.backups_of(origin.vm).count(), BACKUPS_PER_VM_MAX, "backups per VM")?;
+        let id = store.get(manifest).map_or(manifest, |_| copy_id(repository, manifest));
+        let mut name = backup_name(origin);
+        if store.by_name(project.as_str(), &name).is_some() {
+            name = name_with_id_suffix(&name, id.as_bytes());
+        }
+        let spec = BackupSpec { repository, manifest, origin: origin.clone(), protected: false };
+        let new = Manifest { project, ..Manifest::new(id, name, spec) };
+        store.check_new(&new)?;
+        Ok(self.new_object(new))
+    }
+
+    fn record_backup_report(&mut self, host: HostId, report: &BackupReport) -> ApplyResult {
+        let BackupReport { request, outcome } = report;
+        self.require_host(host)?;
+        let known = self.backup_at(request.repository, request.manifest).cloned();
+        let job = known.as_ref().and_then(|backup| backup.status.job);
+        let is_update = match (outcome, &known) {
+            // The backup is in the repository, even if it was cancelled or timed out meanwhile.
+            (BackupOutcome::Complete { .. }, _) => known.as_ref().is_none_or(|backup| {
+                backup.status.statistics.is_none() && backup.spec.origin == request.origin
+            }),
+            (BackupOutcome::Failed { .. }, Some(_)) => job.is_some_and(|job| job.host == host),
+            (BackupOutcome::Failed { .. }, None) => request.origin.schedule.is_some(),
+        };
+        if !is_update {
+            return Ok(Outcome::Done);
+        }
+        let backup = match known {
+            Some(backup) => backup,
+            None => self.new_backup(request.repository, request.manifest, &request.origin)?,
+        };
+        let (id, vm) = (backup.meta.id, backup.spec.origin.vm);
+        self.put(backup);
+        let new_host = self.vm(vm).and_then(|vm| vm.status.host).filter(|it| *it != host);
+        match (outcome, job.zip(new_host)) {
+            (BackupOutcome::Complete { metadata, statistics }, _) => {
+                self.complete_backup(id, metadata, statistics);
+            }
+            // The VM has migrated, so its new host continues.
+            (BackupOutcome::Failed { .. }, Some((job, host))) => {
+                self.set_backup_job(id, Some(BackupJob { host, ..job }));
+            }
+            (BackupOutcome::Failed { reason }, None) => self.fail_backup(id, reason),
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn set_backup_job(&mut self, id: ObjectId, job: Option<BackupJob>) {
+        let old = self.modify::<BackupSpec, _>(id, |_, it| std::mem::replace(&mut it.job, job));
+        for job in old.flatten().into_iter().chain(job) {
+            self.touch_host(job.host);
+        }
+    }
+
+    fn complete_backup(&mut self, id: ObjectId, data: &BackupMetadata, cost: &BackupStatistics) {
+        if let Some(job) = self.backup(id).and_then(|backup| backup.status.job) {
+            self.set_backup_job(id, None);
+            self.end_operation(job.operation, OperationStatus::Done);
+        }
+        self.modify::<BackupSpec, _>(id, |_, status| {
+            if status.metadata.is_none() {
+                (status.metadata, status.error) = (Some(Arc::new(data.clone())), None);
+            }
+            status.statistics = Some(cost.clone());
+        });
+        let text = format!("is complete: read {}, stored {}", cost.read, cost.stored);
+        self.emit_for_backup(EventKind::BackupCompleted, id, &text);
+    }
+
+    fn fail_backup(&mut self, id: ObjectId, reason: &str) {
+        self.set_backup_job(id, None);
+        let owner = self.modify::<BackupSpec, _>(id, |spec, status| {
+            (spec.protected, status.error) = (false, Some(reason.to_owned()));
+            (spec.origin.vm, spec.repository)
+        });
+        self.emit_for_backup(EventKind::BackupFailed, id, &format!("failed: {reason}"));
+        let failed = OperationStatus::Failed { reason: reason.to_owned() };
+        self.end_operation_on(OperationSubject::Backup(id), failed);
+        if let Some((vm, repository)) = owner {
+            self.drop_old_failures(vm, repository);
+        }
+    }
+
+    fn drop_old_failures(&mut self, vm: VmId, repository: ObjectId) {
+        let is_failure =
+            |it: &&Backup| it.spec.repository == repository && it.state() == BackupState::Failed;
+        let old = self.backups_of(vm).rev().filter(is_failure).skip(FAILURES_RETAINED);
+        let old: Vec<ObjectId> = old.map(|backup| backup.meta.id).collect();
+        for id in old {
+            self.resources.backups.remove(id);
+        }
+    }
+
+    /// Fails a running backup whose operation has timed out. A deletion goes on.
+    pub(crate) fn expire_backup(&mut self, id: ObjectId, reason: &str) {
+        if self.backup(id).is_some_and(|backup| backup.status.job.is_some()) {
+            self.fail_backup(id, reason);
+        }
+    }
+
+    /// Stops a running backup and removes it from the catalog.
+    pub(crate) fn cancel_backup(&mut self, id: ObjectId, reason: String) {
+        self.end_operation_on(OperationSubject::Backup(id), OperationStatus::Cancelled { reason });
+        self.forget_backup(id);
+    }
+
+    fn protect_backup(&mut self, id: ObjectId, protected: bool) -> ApplyResult {
+        let backup = self.resources.backups.require(id)?;
+        if protected && matches!(backup.state(), BackupState::Failed | BackupState::Deleting) {
+            return Err(conflict!("cannot protect {backup}: its state is {}", backup.state()));
+        }
+        if backup.spec.protected != protected {
+            self.modify::<BackupSpec, _>(id, |spec, _| spec.protected = protected);
+            let text = if protected { "is protected" } else { "is no longer protected" };
+            self.emit_for_backup(EventKind::Updated(ResourceKind::Backup), id, text);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn delete_backup(
+        &mut self,
+        id: ObjectId,
+        operation: OperationId,
+        expected: Option<LogIndex>,
+    ) -> ApplyResult {
+        let backup = self.resources.backups.require_unchanged(id, expected)?;
+        self.check_backup_deletable(backup)?;
+        self.begin_operation(operation, OperationKind::DeleteBackup, OperationSubject::Backup(id))?;
+        self.mark_backup_deleting(id)?;
+        self.emit_for_backup(EventKind::Updated(ResourceKind::Backup), id, "is being deleted");
+        Ok(Outcome::Operation(operation))
+    }
+
+    fn check_backup_deletable(&self, backup: &Backup) -> Result<(), Rejection> {
+        let cause = if backup.status.job.is_some() {
+            "it is running; cancel it instead"
+        } else if backup.spec.protected {
+            "it is protected; unprotect it first"
+        } else if self.is_being_restored(backup.meta.id) {
+            "a VM is being restored from it"
+        } else {
+            return Ok(());
+        };
+        Err(conflict!("cannot delete {backup}: {cause}"))
+    }
+
+    /// Requests the removal of a backup from its repository, unless it is protected or in use. A
+    /// failed backup has no manifest, and leaves the catalog at once.
+    pub(crate) fn mark_backup_deleting(&mut self, id: ObjectId) -> Result<(), Rejection> {
+        let backup = self.resources.backups.require(id)?;
+        self.check_backup_deletable(backup)?;
+        if backup.status.metadata.is_some() {
+            self.modify::<BackupSpec, _>(id, |_, status| status.deleting = true);
+        } else {
+            self.forget_backup(id);
+        }
+        Ok(())
+    }
+
+    /// Keeps a backup that its repository refused to remove.
+    pub(crate) fn abort_backup_deletion(&mut self, id: ObjectId, reason: &str) {
+        self.modify::<BackupSpec, _>(id, |_, status| status.deleting = false);
+        let text = format!("was not deleted: {reason}");
+        self.emit_for_backup(EventKind::Updated(ResourceKind::Backup), id, &text);
+        let failed = OperationStatus::Failed { reason: reason.to_owned() };
+        self.end_operation_on(OperationSubject::Backup(id), failed);
+    }
+
+    /// Removes a backup from the catalog, without touching its repository.
+    pub(crate) fn forget_backup(&mut self, id: ObjectId) {
+        let Some(backup) = self.backup(id).cloned() else { return };
+        let status = backup.status.job.map_or(OperationStatus::Done, |_| {
+            OperationStatus::Cancelled { reason: "the backup was removed".to_owned() }
+        });
+        self.set_backup_job(id, None);
+        self.end_operation_on(OperationSubject::Backup(id), status);
+        self.delete(&backup);
+    }
+
+    /// Adds a backup that was found in a repository. Returns `false` if the catalog is full, or the
+    /// backup's project is missing or may not use the repository.
+    pub(crate) fn import_backup(
+        &mut self,
+        repository: ObjectId,
+        manifest: ObjectId,
+        metadata: &BackupMetadata,
+    ) -> bool {
+        let entry = match self.backup_at(repository, manifest) {
+            Some(known) if known.state() == BackupState::Failed => Ok(known.clone()),
+            Some(_) => return true,
+            None => self.new_backup(repository, manifest, &metadata.origin),
+        };
+        let Ok(mut backup) = entry else { return false };
+        (backup.status.metadata, backup.status.error) = (Some(Arc::new(metadata.clone())), None);
+        self.put(backup);
+        true
+    }
+
+    /// Records the result of reading all data of a backup.
+    pub(crate) fn record_verification(&mut self, id: ObjectId, damage: Option<String>) {
+        let Some(backup) = self.backup(id).filter(|it| it.status.metadata.is_some()) else {
+            return;
+        };
+        if let (None, Some(damage)) = (&backup.status.error, &damage) {
+            self.emit_for_backup(EventKind::BackupDamaged, id, &format!("is damaged: {damage}"));
+        }
+        let now = Some(self.clock);
+        self.modify::<BackupSpec, _>(id, |_, it| (it.verified_at, it.error) = (now, damage));
+    }
+
+    fn emit_for_backup(&mut self, kind: EventKind, id: ObjectId, text: &str) {
+        if let Some(message) = self.backup(id).map(|backup| format!("{backup} {text}")) {
+            self.emit(kind, ResourceId::Backup(id), message);
+        }
+    }
+}
+
+/// Derives the catalog id of a backup's copy. It keeps the time prefix of the manifest's UUID, so
+/// that the copy is listed next to the original.
+fn copy_id(repository: ObjectId, manifest: ObjectId) -> ObjectId {
+    let digest = Digest::of(&[*repository.as_bytes(), *manifest.as_bytes()].concat());
+    let mut bytes = *manifest.as_bytes();
+    bytes[9..].copy_from_slice(&digest.0[..7]);
+    ObjectId::from_uuid(Uuid::from_bytes(bytes))
+}
+
+/// Returns a name such as `db-1-20260301-123005`, with the time in UTC.
+fn backup_name(origin: &BackupOrigin) -> Name {
+    let digits = UtcTime(origin.started_at).to_string().replace(|c: char| !c.is_ascii_digit(), "");
+    let suffix = format!("-{}-{}", &digits[..8], &digits[8..14]);
+    let vm: String = origin.vm_name.as_str().chars().take(NAME_LEN_MAX - suffix.len()).collect();
+    let name = format!("{}{suffix}", vm.trim_end_matches('-'));
+    name.parse().expect("a valid name with a numeric suffix is valid")
+}

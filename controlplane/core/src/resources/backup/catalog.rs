@@ -1,0 +1,111 @@
+//! The catalog of VM backups. The repositories are authoritative, and a scan rebuilds the catalog.
+
+use std::sync::Arc;
+
+use novacron_protocol::backup::restore::BootTestResult;
+use novacron_protocol::backup::catalog::{
+    BackupMetadata, BackupOrigin, BackupState, BackupStatistics,
+};
+use novacron_protocol::limits::BACKUPS_MAX;
+use novacron_protocol::version::Version;
+use novacron_protocol::{HostId, ObjectId, OperationId, Timestamp, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::store::{Object, Spec};
+
+/// A backup of a VM in one repository.
+pub type Backup = Object<BackupSpec>;
+
+/// Identifies a backup. Only `protected` can change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSpec {
+    pub repository: ObjectId,
+    /// Id of the backup in the repository. Copies in other repositories share it.
+    pub manifest: ObjectId,
+    pub origin: BackupOrigin,
+    /// Whether the backup is exempt from retention and deletion.
+    pub protected: bool,
+}
+
+/// What is known about a backup's data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupStatus {
+    /// Set while a host is making the backup.
+    pub job: Option<BackupJob>,
+    /// Set once the backup is in the repository.
+    pub metadata: Option<Arc<BackupMetadata>>,
+    /// `None` if a scan found the backup.
+    pub statistics: Option<BackupStatistics>,
+    /// Why the backup failed, or how it is damaged.
+    pub error: Option<String>,
+    pub verified_at: Option<Timestamp>,
+    pub boot_test: Option<BootTestResult>,
+    /// Whether the backup is about to be removed from its repository.
+    pub deleting: bool,
+}
+
+/// The creation of a backup by a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupJob {
+    pub host: HostId,
+    pub operation: OperationId,
+    /// The VM's latest manifest in the repository when the job started.
+    pub parent: Option<ObjectId>,
+    /// Whether to ignore the dirty bitmaps.
+    pub full: bool,
+}
+
+/// The secondary indexes of backups.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupKey {
+    /// The VM and [`Backup::time`].
+    Vm(VmId, Timestamp),
+    /// The repository and the manifest.
+    Repository(ObjectId, ObjectId),
+    /// The host of the backup's job.
+    Host(HostId),
+    /// The backup is failed or damaged.
+    Error,
+    Deleting,
+}
+
+impl Spec for BackupSpec {
+    type Id = ObjectId;
+    type Status = BackupStatus;
+    type Key = BackupKey;
+    const NOUN: &str = "backup";
+    const LIMIT: usize = BACKUPS_MAX;
+    const SINCE: Version = Version::FIRST;
+    const IN_PROJECT: bool = true;
+
+    fn keys(backup: &Backup) -> Vec<BackupKey> {
+        let Backup { spec, status, .. } = backup;
+        let mut keys = vec![
+            BackupKey::Vm(spec.origin.vm, backup.time()),
+            BackupKey::Repository(spec.repository, spec.manifest),
+        ];
+        keys.extend(status.job.map(|job| BackupKey::Host(job.host)));
+        keys.extend(status.error.as_ref().map(|_| BackupKey::Error));
+        keys.extend(status.deleting.then_some(BackupKey::Deleting));
+        keys
+    }
+}
+
+impl Backup {
+    pub fn state(&self) -> BackupState {
+        let BackupStatus { job, metadata, error, .. } = &self.status;
+        match (job, metadata, error) {
+            _ if self.status.deleting => BackupState::Deleting,
+            (Some(_), ..) => BackupState::Running,
+            (None, None, _) => BackupState::Failed,
+            (None, Some(_), Some(_)) => BackupState::Damaged,
+            (None, Some(_), None) => BackupState::Complete,
+        }
+    }
+
+    /// Returns the instant that the disks reflect, or the start of a backup without data.
+    pub fn time(&self) -> Timestamp {
+        self.status.metadata.as_ref().map_or(self.spec.origin.started_at, |it| it.taken_at)
+    }
+}

@@ -1,0 +1,119 @@
+//! Queries of the backup catalog, and the backup coverage of VMs.
+
+use std::collections::BTreeSet;
+
+use novacron_protocol::backup::catalog::{BackupState, DesiredBackup};
+use novacron_protocol::backup::view::CoverageStatus;
+use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, VmId};
+use uuid::Uuid;
+
+use super::State;
+use crate::resources::backup::catalog::{Backup, BackupKey};
+use crate::resources::vm::{Vm, VmKey};
+
+impl State {
+    pub fn backup(&self, id: ObjectId) -> Option<&Backup> {
+        self.resources.backups.get(id)
+    }
+
+    /// The backups of a VM in any state, oldest first. They outlive the VM.
+    pub fn backups_of(&self, vm: VmId) -> impl DoubleEndedIterator<Item = &Backup> {
+        let [first, last] = [0, u64::MAX].map(|ms| BackupKey::Vm(vm, Timestamp(ms)));
+        self.resources.backups.with_keys(first..=last)
+    }
+
+    /// The backups of a repository in any state, ordered by manifest id.
+    pub fn backups_in(&self, repository: ObjectId) -> impl DoubleEndedIterator<Item = &Backup> {
+        let key = |id| BackupKey::Repository(repository, ObjectId::from_uuid(id));
+        self.resources.backups.with_keys(key(Uuid::nil())..=key(Uuid::max()))
+    }
+
+    /// Finds the catalog entry of a manifest.
+    pub fn backup_at(&self, repository: ObjectId, manifest: ObjectId) -> Option<&Backup> {
+        self.resources.backups.with_key(&BackupKey::Repository(repository, manifest)).next()
+    }
+
+    /// Returns the newest complete backup of a VM. The original is preferred to its copies.
+    pub fn latest_backup(&self, vm: VmId) -> Option<&Backup> {
+        let is_complete = |backup: &&Backup| backup.state() == BackupState::Complete;
+        let latest = self.backups_of(vm).rfind(is_complete)?;
+        self.backup(latest.spec.manifest).filter(is_complete).or(Some(latest))
+    }
+
+    /// The backups that `host` has been asked to make.
+    pub fn backup_jobs_on(&self, host: HostId) -> impl Iterator<Item = &Backup> {
+        self.resources.backups.with_key(&BackupKey::Host(host))
+    }
+
+    /// The backups that must be removed from their repositories.
+    pub fn deleting_backups(&self) -> impl Iterator<Item = &Backup> {
+        self.resources.backups.with_key(&BackupKey::Deleting)
+    }
+
+    pub(super) fn desired_backups(&self, host: HostId) -> Vec<DesiredBackup> {
+        let desired = |Backup { spec, status, .. }: &Backup| {
+            status.job.map(|job| DesiredBackup {
+                manifest: spec.manifest,
+                repository: spec.repository,
+                origin: spec.origin.clone(),
+                parent: job.parent,
+                full: job.full,
+            })
+        };
+        self.backup_jobs_on(host).filter_map(desired).collect()
+    }
+
+    /// Returns a failed or damaged backup of a VM that no later backup in the same repository has
+    /// made up for.
+    pub fn unresolved_backup_failure(&self, vm: VmId) -> Option<&Backup> {
+        let mut seen = BTreeSet::new();
+        let finished = self.backups_of(vm).rev().filter(|backup| backup.status.job.is_none());
+        let mut latest = finished.filter(|backup| seen.insert(backup.spec.repository));
+        latest.find(|backup| backup.status.error.is_some())
+    }
+
+    /// Lists [`Self::unresolved_backup_failure`] for each existing VM that has one.
+    pub fn backup_failures(&self) -> impl Iterator<Item = (&Vm, &Backup)> {
+        let failed = self.resources.backups.with_key(&BackupKey::Error);
+        let vms: BTreeSet<VmId> = failed.map(|backup| backup.spec.origin.vm).collect();
+        vms.into_iter().filter_map(|vm| self.vm(vm).zip(self.unresolved_backup_failure(vm)))
+    }
+
+    /// The VMs that are past their recovery point objective at time `at`, each with the span of
+    /// data that its loss would cost.
+    pub fn overdue_vms(&self, at: Timestamp) -> impl Iterator<Item = (&Vm, Millis)> {
+        let vms = self.resources.vms.with_key(&VmKey::HasRpo);
+        vms.filter_map(move |vm| Some((vm, self.age_beyond_rpo(vm, at)?)))
+    }
+
+    fn age_beyond_rpo(&self, vm: &Vm, at: Timestamp) -> Option<Millis> {
+        let objective = vm.spec.rpo.filter(|_| vm.status.restore.is_none())?.0;
+        let age = at - self.latest_backup(vm.meta.id).map_or(vm.meta.created_at, Backup::time);
+        (age > objective).then_some(age)
+    }
+
+    /// Rates how well backups protect `vm` at time `at`.
+    pub fn backup_coverage(&self, vm: &Vm, at: Timestamp) -> CoverageStatus {
+        if self.age_beyond_rpo(vm, at).is_some() {
+            CoverageStatus::Overdue
+        } else if self.unresolved_backup_failure(vm.meta.id).is_some() {
+            CoverageStatus::Failing
+        } else if self.latest_backup(vm.meta.id).is_none() {
+            CoverageStatus::NoBackup
+        } else if self.has_backup_schedule(vm) {
+            CoverageStatus::Protected
+        } else {
+            CoverageStatus::Unscheduled
+        }
+    }
+
+    /// Describes why the operation on a backup has not finished.
+    pub(crate) fn backup_waits_for(&self, id: ObjectId) -> String {
+        match self.backup(id).and_then(|it| it.status.job).map(|job| self.host(job.host)) {
+            None => "the backup is being removed from its repository".to_owned(),
+            Some(None) => "the VM's host was removed".to_owned(),
+            Some(Some(host)) if host.is_connected() => format!("{host} is making the backup"),
+            Some(Some(host)) => format!("{host} is {}", host.status.connectivity),
+        }
+    }
+}
