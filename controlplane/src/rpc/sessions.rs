@@ -3,8 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use novacron_controlplane_core::Actor;
+use novacron_controlplane_core::command::{BackupCommand, ScheduleCommand};
+use novacron_controlplane_core::{Actor, Command, Envelope};
+use novacron_daemon::repository::StepServer;
+use novacron_protocol::backup::catalog::BackupReport;
 use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_daemon::clock;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;
@@ -34,6 +38,7 @@ use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::rpc::site_links::SiteLinks;
 use crate::secrets::Keyring;
 use crate::telemetry::Telemetry;
 use crate::telemetry::export::Exporter;
@@ -65,6 +70,7 @@ pub struct SessionServer {
     pub snapshot_receiver: SnapshotReceiver,
     pub cluster_info: watch::Receiver<ClusterInfo>,
     pub bandwidth_profiles: BandwidthProfiles,
+    pub site_links: SiteLinks,
     pub mesh: RaftMesh,
     /// The tokio runtime for Raft messages and forwarded proposals. All other tasks run on
     /// `self.runtime`.
@@ -234,6 +240,16 @@ impl SessionServer {
                     session.set_rate_max(rate);
                     continue;
                 }
+                Ok(FromAgent::LinkDemand(demand)) => {
+                    let (now, state) = (clock::since_boot(), self.cluster.state());
+                    if self.cluster.status().ready
+                        && let Some(grant) = self.site_links.grant(now, &state, host, demand)
+                    {
+                        // A host that gets no response falls back to an equal share.
+                        let _ = session.try_send(TrafficClass::Command, &ToAgent::LinkGrant(grant));
+                    }
+                    continue;
+                }
                 Ok(FromAgent::Heartbeat(heartbeat)) => AgentMessage::Heartbeat(heartbeat),
                 Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory),
                 Ok(FromAgent::Report(report)) => AgentMessage::Report(report),
@@ -330,6 +346,10 @@ impl SessionServer {
         }
         let response = match (call.request().clone(), peer) {
             (CallRequest::RenewCertificate { csr }, _) => self.renew(peer, &csr),
+            (CallRequest::Maintenance(step), Peer::Member(_)) => {
+                // Members receive only probes, which are quick and can be repeated.
+                CallResponse::Maintenance(StepServer::default().handle(&step).await)
+            }
             (CallRequest::Trust { install: None }, Peer::Member(_)) => {
                 CallResponse::Trust(self.identity.saved_status())
             }
@@ -345,6 +365,13 @@ impl SessionServer {
                 let state = self.cluster.state();
                 vms.retain(|vm| state.vm(*vm).is_some());
                 CallResponse::ExistingVms(vms)
+            }
+            (CallRequest::RecordBackup(report), Peer::Host(host)) => {
+                self.record_backup(host, report).await.map_or_else(reject, |()| CallResponse::Done)
+            }
+            (CallRequest::ScheduleRuns(reports), Peer::Host(host)) => {
+                let command = Command::Schedule(ScheduleCommand::Report { host, reports });
+                self.commit_report(host, command).await.map_or_else(reject, |()| CallResponse::Done)
             }
             (CallRequest::SitePeers { image }, Peer::Host(host)) => {
                 CallResponse::SitePeers(self.cluster.state().site_peers(host, image))
@@ -418,6 +445,23 @@ impl SessionServer {
             Ok(body) => call.respond_with_bytes(&accepted, body.into()).await,
             Err(rejection) => call.respond(&reject(rejection)).await,
         }
+    }
+
+    /// Commits the result of a VM backup. The host retries unless the answer is `Rejected`.
+    async fn record_backup(
+        &self,
+        host: HostId,
+        report: Box<BackupReport>,
+    ) -> Result<(), CallRejection> {
+        report.check().map_err(|error| CallRejection::Rejected(error.to_string()))?;
+        self.commit_report(host, BackupCommand::Record { host, report }.into()).await
+    }
+
+    async fn commit_report(&self, host: HostId, command: Command) -> Result<(), CallRejection> {
+        let envelope = Envelope::from_actor(self.admission.clock.timestamp(), Actor::Host(host), command);
+        let written = self.cluster.propose(envelope).await;
+        let written = written.map_err(|error| CallRejection::Unavailable(error.to_string()))?;
+        written.applied.map(drop).map_err(|rejection| CallRejection::Rejected(rejection.message))
     }
 
     fn renew(&self, peer: Peer, csr: &[u8]) -> CallResponse {

@@ -1,0 +1,188 @@
+//! One attempt at a backup: captures a VM's disks and writes them to a repository. It blocks.
+
+use novacron_daemon::repository::{self, OpenError};
+use novacron_protocol::backup::catalog::{
+    BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup,
+    NVRAM_ATTACHMENT, ROOT_DISK, TPM_ATTACHMENT, USER_DATA_ATTACHMENT,
+};
+use novacron_protocol::backup::repository::RepositoryAccess;
+use novacron_protocol::storage::replica::ReplicaFileRole;
+use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::{ByteCount, ObjectId};
+use novacron_repository::store::Throttle;
+use novacron_repository::{
+    BackupRequest, DiskSource, Manifest, Progress, Repository, RepositoryError,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::WorkerError;
+use crate::storage::copy::DiskCopier;
+use crate::storage::copy::capture::{Capture, CaptureError, CapturedDisk, Tracking};
+
+/// The inputs of an attempt.
+pub(super) struct BackupAttempt {
+    pub(super) request: DesiredBackup,
+    pub(super) vm: DesiredVm,
+    pub(super) access: RepositoryAccess,
+    pub(super) copier: DiskCopier,
+    pub(super) throttle: Throttle,
+    pub(super) cancel: CancellationToken,
+}
+
+/// A backup whose manifest is in the repository.
+pub(super) struct StoredBackup {
+    pub(super) metadata: BackupMetadata,
+    /// Why at least one disk was read completely.
+    pub(super) full_read: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttemptError {
+    #[error("the VM was deleted or has left the host")]
+    VmGone,
+    #[error("the VM is migrating, or its disks are not ready")]
+    VmBusy,
+    #[error("the host no longer has access to the repository")]
+    NoRepository,
+    #[error("the backup was cancelled or timed out")]
+    Cancelled,
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    #[error(transparent)]
+    Capture(#[from] CaptureError),
+    #[error(transparent)]
+    Metadata(#[from] BackupMetadataError),
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
+}
+
+impl AttemptError {
+    /// Whether a later attempt can succeed without an operator's help.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::VmBusy | Self::Capture(CaptureError::Interrupted(_)) => true,
+            Self::Open(error) => error.is_transient(),
+            Self::Repository(error) => error.is_transient(),
+            _ => false,
+        }
+    }
+}
+
+impl BackupAttempt {
+    /// Makes the backup. `latest` is the last manifest that this host wrote for the VM.
+    pub(super) fn run(
+        &self,
+        latest: Option<ObjectId>,
+        progress: &Progress,
+    ) -> Result<StoredBackup, AttemptError> {
+        let request = &self.request;
+        let repository = repository::open(&self.access, Some(Throttle::clone(&self.throttle)))?;
+        // An earlier attempt may have succeeded without learning of it.
+        if repository.confirm_backup(&request.manifest.to_string())?
+            && let Some((manifest, metadata)) = self.load(&repository, request.manifest)?
+        {
+            let is_full = manifest.disks.iter().any(|disk| !disk.incremental);
+            let full_read = is_full.then(|| "no dirty bitmap was used".to_owned());
+            return Ok(StoredBackup { metadata, full_read });
+        }
+        let mut parents = Vec::new();
+        for id in latest.into_iter().chain(request.parent.filter(|id| Some(*id) != latest)) {
+            parents.extend(self.load(&repository, id)?);
+        }
+        // The VM has come from another host, or its latest backup was deleted. Without a parent,
+        // most of its data would be sent again.
+        if parents.is_empty() {
+            let found = repository.find_parent(&self.vm.id.to_string(), progress)?;
+            parents.extend(found.and_then(|manifest| self.with_metadata(manifest)));
+        }
+        let parent = parents.into_iter().max_by_key(|(_, metadata)| metadata.taken_at);
+        let point = parent.as_ref().filter(|_| !request.full).map(|(_, metadata)| metadata.point);
+        let tracking = Tracking { consumer: request.repository.to_string(), parent: point };
+        let capture = self.copier.capture(&self.vm, &tracking, &self.cancel)?;
+        let metadata = self.describe(&capture);
+        metadata.check()?;
+        let parent = parent.as_ref().map(|(manifest, _)| manifest);
+        if let Err(error) = self.write(&repository, &capture, &metadata, parent, progress) {
+            // A read error is only a symptom if the capture was interrupted.
+            capture.check()?;
+            return Err(error.into());
+        }
+        let full_read = match request.full {
+            true => Some("a full read was requested".to_owned()),
+            false => capture.disks.iter().find_map(|it| Some(it.full_read.as_ref()?.to_string())),
+        };
+        Ok(StoredBackup { metadata, full_read })
+    }
+
+    /// Reads a manifest of this VM. Returns `None` if it is missing or damaged.
+    fn load(
+        &self,
+        repository: &Repository,
+        id: ObjectId,
+    ) -> Result<Option<(Manifest, BackupMetadata)>, RepositoryError> {
+        match repository.manifest(&id.to_string()) {
+            Err(RepositoryError::BackupNotFound(_)) => Ok(None),
+            Err(error) if error.is_damage() => Ok(None),
+            other => Ok(self.with_metadata(other?)),
+        }
+    }
+
+    fn with_metadata(&self, manifest: Manifest) -> Option<(Manifest, BackupMetadata)> {
+        let metadata = BackupMetadata::from_bytes(&manifest.metadata).ok()?;
+        (metadata.origin.vm == self.vm.id).then_some((manifest, metadata))
+    }
+
+    fn describe(&self, capture: &Capture) -> BackupMetadata {
+        let mut spec = self.vm.spec.clone();
+        spec.cloud_init.user_data = None;
+        spec.cloud_init.user_data_secret = None;
+        spec.cloud_init.sealed_user_data = None;
+        let disk = |disk: &CapturedDisk| BackupDisk {
+            name: match &disk.role {
+                ReplicaFileRole::Data(name) => name.clone(),
+                _ => ROOT_DISK.parse().expect("the root disk has a valid name"),
+            },
+            size: ByteCount(DiskSource::size(disk)),
+        };
+        BackupMetadata {
+            origin: self.request.origin.clone(),
+            taken_at: capture.at,
+            point: capture.point,
+            spec,
+            pin: self.vm.pin.clone(),
+            boot: self.vm.boot.clone(),
+            disks: capture.disks.iter().map(disk).collect(),
+            consistency: capture.consistency,
+        }
+    }
+
+    fn write(
+        &self,
+        repository: &Repository,
+        capture: &Capture,
+        metadata: &BackupMetadata,
+        parent: Option<&Manifest>,
+        progress: &Progress,
+    ) -> Result<Manifest, RepositoryError> {
+        let names = metadata.disks.iter().map(|disk| disk.name.as_str());
+        let disks = names.zip(capture.disks.iter().map(|disk| -> &dyn DiskSource { disk }));
+        let attachments = [
+            (NVRAM_ATTACHMENT, capture.firmware.nvram.as_deref()),
+            (TPM_ATTACHMENT, capture.firmware.tpm.as_deref()),
+            (USER_DATA_ATTACHMENT, self.vm.spec.cloud_init.user_data.as_deref().map(str::as_bytes)),
+        ];
+        let attachments = attachments.into_iter().filter_map(|(name, data)| Some((name, data?)));
+        let request = BackupRequest {
+            id: &self.request.manifest.to_string(),
+            group: &self.vm.id.to_string(),
+            created_ms: metadata.taken_at.0,
+            parent,
+            metadata: &metadata.to_bytes(),
+            disks: &disks.collect::<Vec<_>>(),
+            attachments: &attachments.collect::<Vec<_>>(),
+        };
+        repository.backup(&request, progress)
+    }
+}

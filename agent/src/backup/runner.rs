@@ -1,0 +1,311 @@
+//! Runs this host's backups: queues them, retries them after an interruption, and reports them.
+//!
+//! A backup needs only the journaled desired state and its repository, not the control plane.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_agent_core::HostReconciler;
+use novacron_agent_core::vm::transition::VmPhase;
+use novacron_daemon::Clock;
+use novacron_protocol::backup::catalog::{
+    BackupMetadata, BackupOrigin, BackupOutcome, BackupProgress, BackupReport, BackupStatistics, DesiredBackup,
+};
+use novacron_protocol::identity::project::DEFAULT_PROJECT;
+use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
+use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
+use novacron_repository::Progress;
+use novacron_repository::store::Throttle;
+use novacron_transport::Links;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::attempt::{AttemptError, BackupAttempt, StoredBackup};
+use super::job_log::JobLog;
+use super::outbox::ReportOutbox;
+use crate::blocking;
+use crate::storage::copy::DiskCopier;
+
+/// Number of backups that transfer data at once, which bounds the agent's memory.
+const TRANSFERS_MAX: usize = 2;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// A backup fails once its attempts have stored nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// A handle to this host's backups.
+#[derive(Clone)]
+pub(crate) struct BackupRunner(Arc<RunnerState>);
+
+struct RunnerState {
+    copier: DiskCopier,
+    throttle: Throttle,
+    clock: Clock,
+    log: JobLog,
+    outbox: ReportOutbox,
+    transfers: Semaphore,
+    assignment: Mutex<BackupAssignment>,
+    activities: Mutex<BTreeMap<ObjectId, BackupActivity>>,
+}
+
+/// The part of the event loop's state that backups need.
+#[derive(Default)]
+struct BackupAssignment {
+    /// Has only its generation while the host uses no repository.
+    desired: DesiredSet,
+    /// The VMs that are to stay on this host.
+    vms: BTreeSet<VmId>,
+    /// The [`HostReconciler::report_version`] from which `ready` was computed.
+    version: Option<u64>,
+    /// The VMs whose disks are complete and belong to this host.
+    ready: BTreeSet<VmId>,
+    /// The manual backups that were started. Removing one cancels it.
+    requested: BTreeMap<ObjectId, DropGuard>,
+}
+
+enum BackupActivity {
+    Waiting(String),
+    Transferring(Arc<Progress>),
+}
+
+impl fmt::Debug for BackupRunner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupRunner").finish_non_exhaustive()
+    }
+}
+
+impl BackupRunner {
+    pub(crate) fn new(dir: &Path, copier: DiskCopier, throttle: Throttle, clock: Clock) -> Self {
+        let log = JobLog(dir.to_owned());
+        Self(Arc::new(RunnerState {
+            copier,
+            throttle,
+            clock,
+            outbox: ReportOutbox::new(log.clone()),
+            log,
+            transfers: Semaphore::new(TRANSFERS_MAX),
+            assignment: Mutex::default(),
+            activities: Mutex::default(),
+        }))
+    }
+
+    /// Continues the work of the previous agent process. Blocks, so call it at startup.
+    pub(crate) fn recover(&self, core: &HostReconciler) {
+        self.sync(core);
+        for (request, outcome) in self.0.log.load() {
+            match outcome {
+                Some(outcome) => self.0.outbox.push(BackupReport { request, outcome }),
+                None => drop(tokio::spawn(self.clone().execute(request, CancellationToken::new()))),
+            }
+        }
+    }
+
+    /// Reports results to the control plane. Never returns.
+    pub(crate) async fn report(&self, links: Arc<Links>) {
+        self.0.outbox.deliver(&links).await;
+    }
+
+    /// Follows the host's state, and starts and cancels the backups that the control plane wants.
+    pub(crate) fn sync(&self, core: &HostReconciler) {
+        let (mut known, desired) = (self.0.assignment.lock(), core.desired());
+        let (generation, is_idle) = (desired.generation, desired.repositories.is_empty());
+        if known.desired.generation != generation {
+            known.version = None;
+            let staying = desired.vms.iter().filter(|vm| vm.target != TargetState::Absent);
+            let before = std::mem::replace(&mut known.vms, staying.map(|vm| vm.id).collect());
+            if !before.is_subset(&known.vms) {
+                let (log, vms) = (self.0.log.clone(), known.vms.clone());
+                blocking::detach(move || log.retain_latest(&vms));
+            }
+            known.desired = match is_idle {
+                true => DesiredSet { generation, ..DesiredSet::default() },
+                false => desired.clone(),
+            };
+            known.requested.retain(|id, _| desired.backups.iter().any(|it| it.manifest == *id));
+            for request in &desired.backups {
+                known.requested.entry(request.manifest).or_insert_with(|| {
+                    let cancel = CancellationToken::new();
+                    tokio::spawn(self.clone().execute(request.clone(), cancel.clone()));
+                    cancel.drop_guard()
+                });
+            }
+        }
+        if !is_idle && known.version != Some(core.report_version()) {
+            known.version = Some(core.report_version());
+            known.ready = desired.vms.iter().map(|vm| vm.id).filter(|vm| is_ready(core, *vm)).collect();
+        }
+    }
+
+    /// Makes backup `manifest` for a schedule. Dropping the future cancels the backup.
+    pub(crate) async fn back_up(
+        &self,
+        manifest: ObjectId,
+        vm: VmId,
+        repository: ObjectId,
+        schedule: Name,
+    ) -> BackupOutcome {
+        let names = self.0.assignment.lock().vm(vm).map(|it| (it.name.clone(), it.project.clone()));
+        let Some((vm_name, project)) = names else { return failed(&AttemptError::VmGone) };
+        let project = project.unwrap_or_else(|| DEFAULT_PROJECT.parse().expect("a valid name"));
+        let started_at = self.0.clock.timestamp();
+        let origin = BackupOrigin { vm, vm_name, project, schedule: Some(schedule), started_at };
+        let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+        let cancel = CancellationToken::new();
+        let _guard = cancel.clone().drop_guard();
+        tokio::spawn(self.clone().execute(request, cancel)).await.unwrap_or_else(|it| failed(&it))
+    }
+
+    /// Returns the progress of a backup that has not finished.
+    pub(crate) fn progress(&self, manifest: ObjectId) -> Option<BackupProgress> {
+        Some(match self.0.activities.lock().get(&manifest)? {
+            BackupActivity::Waiting(reason) => {
+                BackupProgress { waiting: Some(reason.clone()), ..BackupProgress::default() }
+            }
+            BackupActivity::Transferring(it) => BackupProgress {
+                percent: (it.done_bytes() * 100 / it.total_bytes().max(1)).min(100) as u8,
+                read: ByteCount(it.read_bytes()),
+                stored: ByteCount(it.stored_bytes()),
+                waiting: None,
+            },
+        })
+    }
+
+    async fn execute(self, request: DesiredBackup, cancel: CancellationToken) -> BackupOutcome {
+        let (backup, vm) = (request.manifest, &request.origin.vm_name);
+        self.save(&request, None).await;
+        let outcome = match self.retry(&request, &cancel).await {
+            Ok((metadata, statistics)) => {
+                let BackupStatistics { read, stored, full_read, .. } = &statistics;
+                tracing::info!(%vm, %backup, %read, %stored, full_read, "backup complete");
+                BackupOutcome::Complete { metadata: Box::new(metadata), statistics }
+            }
+            Err(error) => {
+                tracing::warn!(%vm, %backup, %error, "backup failed");
+                failed(&error)
+            }
+        };
+        self.0.activities.lock().remove(&backup);
+        self.save(&request, Some(&outcome)).await;
+        self.0.outbox.push(BackupReport { request, outcome: outcome.clone() });
+        outcome
+    }
+
+    /// Saves a scheduled backup. A manual one stays in the desired state until it is reported.
+    async fn save(&self, request: &DesiredBackup, outcome: Option<&BackupOutcome>) {
+        if request.origin.schedule.is_some() {
+            let (log, job) = (self.0.log.clone(), (request.clone(), outcome.cloned()));
+            blocking::run(move || log.save(&job)).await;
+        }
+    }
+
+    /// Repeats attempts until one succeeds. Each captures a new instant, so that an outage does not
+    /// fill the scratch space, and reuses the data that earlier attempts have stored.
+    async fn retry(
+        &self,
+        request: &DesiredBackup,
+        cancel: &CancellationToken,
+    ) -> Result<(BackupMetadata, BackupStatistics), AttemptError> {
+        let (started, mut statistics) = (Instant::now(), BackupStatistics::default());
+        let (mut stalled_since, mut delay) = (None, RETRY_DELAY_MIN);
+        loop {
+            let progress = Arc::new(Progress::default());
+            let result = self.attempt(request, cancel, &progress).await;
+            statistics.read += ByteCount(progress.read_bytes());
+            statistics.stored += ByteCount(progress.stored_bytes());
+            let error = match result {
+                Ok(StoredBackup { metadata, full_read }) => {
+                    let duration_ms = started.elapsed().into();
+                    return Ok((metadata, BackupStatistics { duration_ms, full_read, ..statistics }));
+                }
+                Err(_) if cancel.is_cancelled() => return Err(AttemptError::Cancelled),
+                Err(error) => error,
+            };
+            if progress.stored_bytes() > 0 {
+                stalled_since = None;
+            }
+            let stalled = stalled_since.get_or_insert_with(Instant::now).elapsed();
+            if !error.is_transient() || stalled > STALL_TIMEOUT {
+                return Err(error);
+            }
+            tracing::info!(vm = %request.origin.vm_name, %error, "backup interrupted; will retry");
+            self.set_activity(request, BackupActivity::Waiting(format!("will retry: {error}")));
+            cancel.run_until_cancelled(sleep(delay)).await.ok_or(error)?;
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
+        }
+    }
+
+    async fn attempt(
+        &self,
+        request: &DesiredBackup,
+        cancel: &CancellationToken,
+        progress: &Arc<Progress>,
+    ) -> Result<StoredBackup, AttemptError> {
+        self.set_activity(request, BackupActivity::Waiting("queued behind other backups".into()));
+        let permit = cancel.run_until_cancelled(self.0.transfers.acquire()).await;
+        let _permit = permit.ok_or(AttemptError::Cancelled)?;
+        let attempt = self.prepare(request, cancel)?;
+        self.set_activity(request, BackupActivity::Transferring(Arc::clone(progress)));
+        let (log, counters) = (self.0.log.clone(), Arc::clone(progress));
+        let mut work = pin!(blocking::run_long(move || {
+            let stored = attempt.run(log.latest(&attempt.request), &counters);
+            stored.inspect(|_| log.set_latest(&attempt.request))
+        }));
+        if let Some(result) = cancel.run_until_cancelled(&mut work).await {
+            return result?;
+        }
+        // Wait for the thread, which may still write the manifest.
+        progress.cancel();
+        work.await?
+    }
+
+    fn prepare(
+        &self,
+        request: &DesiredBackup,
+        cancel: &CancellationToken,
+    ) -> Result<BackupAttempt, AttemptError> {
+        let known = self.0.assignment.lock();
+        let access = known.desired.repositories.iter().find(|it| it.id == request.repository);
+        let access = access.ok_or(AttemptError::NoRepository)?.clone();
+        let vm = known.vm(request.origin.vm).ok_or(AttemptError::VmGone)?.clone();
+        if !known.ready.contains(&vm.id) {
+            return Err(AttemptError::VmBusy);
+        }
+        let (copier, throttle) = (self.0.copier.clone(), Arc::clone(&self.0.throttle));
+        let (request, cancel) = (request.clone(), cancel.clone());
+        Ok(BackupAttempt { request, vm, access, copier, throttle, cancel })
+    }
+
+    fn set_activity(&self, request: &DesiredBackup, activity: BackupActivity) {
+        self.0.activities.lock().insert(request.manifest, activity);
+    }
+}
+
+impl BackupAssignment {
+    fn vm(&self, id: VmId) -> Option<&DesiredVm> {
+        self.desired.vms.iter().find(|vm| vm.id == id && vm.target != TargetState::Absent)
+    }
+}
+
+fn is_ready(core: &HostReconciler, id: VmId) -> bool {
+    use VmPhase::{Absent, Prepared, Preparing, Removed};
+    core.vm(id).is_some_and(|(vm, phase)| {
+        !matches!(phase, Absent | Preparing | Prepared | Removed)
+            && vm.origin == DiskOrigin::Image
+            && vm.migration_role.is_resident()
+    })
+}
+
+fn failed(error: &impl fmt::Display) -> BackupOutcome {
+    let mut reason = error.to_string();
+    while reason.len() > TEXT_LEN_MAX {
+        reason.pop();
+    }
+    BackupOutcome::Failed { reason }
+}
