@@ -38,6 +38,26 @@ impl fmt::Display for StopTimeout {
 
 serde_as_text!(StopTimeout);
 
+/// The greatest acceptable age of a VM's latest backup, written like `26h`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecoveryPointObjective(pub Millis);
+
+impl FromStr for RecoveryPointObjective {
+    type Err = DurationError;
+
+    fn from_str(text: &str) -> Result<Self, DurationError> {
+        text.parse().map(Self)
+    }
+}
+
+impl fmt::Display for RecoveryPointObjective {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+serde_as_text!(RecoveryPointObjective);
+
 /// Policy for a running VM whose host cannot reach the control plane. Written as `keep`, `fence`,
 /// or `stop-after` with a duration, as in `stop-after 10m`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,12 +88,15 @@ pub enum HaPolicy {
     /// from its image, with empty data disks. The VM runs only while its host can reach the control
     /// plane.
     Recreate,
+    /// Once the failed host's lease has expired, the VM is restored on another host from its latest
+    /// backup. The VM runs only while its host can reach the control plane.
+    Restore,
 }
 
 impl HaPolicy {
     /// Whether the VM automatically starts on another host when its host fails.
     pub const fn fails_over(self) -> bool {
-        matches!(self, Self::Restart | Self::Recreate)
+        matches!(self, Self::Restart | Self::Recreate | Self::Restore)
     }
 
     /// Returns a validation message if the policy does not match the available sources of the VM's
@@ -87,6 +110,9 @@ impl HaPolicy {
                 "`restart` requires a disk replica; set `replicate`, or use `recreate` to start \
                  again from the image without the VM's data",
             ),
+            Self::Restore if is_replicated => {
+                Some("`restore` does not use a disk replica; use `restart` or remove `replicate`")
+            }
             Self::Recreate if is_replicated => {
                 Some("`recreate` does not use a disk replica; use `restart` or remove `replicate`")
             }

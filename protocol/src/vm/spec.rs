@@ -10,11 +10,11 @@ use super::device::{
 use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
-use super::policy::{HaPolicy, OnDisconnect, OnDrift, StopTimeout};
+use super::policy::{HaPolicy, OnDisconnect, OnDrift, RecoveryPointObjective, StopTimeout};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
-    NETWORKS_MAX, PRIORITY_MAX, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
+    NETWORKS_MAX, PRIORITY_MAX, RPO_MAX, RPO_MIN, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
     VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
 use crate::scheduling::dedicated::DedicatedResources;
@@ -142,6 +142,7 @@ sparse_struct! {
         pub on_drift: OnDrift,
         /// Policy for the VM when its host fails. `restart` starts it on another host from its disk
         /// replica, and requires `replicate`. `recreate` starts it from its image, without its data.
+        /// `restore` starts it from its latest backup.
         #[serde(default)]
         pub ha: HaPolicy,
         /// Interval at which point-in-time copies of the disks are sent to another host. On
@@ -149,6 +150,10 @@ sparse_struct! {
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
         pub replicate: Option<ReplicationInterval>,
+        /// Recovery point objective: an alert fires if the latest backup is older than this.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "26h"))]
+        pub rpo: Option<RecoveryPointObjective>,
         /// Whether requests to delete the VM are rejected. A clone does not inherit this setting.
         #[serde(default)]
         pub delete_protection: bool,
@@ -234,6 +239,7 @@ impl VmSpec {
             on_drift: OnDrift::default(),
             ha: HaPolicy::default(),
             replicate: None,
+            rpo: None,
             delete_protection: false,
             stop_timeout: StopTimeout::default(),
             description: String::new(),
@@ -255,6 +261,9 @@ impl VmSpec {
             errors.range("disk", disk, ByteCount(1), DISK_MAX);
         }
         errors.range("stop_timeout", self.stop_timeout.0, Millis(1_000), STOP_GRACE_MAX);
+        if let Some(rpo) = self.rpo {
+            errors.range("rpo", rpo.0, RPO_MIN, RPO_MAX);
+        }
         errors.range("priority", self.priority, 0, PRIORITY_MAX);
         errors.range("start_delay_s", self.start_delay_s, 0, START_DELAY_S_MAX);
         if self.start_delay_s > 0 && self.start_order.is_none() {
@@ -402,6 +411,9 @@ impl VmSpec {
         }
         for (at, disk) in self.disks.iter().enumerate() {
             errors.range(&format!("disks/{at}/size"), disk.size, ByteCount::mib(1), DISK_MAX);
+            if self.image.is_some() && disk.name.as_str() == "root" {
+                errors.push(&format!("disks/{at}/name"), "`root` is reserved for the root disk");
+            }
             let serial = serial_of(&disk.name);
             if self.disks[..at].iter().any(|other| serial_of(&other.name) == serial) {
                 let text = format!("another disk has the same serial number, {serial}");
@@ -468,7 +480,7 @@ impl VmSpec {
             | "replicate" | "delete_protection" | "stop_timeout" | "description" => {
                 ChangeEffect::Now
             }
-            "start_order" | "start_delay_s" | "placement" => ChangeEffect::Now,
+            "start_order" | "start_delay_s" | "placement" | "rpo" => ChangeEffect::Now,
             _ if matches!(
                 field.rsplit('/').next(),
                 Some("bus" | "cache" | "slot" | "pci_slot")

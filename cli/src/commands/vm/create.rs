@@ -78,9 +78,10 @@ pub(crate) struct CreateVmArgs {
     #[arg(long, value_name = "SECRET", conflicts_with = "user_data")]
     user_data_secret: Option<Name>,
     /// Start the VM on another host if its host fails: `restart` (the default) uses the disk
-    /// replica and requires --replicate; `recreate` starts from the image, without the VM's data
+    /// replica and requires --replicate; `recreate` starts from the image, without the VM's data;
+    /// `restore` uses the latest backup
     #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate"])]
+    #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate", "restore"])]
     ha: Option<String>,
     /// Reject requests to delete the VM until `vm unprotect` is run
     #[arg(long)]
@@ -88,6 +89,9 @@ pub(crate) struct CreateVmArgs {
     /// Replicate the disks to another host at this interval, such as 15m
     #[arg(long, value_name = "DURATION")]
     replicate: Option<ReplicationInterval>,
+    /// Raise an alert if the latest backup is older than this, such as 26h
+    #[arg(long, value_name = "DURATION")]
+    rpo: Option<novacron_protocol::vm::RecoveryPointObjective>,
     /// Read the spec from a TOML or YAML file; other options override it
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -240,6 +244,9 @@ impl CreateVmArgs {
         self.placement.add_to(spec)?;
         if self.protect {
             spec.insert("delete_protection".to_owned(), true.into());
+        }
+        if let Some(rpo) = self.rpo {
+            spec.insert("rpo".to_owned(), rpo.to_string().into());
         }
         if let Some(every) = self.replicate {
             spec.insert("replicate".to_owned(), every.to_string().into());

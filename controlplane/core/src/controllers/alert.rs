@@ -4,6 +4,7 @@
 //! rule from [`AlertEvaluator::start_round`], passes the results to [`AlertEvaluator::evaluate`],
 //! and ends with [`maintain`]. Timers are not replicated, so they restart with a new leader.
 
+mod backup;
 mod condition;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +65,7 @@ impl AlertEvaluator {
             if progress.rounds_to_skip == 0 {
                 progress.rounds_to_skip = match rule.spec.condition {
                     AlertCondition::Forecast { .. } | AlertCondition::Deviation { .. } => 20,
-                    AlertCondition::Absence { .. } => 4,
+                    AlertCondition::Absence { .. } | AlertCondition::BackupOverdue => 4,
                     _ => 1,
                 };
                 due.push(rule);
@@ -111,6 +112,9 @@ impl AlertEvaluator {
         };
         let (findings, grace) = match &rule.spec.condition {
             AlertCondition::HostUnreachable => (unreachable_hosts(state, &sites), Duration::ZERO),
+            AlertCondition::BackupFailed => (backup::failed(state), Duration::ZERO),
+            AlertCondition::BackupOverdue => (backup::overdue(state, at), Duration::ZERO),
+            AlertCondition::ScheduleFailed => (backup::failed_schedules(state), Duration::ZERO),
             AlertCondition::RuleFailure => (self.failures(), Duration::ZERO),
             other => {
                 let mut findings = condition::check(other, results, firing, state, at);

@@ -54,6 +54,12 @@ pub enum AlertCondition {
     HostUnreachable,
     /// The queries of another rule fail or return partial results.
     RuleFailure,
+    /// A VM's latest backup in a repository is failed or damaged.
+    BackupFailed,
+    /// A VM's latest backup is older than the VM's `rpo`.
+    BackupOverdue,
+    /// A schedule is blocked, or its latest finished run failed or was missed.
+    ScheduleFailed,
 }
 
 // Conditions come from JSON, which cannot express NaN.
