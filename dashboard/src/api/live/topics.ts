@@ -7,6 +7,8 @@ export const ACCESS = ["user", "role", "binding", "project"];
 const TOPICS: Record<string, string[]> = {
   "api-tokens": ["api-token", "user"],
   auth: ACCESS,
+  "backup-coverage": ["backup", "repository", "schedule", "vm", "operation"],
+  backups: ["backup", "repository", "operation"],
   bindings: ACCESS,
   "host-groups": ["host-group", "host", "vm"],
   hosts: ["host", "host-group", "vm", "operation"],
@@ -17,6 +19,8 @@ const TOPICS: Record<string, string[]> = {
   metrics: [],
   "openapi.json": [],
   roles: ACCESS,
+  "schedule-preview": [],
+  schedules: ["schedule"],
   "scheduling-policies": ["scheduling-policy"],
   secrets: ["secret"],
   tokens: ["token", "host", "member"],

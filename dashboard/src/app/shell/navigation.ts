@@ -2,8 +2,10 @@
 
 import {
   Activity,
+  Archive,
   Bell,
   Boxes,
+  CalendarClock,
   Braces,
   ChartLine,
   Disc3,
@@ -42,6 +44,8 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Instance groups", to: paths.groups(), icon: Boxes, reads: "vms" },
     { label: "Images", to: paths.images(), icon: Disc3, reads: "images", key: "i" },
     { label: "Volumes", to: paths.volumes(), icon: HardDrive, reads: "volumes" },
+    { label: "Backups", to: paths.backups(), icon: Archive, reads: "backups", key: "b" },
+    { label: "Schedules", to: paths.schedules(), icon: CalendarClock, reads: "schedules" },
     { label: "Secrets", to: paths.secrets(), icon: LockKeyhole, reads: "secrets" },
   ],
   Infrastructure: [

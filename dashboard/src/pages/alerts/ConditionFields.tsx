@@ -24,6 +24,9 @@ const TYPES: { label: string; initial: Condition }[] = [
     initial: { type: "burn-rate", errors: query, total: query, objective: 0.999, factor: 14.4 },
   },
   { label: "A host is unreachable", initial: { type: "host-unreachable" } },
+  { label: "A backup failed", initial: { type: "backup-failed" } },
+  { label: "A VM is past its recovery point objective", initial: { type: "backup-overdue" } },
+  { label: "A schedule failed", initial: { type: "schedule-failed" } },
   { label: "Another rule cannot be evaluated", initial: { type: "rule-failure" } },
 ];
 

@@ -15,6 +15,9 @@ const CANCEL_EFFECTS: Record<string, { text: string; deletes?: boolean }> = {
   "clone-vm": { text: "This deletes the clone. The original VM is not affected.", deletes: true },
   "start-vm": { text: "The VM returns to its previous state." },
   "migrate-vm": { text: "The VM stays on its current host, unless the switchover has happened." },
+  "create-backup": { text: "The backup stops. Earlier backups are not affected." },
+  "restore-vm": { text: "Unless the disks are already replaced, the VM keeps them. A new VM is deleted." },
+  "test-backup": { text: "The test stops and its temporary VM is deleted." },
   "drain-host": { text: "No further migrations start. VMs that have moved stay where they are." },
 };
 
@@ -24,6 +27,7 @@ export function OperationTitle({ operation: { kind, subject, project } }: Props)
     vm: paths.vm({ project, name: subject.id }),
     host: paths.host(subject.id),
     image: paths.images(),
+    backup: paths.backup({ project, name: subject.id }),
   };
   const to = subject.name && kind !== "delete-vm" && links[subject.kind];
   return (

@@ -113,6 +113,7 @@ function PolicyFields({ spec }: SpecProps) {
         options={[
           { value: "none", label: "Wait for the host" },
           { value: "restart", label: "Restart from the replica" },
+          { value: "restore", label: "Restore from its latest backup" },
           { value: "recreate", label: "Recreate without its data" },
         ]}
       />
@@ -153,6 +154,11 @@ function PolicyFields({ spec }: SpecProps) {
         placeholder="2m"
         hint="Time until the guest is forced off"
         {...spec.text("stop_timeout")}
+      />
+      <TextField
+        label="Recovery point objective"
+        hint="Alerts if the latest backup is older, such as 26h"
+        {...spec.text("rpo")}
       />
       <CheckboxField label="Protect from deletion" {...spec.field("delete_protection", false)} />
     </Collapsed>

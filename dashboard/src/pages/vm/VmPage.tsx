@@ -21,6 +21,7 @@ import { VmForecastTab } from "../scheduling/forecast/demand";
 import { useVmActions } from "./actions/useVmActions";
 import { DevicesTab } from "./DevicesTab";
 import { EventsTab } from "./EventsTab";
+import { VmBackupsTab } from "../backups/VmBackupsTab";
 import { GuestTab } from "./guest/GuestTab";
 import { MigrationCard } from "./migration/MigrationCard";
 import { PlacementTab } from "./PlacementTab";
@@ -35,6 +36,7 @@ const TABS = [
   { path: "console", label: "Console", View: lazy(() => import("~/console/ConsolePanel")) },
   { path: "devices", label: "Devices", View: DevicesTab },
   { path: "snapshots", label: "Snapshots", View: SnapshotsTab },
+  { path: "backups", label: "Backups", View: VmBackupsTab },
   { path: "guest", label: "Guest", View: GuestTab },
   { path: "placement", label: "Placement", View: PlacementTab },
   { path: "forecast", label: "Forecast", View: VmForecastTab },
@@ -65,6 +67,12 @@ function Notices({ vm }: { vm: Vm }) {
         <Notice tone="warn" title="The VM's state is unknown">
           Its host stopped reporting <Time at={observed.since} />.
           {observed.last && ` The VM was ${observed.last} then.`}
+        </Notice>
+      )}
+      {vm.restore && (
+        <Notice tone="warn" title={`Restoring ${vm.restore.backup ?? "a backup"}`}>
+          {vm.restore.percent}% of the data has arrived.
+          {vm.restore.error && ` The host is retrying: ${vm.restore.error}`}
         </Notice>
       )}
       {vm.preempted && (

@@ -1,0 +1,32 @@
+// Starts a backup of a VM.
+
+import { useState } from "react";
+import { api, type Schema, unwrap, useList, usePermissions } from "~/api";
+import { CheckboxField, FormDialog, SelectField, TextField } from "~/ui";
+
+type Target = Pick<Schema<"VmView">, "id" | "name" | "project">;
+
+/** Users who may not list repositories type the name of one. */
+export function BackupDialog({ vm, onClose }: { vm: Target; onClose: () => void }) {
+  const enabled = usePermissions().can("read", "repositories");
+  const repositories = useList("/api/v1/repositories", {}, { enabled, all: true });
+  const [repository, setRepository] = useState("");
+  const [full, setFull] = useState(false);
+  const [protect, setProtect] = useState(false);
+  const params = { path: { vm: vm.id }, query: { project: vm.project } };
+  const body = { repository: repository || null, full, protected: protect };
+  const field = { label: "Repository", name: "/repository", value: repository, onChange: setRepository };
+  const options = [{ value: "", label: "Default" }, ...repositories.items.map((it) => it.name)];
+  return (
+    <FormDialog
+      title={`Back up ${vm.name}`}
+      submitLabel="Back up"
+      onSubmit={() => unwrap(api.POST("/api/v1/vms/{vm}/backups", { params, body }))}
+      onClose={onClose}
+    >
+      {enabled ? <SelectField options={options} {...field} /> : <TextField placeholder="Default" {...field} />}
+      <CheckboxField label="Protect from retention and deletion" value={protect} onChange={setProtect} />
+      <CheckboxField label="Read the whole disks" hint="Slower. Only new data is stored." value={full} onChange={setFull} />
+    </FormDialog>
+  );
+}

@@ -1,0 +1,66 @@
+// The menu of a backup.
+
+import { api, errorText, unwrap, waitForOperation } from "~/api";
+import { type MenuItem, type MenuItems, toast } from "~/ui";
+import { useDialog } from "../access/shared";
+import { type Backup, backupParams } from "./backup";
+import { BootTestDialog, RestoreAsNewDialog, RestoreInPlaceDialog } from "./RestoreDialogs";
+
+const showError = (error: unknown) => toast(errorText(error), "danger");
+
+/** Returns a function for a backup's menu items, and the dialog that they open. */
+export function useBackupActions(onRemoved?: () => void) {
+  const { dialog, open, close, removal } = useDialog();
+  function actions(backup: Backup): MenuItems {
+    const { name, project, operation, state } = backup;
+    const params = backupParams(backup);
+    if (operation) {
+      const target = { params: { path: { operation }, query: { project } } };
+      return [
+        removal({
+          verb: "Stop",
+          kind: "backup",
+          name,
+          needs: ["write", "operations", project],
+          consequence: "The next backup can reuse the data that this one has stored.",
+          run: () => unwrap(api.POST("/api/v1/operations/{operation}/cancel", target)).then(onRemoved),
+        }),
+      ];
+    }
+    const verb = backup.protected ? "unprotect" : "protect";
+    const toggle = () => unwrap(api.POST(`/api/v1/backups/{backup}/${verb}`, { params }));
+    async function remove() {
+      const accepted = await unwrap(api.DELETE("/api/v1/backups/{backup}", { params }));
+      waitForOperation(accepted.operation).catch(showError);
+      onRemoved?.();
+    }
+    const hasData = ["complete", "damaged"].includes(state);
+    const restore = (label: string, Dialog: typeof BootTestDialog): MenuItem => ({
+      label,
+      needs: ["connect", "backups", project],
+      onSelect: () => open(<Dialog backup={backup} onClose={close} />),
+    });
+    return [
+      hasData && restore("Restore as a new VM", RestoreAsNewDialog),
+      hasData && backup.vm_exists && restore("Restore in place", RestoreInPlaceDialog),
+      hasData && restore("Test boot", BootTestDialog),
+      hasData && {
+        label: backup.protected ? "Unprotect" : "Protect",
+        needs: [backup.protected ? "delete" : "write", "backups", project],
+        onSelect: () => void toggle().catch(showError),
+      },
+      {
+        ...removal({
+          kind: "backup",
+          name,
+          typed: state !== "failed",
+          needs: ["delete", "backups", project],
+          consequence: "The backup cannot be recovered. Other backups are not affected.",
+          run: remove,
+        }),
+        disabledReason: backup.protected ? "The backup is protected" : undefined,
+      },
+    ];
+  }
+  return { actions, dialog };
+}
