@@ -55,6 +55,9 @@ enum Command {
     /// Inspect the agent's configuration
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Read a guest's file system in a sandbox (internal to single-file restore)
+    #[command(hide = true)]
+    ReadGuestFiles,
 }
 
 #[derive(Subcommand)]
@@ -118,6 +121,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             let Config { data_dir, watchdog, .. } = config.load()?;
             Ok(in_runtime(daemon::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
         }
+        Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

@@ -5,6 +5,7 @@
 
 mod agent;
 mod check;
+mod guest_files;
 mod images;
 mod lifecycle;
 mod long;

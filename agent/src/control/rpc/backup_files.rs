@@ -1,0 +1,109 @@
+//! Handler for the RPC that lists and reads single files of a backup.
+
+use std::io;
+use std::pin::Pin;
+use std::process::Command;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use novacron_daemon::repository;
+use novacron_guest_files::{FileError, FileOutput};
+use novacron_protocol::backup::files::{BackupFileRequest, FileReply};
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
+use novacron_repository::store::Throttle;
+use novacron_transport::{IncomingCall, SessionError};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::mpsc;
+
+use super::RpcHandler;
+use crate::blocking;
+
+/// Limit on concurrent requests, each of which has a thread and a process.
+pub(super) const FILE_READERS_MAX: usize = 4;
+/// Parts of up to 64 KiB that may wait for the network.
+const QUEUED_PARTS_MAX: usize = 8;
+
+/// A part of the result; `Ok(None)` marks its end.
+type ResultPart = Result<Option<FileOutput>, FileError>;
+
+impl RpcHandler {
+    pub(super) async fn backup_files(
+        &self,
+        call: IncomingCall,
+        request: Box<BackupFileRequest>,
+    ) -> Result<(), SessionError> {
+        let Ok(permit) = Arc::clone(&self.file_readers).try_acquire_owned() else {
+            return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
+        };
+        let throttle = self.maintenance.throttle();
+        let (parts_tx, mut parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
+        tokio::spawn(blocking::run_long(move || {
+            let result = read(*request, throttle, &parts_tx);
+            drop(permit);
+            let _ = parts_tx.blocking_send(result.map(|()| None));
+        }));
+        let rejection = match parts_rx.recv().await {
+            Some(Ok(Some(FileOutput::Reply(reply @ FileReply::Listing(_))))) => {
+                return call.respond(&CallResponse::BackupFiles(reply)).await;
+            }
+            Some(Ok(Some(FileOutput::Reply(reply)))) => {
+                let body = ContentBody { parts_rx, pending: Bytes::new(), is_complete: false };
+                return call.respond_with_body(&CallResponse::BackupFiles(reply), body).await;
+            }
+            Some(Err(error @ FileError::NotFound(_))) => CallRejection::NotFound(error.to_string()),
+            Some(Err(error)) => CallRejection::Rejected(error.to_string()),
+            _ => CallRejection::Rejected("the file system reader sent no reply".to_owned()),
+        };
+        call.respond(&CallResponse::Rejected(rejection)).await
+    }
+}
+
+fn read(
+    request: BackupFileRequest,
+    throttle: Option<Throttle>,
+    parts_tx: &mpsc::Sender<ResultPart>,
+) -> Result<(), FileError> {
+    let repository = repository::open(&request.repository, throttle).map_err(disk_error)?;
+    let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
+    let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
+    // This path names the running version even after a package upgrade.
+    let mut worker = Command::new("/proc/self/exe");
+    worker.arg("read-guest-files");
+    let output = |part| parts_tx.blocking_send(Ok(Some(part))).is_ok();
+    novacron_guest_files::query(worker, disk, request.query, output)
+}
+
+fn disk_error(error: impl ToString) -> FileError {
+    FileError::Disk(error.to_string())
+}
+
+/// Content that ends with an error unless it is complete, so that no client keeps a partial file.
+struct ContentBody {
+    parts_rx: mpsc::Receiver<ResultPart>,
+    pending: Bytes,
+    is_complete: bool,
+}
+
+impl AsyncRead for ContentBody {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.pending.is_empty() && !self.is_complete {
+            match ready!(self.parts_rx.poll_recv(context)) {
+                Some(Ok(Some(FileOutput::Content(bytes)))) => self.pending = bytes.into(),
+                Some(Ok(None)) => self.is_complete = true,
+                Some(Err(error)) => {
+                    tracing::warn!(?error, "cannot read a file from a backup");
+                    return Poll::Ready(Err(io::Error::other(error)));
+                }
+                _ => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
+            }
+        }
+        let len = self.pending.len().min(buffer.remaining());
+        buffer.put_slice(&self.pending.split_to(len));
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,28 @@
+// Single-file restore.
+
+import { readFileSync } from "node:fs";
+import { expect, expectAccessible, test } from "../harness";
+
+test("a file is found in a backup and downloaded", { tag: "@long" }, async ({
+  admin: page,
+  fleet,
+}) => {
+  await fleet.createVm("archive", "--stopped");
+  const { name } = await fleet.json<{ name: string }>("backup create archive");
+  await fleet.cli("vm delete archive");
+  await page.goto("/backups");
+  for (const link of [name, "root", "whole"])
+    await page.getByRole("link", { name: link, exact: true }).click();
+
+  const started = page.waitForEvent("download");
+  await page.getByRole("button", { name: "Download syslinux.cfg" }).click();
+  const download = await started;
+  expect(download.suggestedFilename()).toBe("syslinux.cfg");
+  expect(readFileSync(await download.path(), "utf8")).toContain("console=ttyS0");
+  await expectAccessible(page);
+
+  await page.getByRole("navigation", { name: "Path" }).getByRole("link", { name: "root" }).click();
+  await expect(page.getByRole("row", { name: "whole" })).toContainText("volume: FAT");
+  await page.goto("/backups");
+  await fleet.cli(`backup delete ${name}`);
+});
