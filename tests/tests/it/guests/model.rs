@@ -4,7 +4,9 @@
 //! `NOVACRON_STEPS` and `NOVACRON_SEED` in the environment select the sequence.
 //! `NOVACRON_MIGRATE_EVERY=N` adds a migration and a restart after every N steps.
 
+mod backups;
 mod checks;
+mod faults;
 mod state;
 mod steps;
 
@@ -17,12 +19,12 @@ use novacron_protocol::api::vm::VmStatus;
 use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use rand::SeedableRng;
+use rand::{Rng as _, SeedableRng};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use state::Model;
-use steps::{Verb, WEIGHTS};
+use steps::{FAULT_WEIGHTS, Verb, WEIGHTS};
 
 const STEPS: u64 = 30;
 const SEED: u64 = 1;
@@ -36,17 +38,7 @@ fn run_sequence(steps: u64, seed: u64, migrate_every: u64) -> Result<()> {
         model.check()?;
         let mut counts = BTreeMap::<Verb, u32>::new();
         for done in 1..=steps {
-            let allowed: Vec<_> = WEIGHTS.into_iter().filter(|it| model.allows(it.0)).collect();
-            // Prefer verbs that have not run yet, so that a short sequence covers all of them.
-            // `Start` and `DeleteSnapshot` get a smaller boost, so that verbs that need a stopped
-            // VM or a snapshot run first.
-            let weight = |&(verb, weight): &(Verb, u32)| match verb {
-                _ if counts.contains_key(&verb) => weight,
-                Verb::Start | Verb::DeleteSnapshot => weight * 4,
-                _ => weight * 1000,
-            };
-            let verb = allowed.choose_weighted(&mut model.rng, weight)?.0;
-            *counts.entry(verb).or_default() += 1;
+            let verb = choose(&mut model, &WEIGHTS, &mut counts)?;
             step(&mut model, verb, seed)?;
             if done.is_multiple_of(migrate_every) {
                 migrate_and_restart(&mut model, seed)?;
@@ -58,6 +50,53 @@ fn run_sequence(steps: u64, seed: u64, migrate_every: u64) -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// Runs at least `steps` random steps, including every verb and fault, with backups between them.
+/// Then restores every backup.
+fn run_with_backups(steps: u64, seed: u64) -> Result<()> {
+    let name = format!("modb{}", seed % 1000);
+    let plan = Plan { name, members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        lab.add_repository()?;
+        let mut model = Model::create(lab, StdRng::seed_from_u64(seed))?;
+        model.check()?;
+        let (weights, mut counts) = ([&WEIGHTS[..], &FAULT_WEIGHTS].concat(), BTreeMap::new());
+        while counts.len() < weights.len() || u64::from(counts.values().sum::<u32>()) < steps {
+            if model.rng.random_bool(0.7) {
+                step(&mut model, Verb::Backup, seed)?;
+                // Only a dirty bitmap records this write, so a verb that loses it is noticed.
+                if model.allows(Verb::Write) && model.rng.random_bool(0.8) {
+                    step(&mut model, Verb::Write, seed)?;
+                }
+            }
+            let verb = choose(&mut model, &weights, &mut counts)?;
+            step(&mut model, verb, seed)?;
+        }
+        step(&mut model, Verb::Backup, seed)?;
+        println!("{counts:?}");
+        model.restore_all_backups()
+    })
+}
+
+/// Picks a verb that the VM's state allows, and counts it.
+fn choose(
+    model: &mut Model<'_>,
+    weights: &[(Verb, u32)],
+    counts: &mut BTreeMap<Verb, u32>,
+) -> Result<Verb> {
+    let allowed: Vec<_> = weights.iter().copied().filter(|it| model.allows(it.0)).collect();
+    // Prefer verbs that have not run yet, so that a short sequence covers all of them.
+    // `Start` and `DeleteSnapshot` get a smaller boost, so that verbs that need a stopped
+    // VM or a snapshot run first.
+    let weight = |&(verb, weight): &(Verb, u32)| match verb {
+        _ if counts.contains_key(&verb) => weight,
+        Verb::Start | Verb::DeleteSnapshot => weight * 4,
+        _ => weight * 1000,
+    };
+    let verb = allowed.choose_weighted(&mut model.rng, weight)?.0;
+    *counts.entry(verb).or_default() += 1;
+    Ok(verb)
 }
 
 /// Checks that the VM can still migrate and start, and then restores its power state.
@@ -82,9 +121,17 @@ fn step(model: &mut Model<'_>, verb: Verb, seed: u64) -> Result<()> {
 mod long {
     use super::*;
 
+    fn setting(name: &str, default: u64) -> Result<u64> {
+        Ok(env::var(name).map_or(Ok(default), |text| text.parse())?)
+    }
+
+    #[test]
+    fn complete_backups_restore_bit_for_bit_after_random_operations_and_crashes() -> Result<()> {
+        run_with_backups(setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?)
+    }
+
     #[test]
     fn random_operations_keep_spec_libvirt_and_guest_in_agreement() -> Result<()> {
-        let setting = |name, default: u64| env::var(name).map_or(Ok(default), |text| text.parse());
         let (steps, seed) = (setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?);
         run_sequence(steps, seed, setting("NOVACRON_MIGRATE_EVERY", steps)?)
     }

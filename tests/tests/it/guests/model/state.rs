@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_protocol::backup::view::BackupView;
 use novacron_tests::lab::hypervisor::virsh;
 use novacron_tests::lab::{Lab, guest};
 use rand::RngCore;
@@ -22,7 +23,7 @@ const IMAGE_BYTES: usize = 256 << 10;
 pub(super) type Disks = BTreeMap<String, Vec<u8>>;
 
 pub(super) struct Model<'a> {
-    pub(super) lab: &'a Lab,
+    pub(super) lab: &'a mut Lab,
     pub(super) rng: StdRng,
     pub(super) step: u64,
     /// Index into the lab's hosts.
@@ -37,6 +38,8 @@ pub(super) struct Model<'a> {
     pub(super) snapshots: Vec<Snapshot>,
     /// The disk that was detached last.
     pub(super) volume: Option<Volume>,
+    /// The backups that were reported complete, with the content that they must have.
+    pub(super) backups: Vec<(BackupView, Disks)>,
 }
 
 /// The hardware that changes only at a start.
@@ -64,12 +67,12 @@ pub(super) struct Volume {
 
 impl<'a> Model<'a> {
     /// Creates the VM `box`. Its image is random, so that a lost backing file is noticed.
-    pub(super) fn create(lab: &'a Lab, mut rng: StdRng) -> Result<Self> {
+    pub(super) fn create(lab: &'a mut Lab, mut rng: StdRng) -> Result<Self> {
         let (mut content, image) = (vec![0; IMAGE_BYTES], lab.dir().join("image"));
         rng.fill_bytes(&mut content);
         fs::write(&image, &content)?;
         let [kernel, initrd, image] =
-            [&lab.guest.kernel, &lab.guest.initrd, &image].map(|path| path.to_string_lossy());
+            [&lab.guest.kernel, &lab.guest.initrd, &image].map(|path| path.display().to_string());
         let boot = ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", guest::CMDLINE];
         lab.cli().run(&[["image", "import", "tiny", "--raw", "--disk", &image], boot].concat())?;
         lab.create_vm(&format!(
@@ -91,6 +94,7 @@ impl<'a> Model<'a> {
             spec,
             snapshots: Vec::new(),
             volume: None,
+            backups: Vec::new(),
         })
     }
 

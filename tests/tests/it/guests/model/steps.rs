@@ -28,6 +28,11 @@ pub(super) enum Verb {
     Stop,
     Start,
     Migrate,
+    Backup,
+    CancelMigration,
+    KillQemu,
+    KillLibvirtd,
+    KillAgent,
 }
 
 /// Relative frequencies. A boot or a migration costs as much as ten other steps, so both are rare.
@@ -48,6 +53,9 @@ pub(super) const WEIGHTS: [(Verb, u32); 15] = [
     (Verb::Start, 10),
     (Verb::Migrate, 3),
 ];
+/// Additional verbs of the sequences with backups.
+pub(super) const FAULT_WEIGHTS: [(Verb, u32); 4] =
+    [(Verb::CancelMigration, 5), (Verb::KillQemu, 5), (Verb::KillLibvirtd, 9), (Verb::KillAgent, 9)];
 const DISKS_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 2;
 
@@ -55,6 +63,8 @@ impl Model<'_> {
     pub(super) fn allows(&self, verb: Verb) -> bool {
         match verb {
             Verb::Write | Verb::Pause => self.power == Running,
+            Verb::CancelMigration | Verb::KillQemu => self.power == Running,
+            Verb::Backup | Verb::KillLibvirtd | Verb::KillAgent => true,
             Verb::Resume => self.power == Paused,
             Verb::Start | Verb::ResizeMemory => self.power == Stopped,
             Verb::Stop => self.power != Stopped,
@@ -79,6 +89,11 @@ impl Model<'_> {
             Verb::Revert => return self.revert(),
             Verb::DeleteSnapshot => return self.delete_snapshot(),
             Verb::Clone => return self.clone_vm(),
+            Verb::Backup => return self.back_up(),
+            Verb::CancelMigration => return self.cancel_migration(),
+            Verb::KillQemu => return self.interrupt_backup(Self::kill_qemu),
+            Verb::KillLibvirtd => return self.interrupt_backup(Self::kill_libvirtd),
+            Verb::KillAgent => return self.interrupt_backup(Self::kill_agent),
             Verb::Pause => ("vm pause box", Paused),
             Verb::Resume => ("vm resume box", Running),
             Verb::Stop => ("vm stop box --force", Stopped),
