@@ -77,7 +77,7 @@ dashboard: dashboard/dist/index.html ## Build the web dashboard, which members e
 
 # Targets that compile a member. A missing dashboard would not fail their build.
 build demo test test-long test-integrations check chaos: dashboard
-bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start: dashboard
+bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start bench-backup: dashboard
 
 .PHONY: build
 build: ## Build the programs and the lab
@@ -181,7 +181,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-scheduler bench-dwcp bench-predict bench-hde bench-migration bench-start bench-import $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
+bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-scheduler bench-dwcp bench-site bench-predict bench-hde bench-migration bench-start bench-import bench-backup $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -259,6 +259,20 @@ bench-import: ## Compare `image import` of a VMDK with `qemu-img convert` (root)
 	@packaging/setup.sh build lab
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench import
+
+.PHONY: bench-backup
+bench-backup: ## Compare backup and restore with restic and borg (root); CASES=peers or live, QUICK=1
+	@packaging/setup.sh build lab backup-peers
+	$(BUILD_RELEASE)
+	NOVACRON_BIN_DIR=target/release tests/scripts/integrations.sh --minio \
+		target/release/novacron-bench backup \
+		$(if $(CASES),--only $(CASES)) $(if $(QUICK),--size-mib 512)
+
+.PHONY: bench-site
+bench-site: ## Measure how closely three hosts stay to their site's bandwidth cap (root)
+	@packaging/setup.sh build lab
+	$(BUILD_RELEASE)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench site
 
 .PHONY: bench-start
 bench-start: ## Compare `vm start` with `virsh start` (root)

@@ -42,10 +42,14 @@ enum Benchmark {
     Dashboard,
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
     Dwcp(dwcp::DwcpArguments),
+    /// Measure how closely three hosts stay to their site's bandwidth cap
+    Site,
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
     /// Compare `novacron image import` of a VMDK with `qemu-img convert`
     Import(fleet::import::ImportArguments),
+    /// Compare backup and restore with restic and borg
+    Backup(backup::BackupArguments),
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
     /// Compare `novacron vm start` with `virsh start`
@@ -76,8 +80,10 @@ fn main() -> ExitCode {
         Benchmark::Scheduler(arguments) => scheduler::run(&arguments),
         Benchmark::Dashboard => fleet::dashboard::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
+        Benchmark::Site => fleet::site::run(),
         Benchmark::Hde(arguments) => hde::run(arguments),
         Benchmark::Import(arguments) => fleet::import::run(arguments),
+        Benchmark::Backup(arguments) => backup::run(arguments),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Start(arguments) => fleet::start::run(arguments),
         Benchmark::Telemetry(arguments) => telemetry::run(&arguments),
