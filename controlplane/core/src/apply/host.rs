@@ -42,6 +42,7 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         if host.status.inventory.as_ref() != Some(inventory) {
             let mut host = host.clone();
+            let is_relabelled = host.meta.labels != inventory.labels;
             host.meta.labels = inventory.labels.clone();
             host.status.location = HostLocation::of(&inventory.labels);
             host.status.group = self.resources.host_groups.grouping_for(&inventory.labels);
@@ -49,6 +50,10 @@ impl Transaction<'_> {
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
             self.observe_volumes(&inventory.volumes);
+            // The desired set says which repositories are in the host's site.
+            if is_relabelled && self.repositories_on(id).next().is_some() {
+                self.touch_host(id);
+            }
         }
         Ok(Outcome::Host(id))
     }

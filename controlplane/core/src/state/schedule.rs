@@ -105,7 +105,13 @@ impl State {
             let scope = kind.in_project().then_some(project);
             !self.permissions_of(author.user, &groups, &author.scope, scope).contains(*verb, *kind)
         });
-        let problem = match (missing, self.repository_of_action(project, action)) {
+        // A project's only repository is its default, and adding another must not stop its backups.
+        let in_use = (self.schedule_activity(schedule.meta.id))
+            .and_then(|activity| self.repository(activity.review.repository?))
+            .filter(|it| action.repository() == Some(None) && it.spec.settings.allows(project));
+        let repository = (self.repository_of_action(project, action))
+            .or_else(|error| in_use.map(|it| Some(it.meta.id)).ok_or(error));
+        let problem = match (missing, repository) {
             (None, Ok(repository)) => return ScheduleReview { repository, problem: None },
             (None, Err(rejection)) => rejection.message,
             (Some((verb, kind)), _) => format!(

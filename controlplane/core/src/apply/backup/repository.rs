@@ -1,0 +1,220 @@
+//! Rules for repositories, their queue of maintenance tasks, and the results of those tasks.
+
+use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::limits::MAINTENANCE_QUEUE_MAX;
+use novacron_protocol::{HostId, ObjectId, OperationId};
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::command::{CatalogChange, RepositoryCommand, TaskSummary};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::rejection::check_limit;
+use crate::resources::ResourceId;
+use crate::resources::backup::catalog::{Backup, BackupSpec};
+use crate::resources::backup::repository::{
+    MaintenanceResult, QueuedTask, Repository, RepositorySpec,
+};
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationKind, OperationSpec, OperationStatus, OperationSubject};
+use crate::store::Manifest;
+
+impl Lifecycle for RepositorySpec {
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        tx.check_repository(&new.spec)?;
+        let outcome = tx.create(new, format!("repository {} created", new.name))?;
+        tx.update_repository_users(new);
+        // The key is committed before the check initialises the repository with it. If no operation
+        // can start now, the repository stays unready until a user checks it.
+        let operation = OperationId::from_uuid(new.id.as_uuid());
+        let _ = tx.start_maintenance(new.id, MaintenanceTask::Check, operation);
+        Ok(outcome)
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Repository, new: &Manifest<Self>) -> ApplyResult {
+        tx.check_repository(&new.spec)?;
+        let outcome = tx.replace(old, new, format!("{old} updated"));
+        if old.spec != new.spec {
+            tx.update_repository_users(new);
+        }
+        Ok(outcome)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, repository: &Repository) -> ApplyResult {
+        let id = repository.meta.id;
+        if let Some(backup) = tx.backups_in(id).find(|it| tx.is_backup_in_use(it)) {
+            return Err(conflict!("cannot delete {repository}: {backup} is in use"));
+        }
+        if tx.may_hold_backups(repository) && !repository.is_key_exported() {
+            return Err(conflict!(
+                "cannot delete {repository}: the cluster has the only copy of its key; save it \
+                 with `novacron repository key {}`",
+                repository.meta.name
+            ));
+        }
+        for backup in tx.backups_in(id).map(|it| it.meta.id).collect::<Vec<_>>() {
+            tx.forget_backup(backup);
+        }
+        tx.cancel_maintenance(id, "the repository was deleted");
+        tx.touch_hosts_with_work();
+        Ok(tx.delete(repository))
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn execute_repository(&mut self, command: &RepositoryCommand) -> ApplyResult {
+        match command {
+            RepositoryCommand::Start { repository, task, operation } => {
+                return self.start_maintenance(*repository, task.clone(), *operation);
+            }
+            RepositoryCommand::Record { repository, changes } => {
+                self.resources.repositories.require(*repository)?;
+                for change in changes {
+                    self.change_catalog(*repository, change);
+                }
+            }
+            RepositoryCommand::Finish { repository, operation, result } => {
+                self.finish_maintenance(*repository, *operation, result);
+            }
+            &RepositoryCommand::ExportKey { repository: id } => {
+                let text = format!("key of {} exported", self.resources.repositories.require(id)?);
+                self.modify::<RepositorySpec, _>(id, |_, status| status.key_exported = true);
+                self.emit(EventKind::RepositoryKeyExported, ResourceId::Repository(id), text);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Queues a maintenance task, which the leader then runs.
+    pub(crate) fn start_maintenance(
+        &mut self,
+        id: ObjectId,
+        task: MaintenanceTask,
+        operation: OperationId,
+    ) -> ApplyResult {
+        let repository = self.resources.repositories.require(id)?;
+        let settings = &repository.spec.settings;
+        let kind = match &task {
+            MaintenanceTask::Check => OperationKind::CheckRepository,
+            MaintenanceTask::Scan => OperationKind::ScanRepository,
+            MaintenanceTask::Prune { .. } => OperationKind::PruneRepository,
+            MaintenanceTask::Verify => OperationKind::VerifyRepository,
+            MaintenanceTask::Sync { to } => match self.repository_by_name(to) {
+                Some(other) if other.meta.id != id => OperationKind::SyncRepository,
+                Some(_) => return Err(conflict!("cannot sync {repository} to itself")),
+                None => return Err(Rejection::not_found(format!("repository {to}"))),
+            },
+            MaintenanceTask::BackUpControlPlane { .. } if settings.control_plane_key.is_none() => {
+                return Err(conflict!(
+                    "{repository} has no key for control-plane backups; set one with `novacron \
+                     repository update {} --control-plane-key`",
+                    repository.meta.name
+                ));
+            }
+            MaintenanceTask::BackUpControlPlane { .. } => OperationKind::BackUpControlPlane,
+        };
+        let message = format!("{task} of {repository} requested");
+        let mut queue: Vec<_> = self.maintenance_queue(id).cloned().collect();
+        check_limit(queue.len(), MAINTENANCE_QUEUE_MAX, "queued tasks per repository")?;
+        self.begin_operation(operation, kind, OperationSubject::Repository(id))?;
+        queue.push(QueuedTask { operation, task });
+        self.modify::<RepositorySpec, _>(id, |_, status| status.queue = queue);
+        self.emit(EventKind::MaintenanceRequested, ResourceId::Repository(id), message);
+        Ok(Outcome::Operation(operation))
+    }
+
+    pub(crate) fn cancel_maintenance(&mut self, id: ObjectId, reason: &str) {
+        for operation in self.maintenance_queue(id).map(|it| it.operation).collect::<Vec<_>>() {
+            self.end_operation(operation, OperationStatus::Cancelled { reason: reason.to_owned() });
+        }
+    }
+
+    fn finish_maintenance(
+        &mut self,
+        id: ObjectId,
+        operation: OperationId,
+        result: &Result<TaskSummary, String>,
+    ) {
+        let queued = self.maintenance_queue(id).find(|it| it.operation == operation).cloned();
+        let Some(QueuedTask { task, .. }) = queued else { return };
+        let (message, stored, end) = match result.clone() {
+            Ok(TaskSummary { message, stored, .. }) => (message, stored, OperationStatus::Done),
+            Err(reason) => (reason.clone(), None, OperationStatus::Failed { reason }),
+        };
+        if result.as_ref().is_ok_and(|summary| summary.is_warning) {
+            self.modify::<OperationSpec, _>(operation, |_, it| it.warning = Some(message.clone()));
+        }
+        let name = self.repository(id).map(ToString::to_string).unwrap_or_default();
+        let (at, failed) = (self.clock, result.is_err());
+        let event = if failed { EventKind::MaintenanceFailed } else { EventKind::MaintenanceDone };
+        self.emit(event, ResourceId::Repository(id), format!("{task} of {name}: {message}"));
+        self.modify::<RepositorySpec, _>(id, |_, status| {
+            status.ready |= !failed;
+            status.stored = stored.or(status.stored);
+            status.queue.retain(|it| it.operation != operation);
+            status.results.insert(task.to_string(), MaintenanceResult { at, failed, message });
+        });
+        self.end_operation(operation, end);
+    }
+
+    fn change_catalog(&mut self, repository: ObjectId, change: &CatalogChange) {
+        match *change {
+            CatalogChange::Found { manifest, ref metadata, protected } => {
+                // The task reports the backups that did not fit into the catalog.
+                self.import_backup(repository, manifest, metadata);
+                let imported = self.backup_at(repository, manifest).map(|it| it.meta.id);
+                if let Some(id) = imported.filter(|_| protected) {
+                    self.modify::<BackupSpec, _>(id, |spec, _| spec.protected = true);
+                }
+            }
+            CatalogChange::Removed { backup } => {
+                if self.backup(backup).is_some_and(|it| !self.is_backup_in_use(it)) {
+                    self.forget_backup(backup);
+                }
+            }
+            CatalogChange::NotRemoved { backup, ref reason } => {
+                self.abort_backup_deletion(backup, reason);
+            }
+            CatalogChange::Protected { backup } => {
+                self.modify::<BackupSpec, _>(backup, |spec, _| spec.protected = true);
+            }
+            CatalogChange::Expired { backup } => _ = self.mark_backup_deleting(backup),
+            CatalogChange::Verified { backup, ref damage } => {
+                self.record_verification(backup, damage.clone());
+            }
+        }
+    }
+
+    fn is_backup_in_use(&self, backup: &Backup) -> bool {
+        backup.status.job.is_some() || self.is_being_restored(backup.meta.id)
+    }
+
+    fn check_repository(&self, spec: &RepositorySpec) -> Result<(), Rejection> {
+        self.check_sealed(&spec.secrets)?;
+        let settings = &spec.settings;
+        if let Some(host) = settings.host.as_ref().filter(|it| self.host_by_name(it).is_none()) {
+            return Err(Rejection::not_found(format!("host {host}")));
+        }
+        settings.projects.iter().try_for_each(|project| self.require_project(project).map(drop))
+    }
+
+    /// Keeps the default unique, and sends the hosts the new settings.
+    fn update_repository_users(&mut self, new: &Manifest<RepositorySpec>) {
+        if new.spec.settings.default {
+            let is_previous = |it: &Repository| it.spec.settings.default && it.meta.id != new.id;
+            for id in self.resources.repositories.ids_where(is_previous) {
+                self.modify::<RepositorySpec, _>(id, |spec, _| spec.settings.default = false);
+            }
+        }
+        self.touch_hosts_with_work();
+    }
+
+    /// A change of any repository can change which one a VM's schedule resolves to.
+    fn touch_hosts_with_work(&mut self) {
+        let has_work = |id: HostId| {
+            self.vms_on(id).next().is_some() || self.backup_jobs_on(id).next().is_some()
+        };
+        for host in self.resources.hosts.ids_where(|host| has_work(host.meta.id)) {
+            self.touch_host(host);
+        }
+    }
+}

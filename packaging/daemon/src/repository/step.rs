@@ -1,0 +1,153 @@
+//! Runs one step of repository maintenance.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::backup::catalog::BackupMetadata;
+use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput};
+use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
+use novacron_protocol::{ByteCount, ObjectId};
+use novacron_repository::store::{DirectoryStore, ObjectStore, StoreError, Throttle};
+use novacron_repository::{DEFAULT_GRACE, Progress, Repository, RepositoryError};
+
+use super::open::{OpenError, key_of, open, open_store};
+
+const READ_PROBE: &str = "probes/read";
+const WRITE_PROBE: &str = "probes/write";
+
+struct CancelOnDrop(Arc<Progress>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// Runs `step` on its own thread. Dropping the future cancels it.
+///
+/// # Errors
+/// If the repository cannot be opened, read or written. Damaged backups are part of the output.
+pub async fn run_step(
+    access: RepositoryAccess,
+    step: MaintenanceStep,
+    throttle: Option<Throttle>,
+) -> Result<StepOutput, OpenError> {
+    let progress = Arc::new(Progress::default());
+    let _cancel = CancelOnDrop(Arc::clone(&progress));
+    // A step can take hours or hang on a mount, so it must not occupy the small shared pool.
+    let (result_tx, result_rx) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new()
+        .name("maintenance".to_owned())
+        .spawn(move || drop(result_tx.send(run(&access, step, throttle, &progress))))
+        .map_err(|error| StoreError::Other(format!("cannot start a thread: {error}")))?;
+    result_rx.await.map_err(|_| RepositoryError::Cancelled)?
+}
+
+fn run(
+    access: &RepositoryAccess,
+    step: MaintenanceStep,
+    throttle: Option<Throttle>,
+    progress: &Progress,
+) -> Result<StepOutput, OpenError> {
+    let store = || open_store(&access.location, &access.secrets, None);
+    let repository = || open(access, throttle.clone());
+    let mut output = StepOutput::default();
+    match step {
+        MaintenanceStep::Initialise => {
+            if let RepositoryLocation::Directory { path } = &access.location {
+                DirectoryStore::create(path)?;
+            }
+            match Repository::init(store()?, &key_of(access)?) {
+                // An earlier attempt has succeeded.
+                Err(RepositoryError::AlreadyInitialized) if repository().is_ok() => {}
+                created => _ = created?,
+            }
+        }
+        MaintenanceStep::WriteProbe(value) => {
+            repository()?;
+            let store = store()?;
+            store.put(READ_PROBE, value.to_string().as_bytes())?;
+            store.retain(READ_PROBE)?;
+        }
+        MaintenanceStep::ReadProbe(value) => read_probe(&*store()?, &access.location, value)?,
+        MaintenanceStep::List => {
+            let repository = repository()?;
+            output.backups = repository.list()?.into_iter().collect();
+            output.protected = repository.protected()?;
+        }
+        MaintenanceStep::Describe(backups) => return describe(&repository()?, backups),
+        MaintenanceStep::Protect(backups) => {
+            let repository = repository()?;
+            for (id, is_protected) in backups {
+                match repository.set_protected(&id, is_protected) {
+                    Err(RepositoryError::BackupNotFound(_)) => {}
+                    result => result?,
+                }
+            }
+        }
+        MaintenanceStep::Delete(backups) => output = delete(&repository()?, backups),
+        MaintenanceStep::Prune { now, immediate } => {
+            let grace = if immediate { Duration::ZERO } else { DEFAULT_GRACE };
+            let report = repository()?.prune(now.0, grace, progress)?;
+            output.freed = ByteCount(report.freed_bytes);
+            output.stored = ByteCount(report.stored_bytes);
+        }
+        MaintenanceStep::Verify(backups) => {
+            let report = repository()?.verify(&backups, progress)?;
+            output.backups = report.intact.into_iter().collect();
+            output.damaged = causes(report.damaged);
+        }
+        MaintenanceStep::Copy { backups, to } => {
+            let destination = open(&to, throttle.clone())?;
+            let report = repository()?.sync_to(&destination, &backups, progress)?;
+            output.backups = report.copied.into_iter().collect();
+            output.damaged = causes(report.damaged);
+        }
+    }
+    Ok(output)
+}
+
+fn read_probe(
+    store: &dyn ObjectStore,
+    location: &RepositoryLocation,
+    value: ObjectId,
+) -> Result<(), OpenError> {
+    match store.get(READ_PROBE) {
+        Ok(found) if found == value.to_string().as_bytes() => Ok(store.put(WRITE_PROBE, &found)?),
+        Ok(_) => Err(OpenError::NotShared(location.to_string())),
+        Err(StoreError::NotFound(_)) => Err(OpenError::NotMounted(location.to_string())),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn describe(repository: &Repository, backups: Vec<String>) -> Result<StepOutput, OpenError> {
+    let mut output = StepOutput::default();
+    for id in backups {
+        match repository.manifest(&id).map(|it| BackupMetadata::from_bytes(&it.metadata)) {
+            Ok(Ok(metadata)) => _ = output.metadata.insert(id, metadata),
+            Ok(Err(error)) => _ = output.damaged.insert(id, error.to_string()),
+            Err(RepositoryError::BackupNotFound(_)) => {}
+            Err(error) if error.is_damage() => _ = output.damaged.insert(id, error.to_string()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(output)
+}
+
+fn delete(repository: &Repository, backups: Vec<String>) -> StepOutput {
+    let mut output = StepOutput::default();
+    for id in backups {
+        match repository.set_protected(&id, false).and_then(|()| repository.delete(&id)) {
+            Ok(()) | Err(RepositoryError::BackupNotFound(_)) => _ = output.backups.insert(id),
+            Err(error) => _ = output.damaged.insert(id, error.to_string()),
+        }
+    }
+    output
+}
+
+fn causes(damaged: Vec<(String, RepositoryError)>) -> BTreeMap<String, String> {
+    // A backup may be deleted while a step runs.
+    let damaged = damaged.into_iter().filter(|it| !matches!(it.1, RepositoryError::BackupNotFound(_)));
+    damaged.map(|(id, error)| (id, error.to_string())).collect()
+}
