@@ -39,6 +39,8 @@ pub struct DomainSpec {
     /// Paths of NovaCron-managed disks to detach. An attached disk that is in neither this list nor
     /// `disks` was added outside NovaCron and is left alone.
     pub detaching: Vec<PathBuf>,
+    /// Whether a failed disk read pauses the guest instead of reaching it.
+    pub pauses_on_read_error: bool,
     pub cdroms: Vec<DomainCd>,
     pub nics: Vec<DomainNic>,
     pub binding: HostBinding,
@@ -139,6 +141,7 @@ impl DomainSpec {
             kernel: None,
             disks: Vec::new(),
             detaching: Vec::new(),
+            pauses_on_read_error: false,
             cdroms: Vec::new(),
             nics: Vec::new(),
             binding: HostBinding::default(),

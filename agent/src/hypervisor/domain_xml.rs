@@ -361,8 +361,9 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
     let pci_slot = match disk.kind {
         DiskKind::Writable => {
             let cache = ("cache", cache_name(disk.cache));
-            let kind =
-                [("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
+            let mut kind =
+                vec![("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
+            kind.extend(spec.pauses_on_read_error.then_some(("rerror_policy", "stop")));
             xml.empty("driver", &kind);
             disk.pci_slot
         }

@@ -273,6 +273,22 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
 
 /// Whether the mirror of the disk at `path` has no pending data.
 fn is_synced(domain: &Domain, path: &Path) -> CallResult<bool> {
+    Ok(block_job(domain, path)?.is_none_or(|job| job.cur == job.end))
+}
+
+/// Starts a block pull of the disk at `path`.
+pub(super) fn start_pull(domain: &Domain, path: &Path) -> CallResult<()> {
+    let disk = text(path)?;
+    // SAFETY: the domain and string outlive the call.
+    let started = unsafe { sys::virDomainBlockPull(domain.as_ptr(), disk.as_ptr(), 0, 0) };
+    if started < 0 { Err(Error::last_error().into()) } else { Ok(()) }
+}
+
+/// Returns the progress of the block job of the disk at `path`, if it has one.
+pub(super) fn block_job(
+    domain: &Domain,
+    path: &Path,
+) -> CallResult<Option<sys::virDomainBlockJobInfo>> {
     let disk = text(path)?;
     let mut info = MaybeUninit::<sys::virDomainBlockJobInfo>::zeroed();
     // SAFETY: the domain and string outlive the call, and `info` holds only integers.
@@ -282,9 +298,9 @@ fn is_synced(domain: &Domain, path: &Path) -> CallResult<bool> {
         if found < 0 {
             return Err(Error::last_error().into());
         }
-        info.assume_init()
+        (found > 0).then_some(info.assume_init())
     };
-    Ok(info.cur == info.end)
+    Ok(info)
 }
 
 /// Ends the mirror job of `disk`, a path or a target such as `vda`. If the job was ready, the copy

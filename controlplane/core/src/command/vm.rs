@@ -1,8 +1,9 @@
 //! Commands on VMs.
 
+use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ConsoleKind, LocalOverride, VmSpec};
-use novacron_protocol::{HostId, LogIndex, Name, OperationId, VmId};
+use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::vm::action::VmAction;
@@ -51,12 +52,18 @@ pub enum VmCommand {
     FinishPreemption { vm: VmId, host: HostId },
     /// Starts a preempted VM, if its host has room again.
     RestartPreempted { vm: VmId },
+    /// Replaces the `disks` of a stopped VM with those in its backup. An empty list means all.
+    RestoreInPlace { backup: ObjectId, disks: Vec<Name>, start: RestoreStart, operation: OperationId },
+    /// Creates a VM from a backup, on `host` or on the best host.
+    RestoreAsNew { backup: ObjectId, vm: NewVm, host: Option<HostId>, live: bool },
+    /// Boots a backup in a temporary VM. The operation's result is that of the test.
+    TestBackup(BootTestRequest),
 }
 
 impl VmCommand {
     pub(super) fn version(&self) -> Version {
         match self {
-            Self::Create(vm) | Self::Adopt { vm, .. } => vm.spec.version(),
+            Self::Create(vm) | Self::Adopt { vm, .. } | Self::RestoreAsNew { vm, .. } => vm.spec.version(),
             Self::SetSpec { spec, .. } => spec.version(),
             Self::SetTarget { action, .. } => match action {
                 VmAction::Start
@@ -71,6 +78,8 @@ impl VmCommand {
                 | VmAction::DeleteSnapshot(_) => Version::FIRST,
             },
             Self::Clone { .. }
+            | Self::RestoreInPlace { .. }
+            | Self::TestBackup(_)
             | Self::Rename { .. }
             | Self::Repin { .. }
             | Self::Preempt { .. }
@@ -112,4 +121,14 @@ pub struct NewClone {
 pub enum StartPolicy {
     Start,
     LeaveStopped,
+}
+
+/// A boot test of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootTestRequest {
+    pub backup: ObjectId,
+    /// Id of the temporary VM.
+    pub vm: VmId,
+    pub operation: OperationId,
+    pub test: BootTest,
 }

@@ -50,12 +50,12 @@ pub fn moves(
         if moves.len() >= MOVES_MAX || !handled.insert(vm.meta.id) {
             continue;
         }
-        let tied = match restarts(&vm, host) {
+        let tied = match restarts(plan, &vm, host) {
             true => colocation::colocated(plan, &vm),
             false => Vec::new(),
         };
         if tied.len() > 1 {
-            handled.extend(tied.iter().filter(|it| restarts(it, host)).map(|it| it.meta.id));
+            handled.extend(tied.iter().filter(|it| restarts(plan, it, host)).map(|it| it.meta.id));
             moves.extend(joint_moves(plan, &tied, host, excluded));
         } else {
             moves.extend(move_of(plan, &vm, host, excluded));
@@ -74,7 +74,7 @@ fn move_of(
 ) -> Option<(VmId, Option<HostId>)> {
     match vm.status.target {
         TargetState::Absent => Some((vm.meta.id, None)),
-        _ if restarts(vm, host) => {
+        _ if restarts(plan, vm, host) => {
             // On any other host, the VM could take capacity that is reserved for another VM.
             let takes = |to: &Host| scheduler::reasons_against(plan, vm, to).is_empty();
             let standby = plan.failover_reserve.standby_of(vm.meta.id);
@@ -96,7 +96,7 @@ fn joint_moves(
     excluded: &BTreeSet<HostId>,
 ) -> FailoverMoves {
     let may_leave =
-        |vm: &Vm| restarts(vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm);
+        |vm: &Vm| restarts(plan, vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm);
     if !vms.iter().all(may_leave) {
         return Vec::new();
     }
@@ -112,9 +112,9 @@ fn joint_moves(
 
 /// Whether `vm` is to restart elsewhere. Stopped, paused and non-HA VMs are not. A paused VM cannot
 /// resume elsewhere, because its memory was lost with the `host`.
-fn restarts(vm: &Vm, host: &Host) -> bool {
+fn restarts(state: &State, vm: &Vm, host: &Host) -> bool {
     vm.status.target == TargetState::Running
-        && !vm.is_only_on(host)
+        && !state.has_only_copy(host, vm)
         && (vm.spec.ha.fails_over() || host.status.given_up)
 }
 

@@ -79,6 +79,10 @@ impl State {
         tx.start_resync(RestoreInfo { at: *at, from, first_member });
         let message = format!("cluster restored as of entry {from}, with member {first_member}");
         tx.emit(EventKind::ClusterRestored, None, message);
+        // The queues hold at least the task that wrote this backup.
+        for id in tx.resources.repositories.ids() {
+            tx.cancel_maintenance(id, "the cluster was restored");
+        }
         tx.audit_restore();
         // A login may have been revoked since the backup.
         tx.resources.logins.remove_where(|_| true);

@@ -82,7 +82,7 @@ impl Transaction<'_> {
             moves.contains(&(vm.meta.id, to))
                 && vm.status.target != TargetState::Absent
                 && self.is_sole_owner(from, vm)
-                && !self.host(from).is_some_and(|host| vm.is_only_on(host))
+                && !self.host(from).is_some_and(|host| self.has_only_copy(host, vm))
         };
         let vms = colocation::colocated(self, vm);
         checked.extend(vms.iter().map(|it| it.meta.id).filter(|other| *other != id));
@@ -92,7 +92,10 @@ impl Transaction<'_> {
             self.evict(vm.meta.id, from);
             let disks = match self.assign_host(vm.meta.id, to) {
                 Some(at) => format!("from its replica of {at}"),
-                None => "with fresh disks".to_owned(),
+                None => match self.vm(vm.meta.id).and_then(|vm| self.restore_progress(vm)?.backup) {
+                    Some(backup) => format!("from backup {backup}"),
+                    None => "with fresh disks".to_owned(),
+                },
             };
             let (from, to) = (self.host_name(Some(from)), self.host_name(Some(to)));
             let message = format!("{vm} failed over to host {to} {disks}: host {from} is lost");
@@ -108,6 +111,14 @@ impl Transaction<'_> {
         let usage = vm.usage();
         let leftover = DesiredVm { retention: leftover_retention(&vm), ..vm.desired() };
         let action = vm.status.action.take();
+        let restore = self.restore_for_failover(&vm);
+        if let Some(lost) = vm.status.restore.take() {
+            vm.status.origin = DiskOrigin::Image;
+            if restore.as_ref().is_none_or(|restore| restore.id != lost.id) {
+                let reason = "the host was lost during the restore".to_owned();
+                self.end_operation(lost.id, OperationStatus::Failed { reason });
+            }
+        }
         vm.status.host = None;
         vm.status.add_former_host(from);
         vm.status.seen = None;
@@ -123,6 +134,9 @@ impl Transaction<'_> {
             // before it could start the VM. Recreate the disks from the VM's boot image.
             vm.status.origin = DiskOrigin::Image;
             self.release_leftovers(id);
+        }
+        if restore.is_some() {
+            (vm.status.origin, vm.status.restore) = (DiskOrigin::Backup, restore);
         }
         if vm.status.origin == DiskOrigin::Image {
             vm.status.has_secure_boot_keys = None;
@@ -178,7 +192,7 @@ impl Transaction<'_> {
         target: TargetState,
     ) {
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
-        (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
+        (leftover.origin, leftover.action, leftover.restore) = (DiskOrigin::Image, None, None);
         // The VM may now be running on another host. If an operator starts this host's outdated
         // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;

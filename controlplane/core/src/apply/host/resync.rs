@@ -256,6 +256,7 @@ impl Transaction<'_> {
             attempts: unused,
             migration,
             origin: held.origin,
+            restore: held.restore.clone(),
             keeps_disks: held.retention == DiskRetention::All,
             ..StoredVmStatus::default()
         };

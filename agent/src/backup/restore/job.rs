@@ -1,0 +1,159 @@
+//! The steps of a restore, and its retries.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use novacron_protocol::backup::catalog::{NVRAM_ATTACHMENT, TPM_ATTACHMENT};
+use novacron_protocol::backup::restore::RestorePurpose;
+use novacron_repository::store::Throttle;
+use novacron_repository::{Manifest, Progress, Repository};
+
+use super::context::{JobContext, RestoreError, RestoreResult};
+use super::image::{self, DiskLayout, ImageWriter};
+use super::live::LiveRestore;
+use super::server;
+use crate::disk::qemu_img;
+use crate::storage::layout::{FirmwareState, RestoredDisk};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+/// Short, because a guest may be waiting for its data.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
+/// Delay after an error that needs an operator. Each attempt may download whole disks.
+const FAILURE_DELAY: Duration = Duration::from_secs(120);
+
+/// Runs the restore until it has ended or left the desired state.
+pub(super) fn run(job: &JobContext, throttle: &Throttle) {
+    let (vm, files) = (job.vm, &job.copier.vms);
+    let _hold = job.copier.hold(vm);
+    let (mut live, mut delay) = (LiveRestore::new(job), Duration::ZERO);
+    while job.sleep(delay).is_ok() {
+        let Err(error) = attempt(job, throttle, &mut live) else {
+            job.is_usable.send_replace(true);
+            return job.report(true, None);
+        };
+        tracing::warn!(%vm, %error, "restore attempt failed");
+        // Frees the space of partly written disks. The next attempt reports any error.
+        let _ = files.install_restore(vm);
+        let is_unchanged = files.committed_restore(vm).is_ok_and(|it| it != Some(job.restore.id));
+        let may_end = match job.restore.purpose {
+            RestorePurpose::InPlace | RestorePurpose::NewVm => is_unchanged,
+            RestorePurpose::Recovery => false,
+            RestorePurpose::BootTest(_) => true,
+        };
+        let has_ended = may_end && (!error.is_transient() || job.is_cancelled());
+        job.report(has_ended, Some(error.to_string()));
+        if has_ended {
+            return;
+        }
+        delay = match error.is_transient() || job.restore.live {
+            true => (delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+            false => FAILURE_DELAY,
+        };
+    }
+}
+
+fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) -> RestoreResult<()> {
+    let (files, restore) = (&job.copier.vms, &job.restore);
+    let vm = job.input.lock().vm.clone();
+    let mut installed = files.install_restore(vm.id)?;
+    if files.committed_restore(vm.id)? != Some(restore.id) {
+        check_not_cancelled(job)?;
+        let (repository, manifest) = open_backup(job, throttle)?;
+        let mut disks = files.restorable_disks(&vm)?;
+        disks.retain(|disk| match restore.disks.as_slice() {
+            [] => manifest.disks.iter().any(|saved| saved.name == disk.name),
+            chosen => chosen.iter().any(|name| name.as_str() == disk.name),
+        });
+        check_replaceable(&disks)?;
+        let firmware = restore.disks.is_empty().then(|| read_firmware(&repository, &manifest));
+        let firmware = firmware.transpose()?;
+        stage(job, &repository, &manifest, &disks)?;
+        check_replaceable(&disks)?;
+        check_not_cancelled(job)?;
+        files.commit_restore(vm.id, restore.id, &disks, firmware)?;
+        installed = files.install_restore(vm.id)?;
+    }
+    if restore.live {
+        let mut backup = None;
+        for disk in files.restorable_disks(&vm)? {
+            if installed.contains(&disk.path) && qemu_img::has_backing_file(&disk.path)? {
+                let opened = backup.take().map_or_else(|| open_backup(job, throttle), Ok)?;
+                let (repository, manifest) = &*backup.insert(opened);
+                live.serve(repository.disk_reader(manifest, &disk.name)?, disk)?;
+            }
+        }
+        job.is_usable.send_replace(true);
+        match &restore.purpose {
+            RestorePurpose::BootTest(test) => return live.await_boot(test),
+            _ => live.complete()?,
+        }
+    }
+    // Only a restore in place is a request to discard the previous disks.
+    match restore.purpose {
+        RestorePurpose::InPlace => Ok(files.remove_replaced(vm.id)?),
+        _ => Ok(files.retain_replaced(&vm)?),
+    }
+}
+
+fn open_backup(job: &JobContext, throttle: &Throttle) -> RestoreResult<(Repository, Manifest)> {
+    let access = job.input.lock().access.clone().ok_or(RestoreError::NoAccess)?;
+    let repository = novacron_daemon::repository::open(&access, Some(Arc::clone(throttle)))?;
+    let manifest = repository.manifest(&job.restore.manifest.to_string())?;
+    Ok((repository, manifest))
+}
+
+fn check_not_cancelled(job: &JobContext) -> RestoreResult<()> {
+    if job.is_cancelled() { Err(RestoreError::Cancelled) } else { Ok(()) }
+}
+
+fn check_replaceable(disks: &[RestoredDisk]) -> RestoreResult<()> {
+    disks.iter().try_for_each(|RestoredDisk { name, path, .. }| match path {
+        _ if path.is_symlink() => Err(RestoreError::Adopted(name.clone())),
+        _ if path.exists() && qemu_img::is_open(path) => Err(RestoreError::InUse(name.clone())),
+        _ => Ok(()),
+    })
+}
+
+fn read_firmware(repository: &Repository, manifest: &Manifest) -> RestoreResult<FirmwareState> {
+    let read = |name: &str| {
+        let is_saved = manifest.attachments.iter().any(|it| it.name == name);
+        is_saved.then(|| repository.attachment(manifest, name)).transpose()
+    };
+    Ok(FirmwareState { nvram: read(NVRAM_ATTACHMENT)?, tpm: read(TPM_ATTACHMENT)? })
+}
+
+/// Writes the new disks beside the current ones.
+fn stage(
+    job: &JobContext,
+    repository: &Repository,
+    manifest: &Manifest,
+    disks: &[RestoredDisk],
+) -> RestoreResult<()> {
+    let mut layouts = Vec::new();
+    for disk in disks {
+        layouts.push(DiskLayout::of(&repository.disk_reader(manifest, &disk.name)?)?);
+    }
+    let total_bytes = layouts.iter().map(DiskLayout::data_bytes).sum();
+    let (done_bytes, progress) = (AtomicU64::new(0), Progress::default());
+    for (disk, layout) in disks.iter().zip(&layouts) {
+        let path = disk.staged();
+        if !matches!(job.restore.purpose, RestorePurpose::BootTest(_)) {
+            layout.check_free_space(&path)?;
+        }
+        if job.restore.live {
+            image::create_overlay(&path, layout, disk.size, &server::new_uri())?;
+            continue;
+        }
+        let writer = ImageWriter::create(&path, layout, disk.size)?;
+        let sink = |offset, data: &[u8]| {
+            if job.is_cancelled() {
+                progress.cancel();
+            }
+            job.advance(done_bytes.fetch_add(data.len() as u64, Ordering::Relaxed), total_bytes);
+            writer.write_at(offset, data)
+        };
+        repository.restore(manifest, &disk.name, &sink, &progress)?;
+    }
+    Ok(())
+}

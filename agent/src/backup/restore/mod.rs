@@ -1,0 +1,120 @@
+//! Restores VMs from backups and runs boot tests.
+//!
+//! Each restore in the desired state has a thread, which resumes from the VM's files after an agent
+//! restart. The VM's reconciler waits for that thread before it starts the guest.
+
+mod context;
+mod image;
+mod job;
+mod live;
+mod server;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use novacron_agent_core::{HostReconciler, TaskOutcome};
+use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::{Generation, VmId};
+use novacron_repository::store::Throttle;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::storage::copy::DiskCopier;
+use context::{JobContext, JobInput};
+
+/// The event loop's interface to this host's restores.
+pub(crate) struct Restorer {
+    copier: DiskCopier,
+    throttle: Throttle,
+    jobs: BTreeMap<VmId, Arc<JobContext>>,
+    file_locks: BTreeMap<VmId, Weak<Mutex<()>>>,
+    changed: Arc<Notify>,
+    /// The generation and report version of the reconciler when the jobs were last updated.
+    synced: Option<(Generation, u64)>,
+}
+
+impl Restorer {
+    pub(crate) fn new(copier: DiskCopier, throttle: Throttle) -> Self {
+        let (jobs, file_locks) = (BTreeMap::new(), BTreeMap::new());
+        Self { copier, throttle, jobs, file_locks, changed: Arc::default(), synced: None }
+    }
+
+    /// Starts and stops jobs to match the desired state, and passes their progress to `core`.
+    pub(crate) fn sync(&mut self, core: &mut HostReconciler) {
+        let version = Some((core.generation(), core.report_version()));
+        if std::mem::replace(&mut self.synced, version) != version {
+            let mut obsolete = std::mem::take(&mut self.jobs);
+            for (vm, _) in core.vms().filter(|(vm, _)| vm.target != TargetState::Absent) {
+                let Some(restore) = vm.restore.as_deref() else { continue };
+                let all = &core.desired().repositories;
+                let access = all.iter().find(|it| it.id == restore.repository).cloned();
+                let input = JobInput { vm: vm.clone(), access };
+                let job = match obsolete.get(&vm.id).filter(|it| it.restore.id == restore.id).cloned() {
+                    Some(job) => {
+                        obsolete.remove(&vm.id);
+                        *job.input.lock() = input;
+                        job
+                    }
+                    None => self.start(JobContext::new(restore, input, &self.copier, &self.changed)),
+                };
+                self.jobs.insert(vm.id, job);
+            }
+            for (vm, job) in obsolete {
+                job.stopped.cancel();
+                core.handle_restore(vm, None);
+            }
+        }
+        for (vm, job) in &self.jobs {
+            core.handle_restore(*vm, Some(job.observed()));
+        }
+    }
+
+    fn start(&mut self, context: JobContext) -> Arc<JobContext> {
+        let job = Arc::new(context);
+        let (own, lock, throttle) = (Arc::clone(&job), self.file_lock(job.vm), Arc::clone(&self.throttle));
+        let spawned = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
+            let _files = lock.lock();
+            job::run(&own, &throttle);
+        });
+        if let Err(error) = spawned {
+            job.report(false, Some(format!("cannot start a thread: {error}; restart the agent")));
+        }
+        job
+    }
+
+    /// Returns the lock that a restore holds while it may change the files of `vm`.
+    pub(crate) fn file_lock(&mut self, vm: VmId) -> Arc<Mutex<()>> {
+        self.file_locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = self.file_locks.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+        self.file_locks.insert(vm, Arc::downgrade(&lock));
+        lock
+    }
+
+    /// Completes when a job has progress to report.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Waits until the guest may use the disks of its restore, or that restore is withdrawn.
+    pub(crate) fn usable_disks(
+        &self,
+        vm: &DesiredVm,
+        cancellation: CancellationToken,
+    ) -> impl Future<Output = TaskOutcome> + Send + use<> {
+        let job = self.jobs.get(&vm.id).cloned();
+        async move {
+            let Some(job) = job else {
+                return TaskOutcome::Unavailable("the restore has not started".to_owned());
+            };
+            let mut usable_rx = job.is_usable.subscribe();
+            let usable = async { usable_rx.wait_for(|is_usable| *is_usable).await.is_ok() };
+            tokio::select! {
+                biased;
+                () = cancellation.cancelled() => TaskOutcome::Abandoned,
+                () = job.stopped.cancelled() => TaskOutcome::Abandoned,
+                true = usable => TaskOutcome::Done,
+            }
+        }
+    }
+}

@@ -1,0 +1,393 @@
+//! Starts and ends restores and boot tests of VM backups.
+//!
+//! A restore is part of its VM's desired state until the host reports that it has ended. A boot
+//! test is a live restore into a temporary VM.
+
+use novacron_protocol::backup::catalog::{BackupMetadata, BackupState, ROOT_DISK};
+use novacron_protocol::backup::restore::{
+    BootTestResult, DesiredRestore, RestorePurpose, RestoreStart, RestoreView,
+};
+use novacron_protocol::vm::{
+    DiskOrigin, HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState,
+};
+use novacron_protocol::{ByteCount, HostId, Name, ObjectId, OperationId, VmId};
+
+use crate::apply::transaction::Transaction;
+use crate::apply::vm::check_feasible;
+use crate::command::{BootTestRequest, NewVm, StartPolicy, VmAction};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::backup::catalog::{Backup, BackupSpec};
+use crate::resources::backup::restore::{adapted_spec, boot_test_spec};
+use crate::resources::event::EventKind;
+use crate::resources::host::Host;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::{Vm, VmKey};
+use crate::scheduler;
+use crate::state::State;
+
+impl State {
+    /// Whether a VM still needs the data of the backup with this catalog id.
+    pub fn is_being_restored(&self, backup: ObjectId) -> bool {
+        self.backup(backup).is_some_and(|backup| {
+            let key = VmKey::Restoring(backup.spec.manifest);
+            self.resources.vms.with_key(&key).next().is_some()
+        })
+    }
+
+    /// Returns the spec of a new VM for `backup`, and warnings about its differences from the
+    /// original.
+    ///
+    /// # Errors
+    /// If the backup has no data, or the VM needs a kernel image that is missing.
+    pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
+        let has_image = |id| self.image(id).is_some_and(|it| it.meta.project == backup.meta.project);
+        let has_pool = |pool: &Name| self.hosts().any(|it| it.disk_capacity(Some(pool)).is_some());
+        adapted_spec(metadata_of(backup)?, has_image, has_pool)
+            .map_err(|error| conflict!("cannot restore {backup}: {error}"))
+    }
+
+    /// Describes the VM's restore in progress.
+    pub fn restore_progress(&self, vm: &Vm) -> Option<RestoreView> {
+        let restore = vm.status.restore.as_deref()?;
+        let seen = vm.status.seen.as_ref().and_then(|seen| seen.restore.as_deref());
+        let seen = seen.filter(|seen| seen.id == restore.id);
+        Some(RestoreView {
+            backup: self.source_of(restore).map(|backup| backup.meta.name.clone()),
+            percent: seen.map_or(0, |seen| seen.percent),
+            error: seen.and_then(|seen| seen.error.clone()),
+        })
+    }
+
+    /// Whether `vm` must not fail over, because the `lost` host has the only copy of its data.
+    pub(crate) fn has_only_copy(&self, lost: &Host, vm: &Vm) -> bool {
+        let needs_backup = vm.spec.ha == HaPolicy::Restore && !lost.status.given_up;
+        vm.is_only_on(lost) || (needs_backup && self.restore_for_failover(vm).is_none())
+    }
+
+    /// Returns the restore that gives `vm` its disks on another host, if any.
+    pub(crate) fn restore_for_failover(&self, vm: &Vm) -> Option<Box<DesiredRestore>> {
+        if vm.status.target == TargetState::Absent || vm.status.replicas.complete().is_some() {
+            return None;
+        }
+        let unfinished = vm.status.restore.clone().filter(|it| it.disks.is_empty() && !it.cancelled);
+        let mut restore = unfinished.or_else(|| {
+            let backup = self.latest_backup(vm.meta.id)?;
+            let id = OperationId::from_uuid(backup.meta.id.as_uuid());
+            (vm.spec.ha == HaPolicy::Restore && backup.meta.project == vm.meta.project)
+                .then(|| restore_of(backup, id, RestorePurpose::Recovery))
+        })?;
+        if !matches!(restore.purpose, RestorePurpose::BootTest(_)) {
+            restore.purpose = RestorePurpose::Recovery;
+        }
+        Some(restore)
+    }
+
+    fn source_of(&self, restore: &DesiredRestore) -> Option<&Backup> {
+        self.backup_at(restore.repository, restore.manifest)
+    }
+}
+
+impl Vm {
+    /// Fails while the VM's disks are incomplete.
+    pub(crate) fn check_not_restoring(&self) -> Result<(), Rejection> {
+        match self.status.restore {
+            Some(_) => Err(conflict!("{self} is being restored from a backup; wait for the end")),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if a restore in progress excludes `action`.
+    pub(crate) fn check_restore_allows(&self, action: &VmAction) -> Result<(), Rejection> {
+        match action {
+            VmAction::Delete { .. } => Ok(()),
+            VmAction::TakeSnapshot(_) | VmAction::Revert(_) => self.check_not_restoring(),
+            _ if self.depends_on_backup() => Ok(()),
+            _ => self.check_not_restoring(),
+        }
+    }
+
+    /// Whether the VM has a restore that may be unable to fall back to earlier disks.
+    fn depends_on_backup(&self) -> bool {
+        self.status.restore.as_ref().is_some_and(|restore| match restore.purpose {
+            RestorePurpose::InPlace | RestorePurpose::NewVm => restore.live,
+            RestorePurpose::Recovery => true,
+            RestorePurpose::BootTest(_) => false,
+        })
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn restore_in_place(
+        &mut self,
+        backup: ObjectId,
+        disks: &[Name],
+        start: RestoreStart,
+        operation: OperationId,
+    ) -> ApplyResult {
+        let backup = self.resources.backups.require(backup)?;
+        let id = backup.spec.origin.vm;
+        let is_usable = |vm: &&Vm| {
+            vm.meta.project == backup.meta.project && vm.status.target != TargetState::Absent
+        };
+        let vm = self.vm(id).filter(is_usable).ok_or_else(|| {
+            conflict!("cannot restore {backup} in place: its VM is gone; restore it as a new VM")
+        })?;
+        check_disks(vm, metadata_of(backup)?, disks)?;
+        let mut restore = restore_of(backup, operation, self.check_replaceable(vm, disks)?);
+        (restore.disks, restore.live) = (disks.to_vec(), start == RestoreStart::Live);
+        let message = format!("{vm}: restore of {backup} accepted");
+        let target = match start {
+            RestoreStart::LeaveStopped => TargetState::Stopped,
+            RestoreStart::Start | RestoreStart::Live => TargetState::Running,
+        };
+        self.begin_operation(operation, OperationKind::RestoreVm, OperationSubject::Vm(id))?;
+        self.update_vm(id, |status| {
+            (status.origin, status.restore) = (DiskOrigin::Backup, Some(restore));
+            status.action = None;
+        });
+        self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
+        self.retarget(id, target, StopMode::Graceful);
+        Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Checks that the `disks` of `vm` may be replaced now. Returns the purpose of such a restore.
+    fn check_replaceable(&self, vm: &Vm, disks: &[Name]) -> Result<RestorePurpose, Rejection> {
+        self.check_not_migrating(vm)?;
+        self.check_not_cloned(vm)?;
+        let seen = vm.status.seen.as_ref();
+        let (purpose, is_off) = if vm.depends_on_backup() && disks.is_empty() {
+            // Another backup is the remedy for a restore that cannot complete.
+            let up = [VmState::Running, VmState::Paused, VmState::Stopping];
+            (RestorePurpose::Recovery, seen.is_none_or(|seen| !up.contains(&seen.state)))
+        } else {
+            vm.check_not_restoring()?;
+            // A VM whose disks are corrupt may be unable to reach the stopped state.
+            let is_broken = vm.status.target == TargetState::Stopped
+                && vm.status.origin == DiskOrigin::Image
+                && vm.has_failed();
+            (RestorePurpose::InPlace, vm.is_confirmed_off() || is_broken)
+        };
+        let obstacle = if !vm.status.host.is_some_and(|host| self.is_connected(host)) {
+            "it has no reachable host; restore the backup as a new VM"
+        } else if !is_off {
+            "it is not stopped; stop it first"
+        } else if vm.status.preemption.is_some() {
+            "it was preempted; restore the backup as a new VM"
+        } else if seen.is_some_and(|seen| seen.has_snapshots) {
+            "its snapshots would be lost; delete them or restore the backup as a new VM"
+        } else {
+            return Ok(purpose);
+        };
+        Err(conflict!("cannot restore {vm} in place: {obstacle}"))
+    }
+
+    pub(crate) fn restore_as_new(
+        &mut self,
+        backup: ObjectId,
+        new: &NewVm,
+        host: Option<HostId>,
+        live: bool,
+    ) -> ApplyResult {
+        let vm = self.restored_vm(backup, new, RestorePurpose::NewVm, live)?;
+        if let Some(host) = host {
+            let host = self.require_host(host)?;
+            check_feasible(&vm, host, &scheduler::reasons_against(self, &vm, host))?;
+        }
+        self.insert_restored(vm, OperationKind::RestoreVm, new.operation, host)
+    }
+
+    pub(crate) fn test_backup(&mut self, request: &BootTestRequest) -> ApplyResult {
+        let BootTestRequest { vm: id, operation, .. } = *request;
+        if let Some((field, message)) = request.test.error() {
+            return Err(Rejection::invalid(field, format!("{field} {message}")));
+        }
+        let backup = self.resources.backups.require(request.backup)?;
+        let original = backup.spec.origin.vm;
+        let spec = Box::new(boot_test_spec(&self.restored_spec(backup)?.0, &backup.meta.name));
+        let name = format!("boot-test-{id}").parse().expect("a UUID is valid in a name");
+        let new = NewVm { id, name, spec, start: StartPolicy::Start, operation };
+        let purpose = RestorePurpose::BootTest(request.test.clone());
+        let vm = self.restored_vm(request.backup, &new, purpose, true)?;
+        // The original's host has the image, and can reach a repository that is local to its site.
+        let host = self.vm(original).and_then(|original| self.host_of(original));
+        let fits = |host: &&Host| scheduler::reasons_against(self, &vm, host).is_empty();
+        let host = host.filter(fits).map(|host| host.meta.id);
+        self.insert_restored(vm, OperationKind::TestBackup, operation, host)
+    }
+
+    /// Builds the record of a new VM in the project of `backup`.
+    fn restored_vm(
+        &mut self,
+        backup: ObjectId,
+        new: &NewVm,
+        purpose: RestorePurpose,
+        live: bool,
+    ) -> Result<Vm, Rejection> {
+        self.target_project = self.project_of(ResourceId::Backup(backup)).cloned();
+        let backup = self.resources.backups.require(backup)?;
+        let mut vm = self.new_vm(new, self.check_spec(&backup.meta.project, &new.spec)?)?;
+        self.check_mac_addresses(&vm, &new.spec, &[])?;
+        let mut restore = restore_of(backup, new.operation, purpose);
+        restore.live = live;
+        vm.status.pin.clone_from(&metadata_of(backup)?.pin);
+        (vm.status.origin, vm.status.restore) = (DiskOrigin::Backup, Some(restore));
+        Ok(vm)
+    }
+
+    fn insert_restored(
+        &mut self,
+        vm: Vm,
+        kind: OperationKind,
+        operation: OperationId,
+        host: Option<HostId>,
+    ) -> ApplyResult {
+        let id = vm.meta.id;
+        self.begin_operation(operation, kind, OperationSubject::Vm(id))?;
+        let message = format!("{vm} placed on host {}", self.host_name(host));
+        self.insert_vm(vm);
+        if let Some(host) = host {
+            self.assign_host(id, host);
+            self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
+        }
+        Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Ends the VM's restore if `report` says so. Returns whether the VM's operation must ignore
+    /// the report, because the power state does not tell how the restore is doing.
+    pub(crate) fn observe_restore(&mut self, report: &ObservedVm) -> bool {
+        let Some(restore) = self.active_restore(report.id) else { return false };
+        let is_test = matches!(restore.purpose, RestorePurpose::BootTest(_));
+        let error = match report.restore.as_deref() {
+            Some(seen) if seen.id == restore.id && seen.has_ended => seen.error.clone(),
+            _ if is_test && report.state == VmState::Failed => Some(report.reason.clone()),
+            _ => {
+                let is_open = self.operation(restore.id).is_some_and(|it| it.is_open());
+                return is_open && (is_test || !restore.live);
+            }
+        };
+        self.end_restore(report.id, &restore, error);
+        true
+    }
+
+    /// Cancels a restore or boot test. The operation of a restore stays open until the host
+    /// responds, because only the host knows whether it has replaced the disks.
+    pub(crate) fn cancel_restore(&mut self, id: VmId, reason: String) -> ApplyResult {
+        let restore = self.active_restore(id);
+        let Some(mut restore) = restore.filter(|it| it.purpose != RestorePurpose::Recovery) else {
+            return Err(conflict!("cannot cancel the restore: the VM has no other disks"));
+        };
+        restore.cancelled = true;
+        let is_placed = self.vm(id).is_some_and(|vm| vm.status.host.is_some());
+        if is_placed && !matches!(restore.purpose, RestorePurpose::BootTest(_)) {
+            self.update_vm(id, |status| status.restore = Some(restore));
+            self.touch(id);
+        } else {
+            self.end_restore(id, &restore, Some(reason));
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Fails a boot test whose operation has timed out.
+    pub(crate) fn expire_boot_test(&mut self, id: VmId, reason: &str) {
+        if let Some(restore) = self.active_restore(id) {
+            self.end_restore(id, &restore, Some(reason.to_owned()));
+        }
+    }
+
+    fn active_restore(&self, id: VmId) -> Option<Box<DesiredRestore>> {
+        self.vm(id).filter(|vm| vm.status.target != TargetState::Absent)?.status.restore.clone()
+    }
+
+    fn end_restore(&mut self, id: VmId, restore: &DesiredRestore, error: Option<String>) {
+        let status = match error.clone() {
+            None => OperationStatus::Done,
+            Some(reason) if restore.cancelled => OperationStatus::Cancelled { reason },
+            Some(reason) => OperationStatus::Failed { reason },
+        };
+        if !matches!(status, OperationStatus::Cancelled { .. }) {
+            self.record_restore(id, restore, error.clone());
+        }
+        let target = match (&restore.purpose, error) {
+            (RestorePurpose::BootTest(_), _) | (RestorePurpose::NewVm, Some(_)) => {
+                Some(TargetState::Absent)
+            }
+            (RestorePurpose::InPlace, Some(_)) => Some(TargetState::Stopped),
+            (RestorePurpose::Recovery, Some(_)) => return,
+            (_, None) => None,
+        };
+        self.update_vm(id, |status| {
+            (status.origin, status.restore) = (DiskOrigin::Image, None);
+            // A failed restore leaves no disks. Any on the host are those of a VM with the same id.
+            status.keeps_disks = target.is_some() && restore.purpose == RestorePurpose::NewVm;
+        });
+        // After a success, the operation ends when the VM has reached its power state.
+        let Some(target) = target else { return self.touch(id) };
+        self.end_operation_on(OperationSubject::Vm(id), status);
+        self.retarget(id, target, StopMode::Force);
+    }
+
+    /// Emits the event for the end of a restore, and stores the result of a boot test.
+    fn record_restore(&mut self, id: VmId, restore: &DesiredRestore, error: Option<String>) {
+        let Some((vm, backup)) = self.vm(id).zip(self.source_of(restore)) else { return };
+        let is_test = matches!(restore.purpose, RestorePurpose::BootTest(_));
+        let (kind, message) = match (is_test, &error) {
+            (true, None) => (EventKind::BootTestPassed, format!("{backup} passed its boot test")),
+            (true, Some(why)) => {
+                (EventKind::BootTestFailed, format!("{backup} failed its boot test: {why}"))
+            }
+            (false, None) => (EventKind::VmRestored, format!("{vm} restored from {backup}")),
+            (false, Some(why)) => {
+                (EventKind::VmRestoreFailed, format!("cannot restore {vm} from {backup}: {why}"))
+            }
+        };
+        let (backup, result) = (backup.meta.id, BootTestResult { at: self.clock.into(), error });
+        if is_test {
+            self.modify::<BackupSpec, _>(backup, |_, status| status.boot_test = Some(result));
+            self.emit(kind, ResourceId::Backup(backup), message);
+        } else {
+            self.emit(kind, ResourceId::Vm(id), message);
+        }
+    }
+}
+
+fn restore_of(backup: &Backup, id: OperationId, purpose: RestorePurpose) -> Box<DesiredRestore> {
+    let (repository, manifest, disks) = (backup.spec.repository, backup.spec.manifest, Vec::new());
+    Box::new(DesiredRestore { id, repository, manifest, disks, live: false, purpose, cancelled: false })
+}
+
+/// Returns the metadata of a backup that has data. A damaged backup may have intact disks.
+fn metadata_of(backup: &Backup) -> Result<&BackupMetadata, Rejection> {
+    match (backup.state(), &backup.status.metadata) {
+        (BackupState::Complete | BackupState::Damaged, Some(metadata)) => Ok(metadata),
+        (state, _) => Err(conflict!("cannot restore {backup}: its state is {state}")),
+    }
+}
+
+/// Checks that the `chosen` disks, or else all, are in the backup and fit into those of `vm`.
+fn check_disks(vm: &Vm, metadata: &BackupMetadata, chosen: &[Name]) -> Result<(), Rejection> {
+    if let Some(name) = chosen.iter().find(|name| metadata.disks.iter().all(|it| it.name != **name))
+    {
+        let names: Vec<&str> = metadata.disks.iter().map(|disk| disk.name.as_str()).collect();
+        return Err(conflict!("the backup has no disk {name}; it has: {}", names.join(", ")));
+    }
+    for saved in metadata.disks.iter().filter(|it| chosen.is_empty() || chosen.contains(&it.name)) {
+        let size = match vm.spec.disks.iter().find(|disk| disk.name == saved.name) {
+            Some(disk) => disk.size,
+            None if saved.name.as_str() == ROOT_DISK => vm.root_disk().round_up(ByteCount::SECTOR),
+            None => ByteCount::ZERO,
+        };
+        if size < saved.size {
+            return Err(conflict!(
+                "{vm} has no disk {} of at least {}; add or enlarge it, or choose other disks",
+                saved.name,
+                saved.size
+            ));
+        }
+    }
+    // UEFI variables without Secure Boot keys would let the firmware boot unsigned code.
+    if chosen.is_empty() && vm.spec.platform().secure_boot && !metadata.spec.platform().secure_boot {
+        return Err(conflict!("{vm} uses Secure Boot, unlike the backup; choose single disks"));
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! Handlers that restore a backup or test whether it boots.
+
+use std::time::Duration;
+
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
+use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
+use novacron_daemon::repository::{self, OpenError};
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::vm::VmAccepted;
+use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
+use novacron_protocol::backup::restore::{
+    BootTest, RestoreBackup, RestoreDestination, RestoreStart,
+};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::limits::DISKS_MAX;
+use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{Name, VmId};
+
+use crate::api::find;
+use crate::api::http::{ApiError, ApiResult, Json, OptionalJson};
+use crate::api::request::{AppliedChange, RequestContext};
+use crate::api::routes::{Route, routes};
+use crate::api::v1::vm::action::{accepted, accepted_with};
+use crate::api::v1::vm::{cloud_init, user_data};
+use crate::threads::run_blocking;
+
+/// Time after which a VM is restored without its user-data. Members need not reach a repository.
+const USER_DATA_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The new VM exposes the backup's content, so these routes need more than reading the catalog.
+pub(super) fn all() -> [Route; 2] {
+    routes![restore, test].map(|route| route.needs(Verb::Connect, AccessKind::Backups))
+}
+
+/// Restore a backup in place or as a new VM.
+///
+/// Also needs the permission to write VMs. The operation of a live restore ends when the guest
+/// runs; the VM's `restore` field shows the further progress.
+#[utoipa::path(post, path = "/api/v1/backups/{backup}/restore",
+    request_body(content = RestoreBackup,
+        example = json!({"to": {"type": "new-vm", "name": "restored"}})),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> ApiResult {
+    let state = ctx.read_latest().await?.state;
+    ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+    if let Some(outcome) = ctx.previous_outcome(&state)? {
+        return accepted(&AppliedChange { outcome, state });
+    }
+    let source = ctx.find::<BackupSpec>(&state)?;
+    let (backup, start, operation) = (source.meta.id, request.start, ctx.new_operation());
+    match request.to {
+        RestoreDestination::InPlace { disks } if disks.len() > DISKS_MAX + 1 => {
+            Err(ApiError::invalid("/to/disks", "lists more disks than a VM can have"))
+        }
+        RestoreDestination::InPlace { disks } => {
+            accepted(&ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?)
+        }
+        RestoreDestination::NewVm { name, host, keep_identity } => {
+            let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
+            let (mut spec, mut warnings) = state.restored_spec(source)?;
+            ctx.caller.require_host_powers(&state, None, &spec)?;
+            let id = if keep_identity {
+                warnings.extend(restore_identity(&ctx, &state, source, &mut spec).await?);
+                source.spec.origin.vm
+            } else {
+                warnings.extend(drop_identity(&mut spec));
+                VmId::from_uuid(ctx.new_id())
+            };
+            let live = start == RestoreStart::Live;
+            let start = match start {
+                RestoreStart::LeaveStopped => StartPolicy::LeaveStopped,
+                RestoreStart::Start | RestoreStart::Live => StartPolicy::Start,
+            };
+            let vm = NewVm { id, name, spec: Box::new(spec), start, operation };
+            let command = VmCommand::RestoreAsNew { backup, vm, host, live };
+            accepted_with(&ctx.change(command).await?, warnings)
+        }
+    }
+}
+
+/// Removes the settings that would conflict with the original VM. Returns a warning.
+fn drop_identity(spec: &mut VmSpec) -> Option<String> {
+    *spec = spec.for_clone();
+    cloud_init::has_fixed_address(&spec.cloud_init).then(|| {
+        spec.cloud_init.network_config = None;
+        "the original's network_config has fixed addresses, so the new VM uses DHCP".to_owned()
+    })
+}
+
+/// Adds the original's user-data, on which the cloud-init instance id depends. Returns a warning if
+/// it cannot be read.
+async fn restore_identity(
+    ctx: &RequestContext,
+    state: &State,
+    backup: &Backup,
+    spec: &mut VmSpec,
+) -> Result<Option<String>, ApiError> {
+    if state.vm(backup.spec.origin.vm).is_some() {
+        let detail = format!("cannot restore {backup} with its identity: the VM still exists");
+        return Err(ApiError::new(ProblemCode::Conflict, detail).hint("restore it in place"));
+    }
+    let BackupSpec { repository: id, manifest, .. } = backup.spec;
+    let stored = state.repository(id).ok_or_else(|| find::missing("repository", id))?;
+    let access = ctx.api.keyring.repository_access(stored).await?;
+    let read = run_blocking(move || -> Result<Option<Vec<u8>>, OpenError> {
+        let repository = repository::open(&access, None)?;
+        let manifest = repository.manifest(&manifest.to_string())?;
+        let saved = manifest.attachments.iter().find(|it| it.name == USER_DATA_ATTACHMENT);
+        Ok(saved.map(|it| repository.attachment(&manifest, &it.name)).transpose()?)
+    });
+    let Ok(Ok(bytes)) = tokio::time::timeout(USER_DATA_TIMEOUT, read).await else {
+        return Ok(Some("this member cannot read the repository, so the VM has no user-data".into()));
+    };
+    spec.cloud_init.user_data = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    user_data::seal(ctx, None, &mut spec.cloud_init).await?;
+    Ok(None)
+}
+
+/// Test whether a backup boots.
+///
+/// Starts a temporary VM without NICs, which counts towards the project's quota. The operation
+/// fails if the test does. Also needs the permission to write VMs.
+#[utoipa::path(post, path = "/api/v1/backups/{backup}/test",
+    request_body(content = Option<BootTest>),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -> ApiResult {
+    ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+    if let Some((field, message)) = test.error() {
+        return Err(ApiError::invalid(&format!("/{field}"), message));
+    }
+    let (vm, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
+    let command =
+        |backup| VmCommand::TestBackup(BootTestRequest { backup, vm, operation, test }).into();
+    accepted(&ctx.change_target::<BackupSpec>(command).await?)
+}

@@ -1,0 +1,160 @@
+//! Restores and boot tests of VM backups, as exchanged with agents and API clients.
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::api::UtcTime;
+use crate::limits::{BOOT_TEST_TEXT_LEN_MAX, BOOT_TEST_TIMEOUT_MAX};
+use crate::{Millis, Name, ObjectId, OperationId};
+
+/// A request to a VM's host to fill the VM's disks from a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredRestore {
+    /// Id of the operation, if there is one. A host installs the disks of each id only once.
+    pub id: OperationId,
+    pub repository: ObjectId,
+    /// Id of the backup in the repository.
+    pub manifest: ObjectId,
+    /// The disks to restore. If empty: the firmware state and all disks that the VM still has.
+    pub disks: Vec<Name>,
+    /// Whether the guest may start before its data has arrived.
+    pub live: bool,
+    pub purpose: RestorePurpose,
+    /// Whether the host must give up, unless it has already installed the disks.
+    pub cancelled: bool,
+}
+
+/// The reason for a restore, which determines how a failure is handled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestorePurpose {
+    /// After a failure, the VM keeps its previous disks.
+    InPlace,
+    /// After a failure, the VM is deleted.
+    NewVm,
+    /// The VM has no usable disks, as after a failover, so the host retries indefinitely.
+    Recovery,
+    /// The VM is deleted when the test ends.
+    BootTest(BootTest),
+}
+
+/// The progress of a [`DesiredRestore`].
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+pub struct ObservedRestore {
+    pub id: OperationId,
+    /// Share of the data that has arrived. It grows in steps of 10, because it enters the Raft log.
+    pub percent: u8,
+    /// Whether the host has succeeded or given up.
+    pub has_ended: bool,
+    /// Why the last attempt failed, in at most `RESTORE_ERROR_LEN_MAX` bytes.
+    pub error: Option<String>,
+}
+
+/// The condition under which a backup passes its boot test.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BootTest {
+    /// Text that the guest must print on its serial console. By default, the test waits for a login
+    /// prompt or a response from the guest agent.
+    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128))]
+    pub expect: Option<String>,
+    /// Time that the guest gets to boot. The default is 5 minutes.
+    #[serde(rename = "timeout_ms")]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, minimum = 1000, maximum = 3600000))]
+    pub timeout: Millis,
+}
+
+impl Default for BootTest {
+    fn default() -> Self {
+        Self { expect: None, timeout: Millis(300_000) }
+    }
+}
+
+impl BootTest {
+    /// Returns the name and error message of the first invalid field.
+    pub fn error(&self) -> Option<(&'static str, String)> {
+        let lengths = 1..=BOOT_TEST_TEXT_LEN_MAX;
+        if self.expect.as_ref().is_some_and(|text| !lengths.contains(&text.chars().count())) {
+            return Some(("expect", format!("must have 1 to {BOOT_TEST_TEXT_LEN_MAX} characters")));
+        }
+        (!(Millis(1_000)..=BOOT_TEST_TIMEOUT_MAX).contains(&self.timeout))
+            .then(|| ("timeout_ms", format!("must be between 1s and {BOOT_TEST_TIMEOUT_MAX}")))
+    }
+}
+
+/// The result of a backup's latest boot test.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BootTestResult {
+    pub at: UtcTime,
+    /// `null` if the test passed.
+    pub error: Option<String>,
+}
+
+/// A request to restore a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoreBackup {
+    pub to: RestoreDestination,
+    #[serde(default)]
+    pub start: RestoreStart,
+}
+
+/// The VM that receives a backup's data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum RestoreDestination {
+    /// Replaces disks of the VM that was backed up. The VM must be stopped, and keeps its spec.
+    InPlace {
+        /// The disks to replace. The default is all disks, the UEFI variables and the TPM state.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(max_items = 17))]
+        disks: Vec<Name>,
+    },
+    /// Creates a VM with the spec in the backup.
+    NewVm {
+        name: Name,
+        /// Name of the VM's host. By default, the scheduler chooses one.
+        #[serde(default)]
+        host: Option<Name>,
+        /// Whether the VM gets the id, MAC addresses and user-data of the original, which must not
+        /// exist in this cluster.
+        #[serde(default)]
+        keep_identity: bool,
+    },
+}
+
+/// When a restored VM starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum RestoreStart {
+    #[default]
+    LeaveStopped,
+    /// The VM starts when its disks are complete.
+    Start,
+    /// The VM starts at once, and reads missing data from the repository.
+    Live,
+}
+
+/// A restore whose data has not fully arrived.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoreView {
+    /// Name of the backup, unless it has left the catalog.
+    pub backup: Option<Name>,
+    /// Share of the data that has arrived, in steps of 10.
+    pub percent: u8,
+    /// Why the host is retrying.
+    pub error: Option<String>,
+}
+
+impl std::fmt::Display for RestoreView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let backup = self.backup.as_ref().map_or("a backup", Name::as_str);
+        write!(f, "{}% of {backup} restored", self.percent)?;
+        self.error.iter().try_for_each(|error| write!(f, "; retrying: {error}"))
+    }
+}
