@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use novacron_controlplane_core::command::KeyCommand;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
+use novacron_controlplane_core::resources::backup::repository::Repository;
+use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_controlplane_core::resources::identity::secret::DataKey;
 use novacron_controlplane_core::state::sealed::SealPurpose;
 use novacron_controlplane_core::{Envelope, State};
@@ -145,6 +147,25 @@ impl Keyring {
             vm.spec.cloud_init.user_data = Some(into_text(plain)?);
         }
         Ok(())
+    }
+
+    /// Decrypts the secrets of a repository without waiting.
+    pub(crate) fn open_repository(&self, access: &mut RepositoryAccess) -> Result<(), KeyringError> {
+        if let Some(sealed) = access.sealed.take() {
+            let plain = self.open_cached(SealPurpose::Repository, &sealed)?;
+            access.secrets = serde_json::from_slice(&plain).map_err(|_| KeyringError::Invalid)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the decrypted data for opening a repository.
+    pub(crate) async fn repository_access(
+        &self,
+        repository: &Repository,
+    ) -> Result<RepositoryAccess, KeyringError> {
+        let plain = self.open(SealPurpose::Repository, &repository.spec.secrets).await?;
+        let secrets = serde_json::from_slice(&plain).map_err(|_| KeyringError::Invalid)?;
+        Ok(RepositoryAccess { secrets, sealed: None, ..repository.access() })
     }
 
     /// Encrypts the user-data of a VM that a host reported. Discards any ciphertext from the host.

@@ -31,6 +31,8 @@ pub enum SealPurpose<'a> {
     Authority,
     /// A value that a client stores. A key rotation invalidates it.
     Cookie,
+    /// The key and credentials of a backup repository.
+    Repository,
 }
 
 impl<'a> SealPurpose<'a> {
@@ -48,6 +50,7 @@ impl<'a> SealPurpose<'a> {
             Self::SigningKey => "signing-key".to_owned(),
             Self::Authority => "authority".to_owned(),
             Self::Cookie => "cookie".to_owned(),
+            Self::Repository => "repository".to_owned(),
         }
     }
 }
@@ -120,6 +123,10 @@ impl State {
             let purpose = SealPurpose::Project(&secret.meta.project);
             add(Some(ResourceId::Secret(secret.meta.id)), purpose, Some(&secret.spec.value));
         }
+        for repository in self.repositories() {
+            let holder = Some(ResourceId::Repository(repository.meta.id));
+            add(holder, SealPurpose::Repository, Some(&repository.spec.secrets));
+        }
         for (slot, value) in self.sealed_credentials() {
             match slot {
                 CredentialSlot::Password(user) | CredentialSlot::Totp(user) => {
@@ -156,6 +163,9 @@ impl State {
             }
             Some(ResourceId::Secret(id)) => {
                 rewrite(&mut all.secrets, id, |spec, _| swap(Some(&mut spec.value)));
+            }
+            Some(ResourceId::Repository(id)) => {
+                rewrite(&mut all.repositories, id, |spec, _| swap(Some(&mut spec.secrets)));
             }
             Some(ResourceId::User(id)) => rewrite(&mut all.users, id, |_, status| {
                 swap(status.password.as_mut());

@@ -1,5 +1,7 @@
 //! Tests of backing up through the API and restoring.
 
+mod repository;
+
 use std::io::Write as _;
 
 use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, check};

@@ -1,0 +1,73 @@
+//! Queries about backup repositories.
+
+use std::collections::BTreeSet;
+
+use novacron_protocol::backup::catalog::BackupState;
+use novacron_protocol::{HostId, Name, ObjectId};
+
+use super::State;
+use crate::rejection::Rejection;
+use crate::resources::backup::repository::{QueuedTask, Repository};
+use crate::resources::operation::Operation;
+
+impl State {
+    pub fn repository(&self, id: ObjectId) -> Option<&Repository> {
+        self.resources.repositories.get(id)
+    }
+
+    pub fn repositories(&self) -> impl Iterator<Item = &Repository> {
+        self.resources.repositories.iter()
+    }
+
+    pub fn repository_by_name(&self, name: &Name) -> Option<&Repository> {
+        self.repositories().find(|it| it.meta.name == *name)
+    }
+
+    /// Returns the repository `name` for a backup of `project`. Without a name, returns the default
+    /// repository, or else the only one that the project may use.
+    ///
+    /// # Errors
+    /// If the project may use no such repository.
+    pub fn repository_for(
+        &self,
+        project: &Name,
+        name: Option<&Name>,
+    ) -> Result<&Repository, Rejection> {
+        let allowed = || self.repositories().filter(|it| it.spec.settings.allows(project));
+        let Some(name) = name else {
+            let only = allowed().next().filter(|_| allowed().count() == 1);
+            return allowed().find(|it| it.spec.settings.default).or(only).ok_or_else(|| {
+                conflict!(
+                    "project {project} has no default repository; name one, or add one with \
+                     `novacron repository create`"
+                )
+            });
+        };
+        let missing = || Rejection::not_found(format!("repository {name} for project {project}"));
+        allowed().find(|it| it.meta.name == *name).ok_or_else(missing)
+    }
+
+    /// Returns the repositories that a host needs for its backups, restores and schedules.
+    pub fn repositories_on(&self, host: HostId) -> impl Iterator<Item = &Repository> {
+        let mut ids = BTreeSet::new();
+        if !self.resources.repositories.is_empty() {
+            ids.extend(self.backup_jobs_on(host).map(|backup| backup.spec.repository));
+            let restores = self.vms_on(host).filter_map(|vm| vm.status.restore.as_ref());
+            ids.extend(restores.map(|restore| restore.repository));
+            ids.extend(self.scheduled_repositories(host));
+        }
+        ids.into_iter().filter_map(|id| self.repository(id))
+    }
+
+    /// Whether backups may have been encrypted with the repository's key.
+    pub fn may_hold_backups(&self, repository: &Repository) -> bool {
+        let mut backups = self.backups_in(repository.meta.id);
+        repository.status.ready || backups.any(|backup| backup.state() != BackupState::Failed)
+    }
+
+    /// Returns a repository's running maintenance task, then the waiting ones.
+    pub fn maintenance_queue(&self, repository: ObjectId) -> impl Iterator<Item = &QueuedTask> {
+        let queue = self.repository(repository).into_iter().flat_map(|it| &it.status.queue);
+        queue.filter(|it| self.operation(it.operation).is_some_and(Operation::is_open))
+    }
+}

@@ -1,0 +1,227 @@
+//! Handlers for `/repositories`.
+
+use axum::http::StatusCode;
+use novacron_backup::BackupKey;
+use novacron_controlplane_core::command::RepositoryCommand;
+use novacron_controlplane_core::resources::backup::repository::{Repository, RepositorySpec};
+use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_daemon::repository::open_store;
+use novacron_protocol::api::operation::OperationRef;
+use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
+use novacron_protocol::backup::repository::{
+    MaintenanceAccepted, MaintenanceTask, MaintenanceView, RepositoryKeyView, RepositoryLocation,
+    RepositorySecrets, RepositorySettings, RepositoryView,
+};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::{Name, ObjectId};
+use novacron_repository::RepositoryKey;
+
+use crate::api::context::Api;
+use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::{self, ApiKind};
+use crate::api::http::problem::unexpected_outcome;
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
+use crate::api::v1::view;
+use crate::api::{diff, find};
+use crate::secrets::SealPurpose;
+
+const CA_BYTES_MAX: usize = 8_192;
+const LOCK_DAYS_MAX: u32 = 3_660;
+const ALLOWED_PROJECTS_MAX: usize = 256;
+
+pub(crate) fn group() -> RouteGroup {
+    let path = "/mnt/nas/novacron".to_owned();
+    let example = RepositorySettings::new(RepositoryLocation::Directory { path });
+    crud::group::<RepositorySpec>()
+        .with([crud::list::<RepositorySpec>(), crud::get::<RepositorySpec>()])
+        .with([crud::create_with::<RepositorySpec, _, _>(create, &example)])
+        .with([crud::update_with::<RepositorySpec, RepositorySettings, _>(update)])
+        .with([crud::delete::<RepositorySpec>()])
+        .with(routes![maintain])
+        .with(routes![export_key].map(|route| route.needs(Verb::Reveal, AccessKind::Repositories)))
+}
+
+impl ApiKind for RepositorySpec {
+    const PLURAL: &'static str = "repositories";
+    const ACCESS: AccessKind = AccessKind::Repositories;
+    type View = RepositoryView;
+
+    fn view(_: &Api, state: &State, repository: &Repository) -> RepositoryView {
+        let (id, status) = (repository.meta.id, &repository.status);
+        let operations = state.maintenance_queue(id).filter_map(|it| state.operation(it.operation));
+        let results = status.results.iter().map(|(task, result)| MaintenanceView {
+            task: task.clone(),
+            finished_at: result.at.into(),
+            failed: result.failed,
+            message: result.message.clone(),
+        });
+        RepositoryView {
+            meta: view::meta(&repository.meta),
+            spec: repository.spec.settings.clone(),
+            ready: status.ready,
+            key_exported: repository.is_key_exported(),
+            backups: state.backups_in(id).filter(|it| it.status.metadata.is_some()).count(),
+            stored: status.stored,
+            operations: operations
+                .map(|it| OperationRef { id: it.meta.id, kind: it.spec.kind.to_string() })
+                .collect(),
+            maintenance: results.collect(),
+        }
+    }
+}
+
+async fn create(
+    mut ctx: RequestContext,
+    Json(body): Json<ResourceManifest<RepositorySettings>>,
+) -> ApiResult {
+    let dry_run = ctx.params.flag("dry_run")?;
+    let (id, spec) = (ObjectId::from_uuid(ctx.new_id()), seal(&ctx, None, body.spec).await?);
+    let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
+    let change = ctx.submit(Command::create(manifest), dry_run).await?;
+    // For a retried request, the outcome has the id that the first attempt generated.
+    let Outcome::Stored(stored) = change.outcome else {
+        return Err(unexpected_outcome(&change.outcome));
+    };
+    let created = find::object(&change.state, ctx.project(), &stored.to_string())?;
+    let body = RepositorySpec::view(&ctx.api, &change.state, created);
+    if dry_run {
+        return Ok(ApiResponse::ok(&body));
+    }
+    let response = ApiResponse::json(StatusCode::CREATED, &body);
+    Ok(response.etag(created.meta.generation).after(&change.state))
+}
+
+async fn update(
+    mut ctx: RequestContext,
+    Json(body): Json<ResourceManifest<RepositorySettings>>,
+) -> ApiResult {
+    let dry_run = ctx.params.flag("dry_run")?;
+    let read = ctx.read_latest().await?;
+    let old = ctx.find::<RepositorySpec>(&read.state)?;
+    check_unchanged("/name", &old.meta.name, &body.name)?;
+    let spec = seal(&ctx, Some(old), body.spec).await?;
+    let mut changes = diff::between("labels", &old.meta.labels, &body.labels);
+    changes.extend(diff::between("", &old.spec.settings, &spec.settings));
+    changes.extend((spec.secrets != old.spec.secrets).then(|| diff::redacted("secrets")));
+    // Writing the old secrets back must not undo a concurrent change of them.
+    let expected = ctx.expected.or(Some(old.meta.generation));
+    let manifest = Manifest { labels: body.labels, spec, ..Manifest::from(old) };
+    let change = ctx.submit(Command::update(manifest, expected), dry_run).await?;
+    match dry_run {
+        true => Ok(ApiResponse::ok(&UpdatePlan { changes, warnings: Vec::new() }).read_from(&read)),
+        false => respond_with_target::<RepositorySpec>(&ctx, &change.state),
+    }
+}
+
+/// Check, scan, prune, verify or sync a repository, or back up the control plane to it.
+///
+/// A repository runs one task at a time; others wait. The repository's `maintenance` field has the
+/// summary of a finished task.
+#[utoipa::path(post, path = "/api/v1/repositories/{repository}/maintenance",
+    request_body = MaintenanceTask,
+    responses((status = 202, description = "The task is queued", body = MaintenanceAccepted)))]
+async fn maintain(ctx: RequestContext, Json(task): Json<MaintenanceTask>) -> ApiResult {
+    let operation = ctx.new_operation();
+    let command = |repository| RepositoryCommand::Start { repository, task, operation }.into();
+    let change = ctx.change_target::<RepositorySpec>(command).await?;
+    let Outcome::Operation(id) = change.outcome else {
+        return Err(unexpected_outcome(&change.outcome));
+    };
+    let operation = change.state.operation(id).ok_or_else(|| find::missing("operation", id))?;
+    let body = MaintenanceAccepted { operation: view::operation(&change.state, operation) };
+    Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(id))
+}
+
+/// Export a repository's encryption key.
+///
+/// The key decrypts the backups of all projects. The access is recorded in the audit log.
+#[utoipa::path(post, path = "/api/v1/repositories/{repository}/key",
+    responses((status = 200, description = "The key", body = RepositoryKeyView)))]
+async fn export_key(ctx: RequestContext) -> ApiResult {
+    let read = ctx.read_latest().await?;
+    let access = ctx.api.keyring.repository_access(ctx.find(&read.state)?).await?;
+    let change = ctx.change(RepositoryCommand::ExportKey { repository: access.id }).await?;
+    let key = access.secrets.key.unwrap_or_default();
+    Ok(ApiResponse::ok(&RepositoryKeyView { key }).after(&change.state))
+}
+
+/// Validates the settings that replace those of `old`, and encrypts their secrets.
+async fn seal(
+    ctx: &RequestContext,
+    old: Option<&Repository>,
+    mut settings: RepositorySettings,
+) -> Result<RepositorySpec, ApiError> {
+    let keyring = &ctx.api.keyring;
+    let given = settings.secrets.take().unwrap_or_default();
+    let key = given.key.map(|key| key.parse::<RepositoryKey>().map(|key| key.to_hex())).transpose();
+    let key =
+        key.map_err(|_| ApiError::invalid("/spec/secrets/key", "must be 64 hexadecimal digits"))?;
+    let stored = match old {
+        Some(old) => keyring.repository_access(old).await?.secrets,
+        None => RepositorySecrets::default(),
+    };
+    if key.is_some() && old.is_some_and(|old| ctx.api.cluster.state().may_hold_backups(old)) {
+        check_unchanged("/spec/secrets/key", &stored.key, &key)?;
+    }
+    let imported = key.is_some() || old.is_some_and(|old| old.spec.imported);
+    let secrets = RepositorySecrets {
+        key: key.or(stored.key).or_else(|| Some(RepositoryKey::generate().to_hex())),
+        access_key_id: given.access_key_id.or(stored.access_key_id),
+        secret_access_key: given.secret_access_key.or(stored.secret_access_key),
+    };
+    validate(&settings, &secrets)?;
+    let old_key = old.and_then(|old| old.spec.settings.control_plane_key.as_ref());
+    if settings.control_plane_key.as_ref().is_some_and(|key| Some(key) != old_key) {
+        // The holder of the private key can read the CA's key from the next backup.
+        ctx.caller.require(&ctx.api.cluster.state(), Verb::Reveal, AccessKind::Keys, None)?;
+    }
+    let text = serde_json::to_string(&secrets).map_err(ApiError::internal)?;
+    let old = old.map(|old| &old.spec.secrets);
+    let secrets = keyring.seal_update(SealPurpose::Repository, old, &text).await?;
+    Ok(RepositorySpec { settings, secrets, imported })
+}
+
+fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Result<(), ApiError> {
+    let require = |is_valid: bool, field: &str, message: &str| match is_valid {
+        true => Ok(()),
+        false => Err(ApiError::invalid(&format!("/spec/{field}"), message)),
+    };
+    let is_line = |it: &str| (1..=TEXT_LEN_MAX).contains(&it.len()) && !it.contains(char::is_control);
+    let line = format!("must be one line of at most {TEXT_LEN_MAX} bytes");
+    let is_s3 = matches!(settings.location, RepositoryLocation::S3 { .. });
+    for (field, value) in [
+        ("secrets/access_key_id", &secrets.access_key_id),
+        ("secrets/secret_access_key", &secrets.secret_access_key),
+    ] {
+        require(value.is_some() || !is_s3, field, "is required for S3")?;
+        require(value.as_deref().is_none_or(is_line), field, &line)?;
+    }
+    match &settings.location {
+        RepositoryLocation::Directory { path } => {
+            let is_plain = path.starts_with('/') && !path.split('/').any(|part| part == "..");
+            let is_valid = is_plain && is_line(path) && !path.trim_matches(['/', '.']).is_empty();
+            require(is_valid, "location/path", "must be an absolute path below `/`, without `..`")?;
+        }
+        RepositoryLocation::S3 { url, region, ca, lock_days, site: _ } => {
+            require(is_line(url), "location/url", &line)?;
+            let is_name = region.as_ref().is_none_or(|it| it.parse::<Name>().is_ok());
+            require(is_name, "location/region", "must be a name such as `eu-west-1`")?;
+            let is_small = ca.as_ref().is_none_or(|ca| ca.len() <= CA_BYTES_MAX);
+            require(is_small, "location/ca", &format!("must be at most {CA_BYTES_MAX} bytes"))?;
+            let message = format!("must be at most {LOCK_DAYS_MAX}");
+            require(*lock_days <= LOCK_DAYS_MAX, "location/lock_days", &message)?;
+            open_store(&settings.location, secrets, None)
+                .map_err(|error| ApiError::invalid("/spec/location", error.to_string()))?;
+        }
+    }
+    let is_public =
+        |key: &str| key.starts_with("age1") && is_line(key) && BackupKey::from_file_content(key).is_ok();
+    let is_valid = settings.control_plane_key.as_deref().is_none_or(is_public);
+    require(is_valid, "control_plane_key", "must be an age public key, which starts with `age1`")?;
+    let message = format!("must have at most {ALLOWED_PROJECTS_MAX} entries");
+    require(settings.projects.len() <= ALLOWED_PROJECTS_MAX, "projects", &message)
+}

@@ -1,0 +1,241 @@
+//! Backup repositories: their settings, the data needed to open them, and their API types.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::UtcTime;
+use crate::api::operation::{OperationRef, OperationView};
+use crate::api::resource::ResourceMeta;
+use crate::identity::secret::Sealed;
+use crate::{ByteCount, Name, ObjectId};
+
+/// Where a repository is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum RepositoryLocation {
+    Directory {
+        /// An absolute path that leads to the same directory on every machine that uses it.
+        #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
+        path: String,
+    },
+    S3 {
+        /// `https://HOST[:PORT]/BUCKET[/PREFIX]`, or the same with `http`.
+        #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
+        url: String,
+        /// The default is `us-east-1`.
+        #[cfg_attr(feature = "openapi", schema(value_type = Option<Name>))]
+        region: Option<String>,
+        /// PEM certificates to trust instead of the system's CAs.
+        #[cfg_attr(feature = "openapi", schema(max_length = 8192))]
+        ca: Option<String>,
+        /// Days for which Object Lock protects each backup; 0 for no lock.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(maximum = 3660))]
+        lock_days: u32,
+        /// The server's site. Traffic from its hosts does not count towards its bandwidth cap.
+        site: Option<Name>,
+    },
+}
+
+impl RepositoryLocation {
+    /// The region of an S3 location that names none.
+    pub const DEFAULT_REGION: &str = "us-east-1";
+
+    /// Returns the Object Lock period in days, or 0.
+    pub const fn lock_days(&self) -> u32 {
+        match self {
+            Self::Directory { .. } => 0,
+            Self::S3 { lock_days, .. } => *lock_days,
+        }
+    }
+}
+
+impl fmt::Display for RepositoryLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Directory { path: text } | Self::S3 { url: text, .. }) = self;
+        f.write_str(text.trim_end_matches('/'))
+    }
+}
+
+/// How many backups of each VM pruning keeps. If all counts are 0, it keeps every backup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RetentionPolicy {
+    /// Number of newest backups.
+    pub last: u32,
+    /// Number of days, in UTC, whose last backup is kept. The other periods work alike.
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+}
+
+/// A repository's spec, as API clients send and read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RepositorySettings {
+    pub location: RepositoryLocation,
+    /// Whether backups that name no repository go here. Setting it clears it on all others.
+    #[serde(default)]
+    pub default: bool,
+    /// The projects that may write backups to the repository; all if empty.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    pub projects: Vec<Name>,
+    #[serde(default)]
+    pub retention: RetentionPolicy,
+    /// The host that runs maintenance instead of the leader, if members cannot reach the location.
+    pub host: Option<Name>,
+    /// The age public key (`age1...`) that encrypts control-plane backups. They need a key of their
+    /// own, because hosts know the repository's key.
+    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
+    pub control_plane_key: Option<String>,
+    /// Write-only. An update keeps the values that it omits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<RepositorySecrets>,
+}
+
+impl RepositorySettings {
+    /// Returns the default settings for a repository at `location`.
+    pub fn new(location: RepositoryLocation) -> Self {
+        Self {
+            location,
+            default: false,
+            projects: Vec::new(),
+            retention: RetentionPolicy::default(),
+            host: None,
+            control_plane_key: None,
+            secrets: None,
+        }
+    }
+
+    pub fn allows(&self, project: &Name) -> bool {
+        self.projects.is_empty() || self.projects.contains(project)
+    }
+}
+
+/// A repository's encryption key and S3 credentials. `Debug` does not show them.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RepositorySecrets {
+    /// 64 hexadecimal digits. Give it to add an existing repository; omit it to create a new one.
+    #[cfg_attr(feature = "openapi", schema(pattern = "^[0-9a-f]{64}$"))]
+    pub key: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
+    pub access_key_id: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
+    pub secret_access_key: Option<String>,
+}
+
+impl fmt::Debug for RepositorySecrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RepositorySecrets(..)")
+    }
+}
+
+/// Everything that a host or member needs to open a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositoryAccess {
+    pub id: ObjectId,
+    pub name: Name,
+    pub location: RepositoryLocation,
+    /// Empty until a member has decrypted `sealed`.
+    pub secrets: RepositorySecrets,
+    /// The secrets as encrypted JSON. It is never sent to a host.
+    pub sealed: Option<Sealed>,
+    /// Whether the S3 server is in the host's site, so that the site's cap does not apply.
+    pub is_in_site: bool,
+}
+
+impl RepositoryAccess {
+    /// Adapts the data to a host in `site`.
+    #[must_use]
+    pub fn for_site(self, site: Option<&str>) -> Self {
+        let is_in_site = matches!(&self.location,
+            RepositoryLocation::S3 { site: Some(own), .. } if Some(own.as_str()) == site);
+        Self { is_in_site, ..self }
+    }
+}
+
+crate::impl_tagged!(RepositoryAccess);
+
+/// Work on a whole repository. `Display` gives its kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum MaintenanceTask {
+    /// Tests that the repository is writable, and that all hosts see the same directory.
+    Check,
+    /// Makes the catalog match the backups in the repository.
+    Scan,
+    /// Deletes the backups that retention does not keep, and frees unused data.
+    Prune {
+        /// Whether to skip the grace period of 24 hours. Running backups may have to start again.
+        #[serde(default)]
+        immediate: bool,
+    },
+    /// Reads and authenticates the data of every backup.
+    Verify,
+    /// Copies backups to the repository `to`.
+    Sync { to: Name },
+    /// Writes a backup of the control plane.
+    BackUpControlPlane {
+        /// Whether to include the contents of images.
+        #[serde(default)]
+        images: bool,
+    },
+}
+
+/// A backup repository, without its secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RepositoryView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: RepositorySettings,
+    /// Whether the repository has been initialised or found.
+    pub ready: bool,
+    /// Whether the key was exported or imported. Otherwise only the cluster has it.
+    pub key_exported: bool,
+    /// Number of VM backups in the catalog.
+    pub backups: usize,
+    /// Size of the stored data after the last prune.
+    pub stored: Option<ByteCount>,
+    /// The running maintenance operation, then the waiting ones.
+    pub operations: Vec<OperationRef>,
+    /// The latest result of each kind of maintenance.
+    pub maintenance: Vec<MaintenanceView>,
+}
+
+/// The latest result of one kind of maintenance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MaintenanceView {
+    /// The kind of task, such as `prune`.
+    pub task: String,
+    pub finished_at: UtcTime,
+    pub failed: bool,
+    /// A summary of the work, or the cause of the failure.
+    pub message: String,
+}
+
+/// Response to a request for maintenance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MaintenanceAccepted {
+    pub operation: OperationView,
+}
+
+/// The exported key of a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RepositoryKeyView {
+    /// 64 hexadecimal digits.
+    pub key: String,
+}
