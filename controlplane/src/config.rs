@@ -49,8 +49,6 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
     /// An API certificate obtained by ACME.
     pub acme: Option<AcmeConfig>,
-    /// Scheduled backups. Disabled if absent.
-    pub backup: Option<BackupConfig>,
     /// Logins through an OpenID Connect provider. Disabled if absent.
     pub oidc: Option<OidcConfig>,
     /// Export of request traces. Disabled if absent.
@@ -272,25 +270,6 @@ impl Default for TelemetryConfig {
             otlp_metrics: Vec::new(),
         }
     }
-}
-
-/// The `[backup]` section: scheduled control-plane backups.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BackupConfig {
-    /// Directory that backups are written to.
-    pub directory: PathBuf,
-    /// File with the key that encrypts backups.
-    pub key_file: PathBuf,
-    /// Hours between backups.
-    #[serde(default = "default_interval_h")]
-    pub interval_h: u64,
-    /// Number of most recent backups to keep.
-    #[serde(default = "default_keep")]
-    pub keep: usize,
-    /// Whether backups include image contents.
-    #[serde(default)]
-    pub images: bool,
 }
 
 /// The `[oidc]` section: logins through an OpenID Connect provider.
@@ -524,14 +503,6 @@ impl Config {
         if self.audit.retention_mib == 0 {
             return value("audit.retention_mib", "must be at least 1");
         }
-        if let Some(backup) = &self.backup {
-            if !(1..=8_784).contains(&backup.interval_h) {
-                return value("backup.interval_h", "must be 1 to 8784");
-            }
-            if backup.keep == 0 {
-                return value("backup.keep", "must be at least 1");
-            }
-        }
         self.oidc.as_ref().map_or(Ok(()), OidcConfig::check)?;
         self.addresses().map(|_| ())
     }
@@ -555,16 +526,8 @@ pub(crate) const fn nonzero(limit: u32) -> NonZeroU32 {
     NonZeroU32::new(limit).expect("built-in limits are positive")
 }
 
-fn default_interval_h() -> u64 {
-    24
-}
-
 fn default_vault_mount() -> String {
     "transit".to_owned()
-}
-
-fn default_keep() -> usize {
-    7
 }
 
 fn default_listen() -> SocketAddr {

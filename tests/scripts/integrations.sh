@@ -1,21 +1,27 @@
 #!/bin/bash
 # Installs the third-party programs that Debian lacks into target/integrations, then runs its
-# arguments with those programs on PATH. Needs micromamba, unless `vault` is already installed.
+# arguments with those programs on PATH. Needs micromamba, unless `vault` and `minio` are installed.
+# With --minio as the first argument, installs only MinIO.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 export NOVACRON_INTEGRATIONS=${NOVACRON_INTEGRATIONS:-$PWD/target/integrations}
 dir=$NOVACRON_INTEGRATIONS
-export PATH=$dir/python/bin:$PATH:$dir/vault/bin:/usr/sbin
+export PATH=$dir/python/bin:$PATH:$dir/vault/bin:$dir/minio/bin:/usr/sbin
 mkdir -p "$dir"
 
-if ! command -v vault >/dev/null; then
+# Installs program $1 from conda-forge's package $2.
+install_from_conda() {
+    if command -v "$1" >/dev/null; then return; fi
     if ! command -v micromamba >/dev/null; then
-        echo "cannot install Vault: put micromamba or vault on PATH" >&2
+        echo "cannot install $1: put micromamba or $1 on PATH" >&2
         exit 1
     fi
-    micromamba create --yes --quiet --prefix "$dir/vault" --override-channels -c conda-forge vault=2.0
-fi
+    micromamba create --yes --quiet --prefix "$dir/$1" --override-channels -c conda-forge "$2"
+}
+install_from_conda minio minio-server
+if [ "${1-}" = --minio ]; then exec "${@:2}"; fi
+install_from_conda vault vault=2.0
 if [ ! -d "$dir/node_modules/oidc-provider" ]; then
     npm install --prefix "$dir" --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1
 fi

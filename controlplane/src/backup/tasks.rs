@@ -122,8 +122,11 @@ impl RepositoryWorker<'_> {
         }
         deleted += vms.iter().filter(|id| self.entry(&self.context.state(), id).is_none()).count();
         let step = MaintenanceStep::Prune { now: self.context.source.clock.timestamp(), immediate };
-        let StepOutput { freed, stored, .. } = self.run(step).await?;
-        let message = format!("{deleted} backup(s) deleted, {freed} freed, {stored} stored");
+        let StepOutput { freed, stored, waiting_packs, .. } = self.run(step).await?;
+        let mut message = format!("{deleted} backup(s) deleted, {freed} freed, {stored} stored");
+        if waiting_packs > 0 {
+            message += &format!("; a later prune frees {waiting_packs} unused pack(s)");
+        }
         Ok(TaskSummary { stored: Some(stored), ..message.into() })
     }
 
@@ -131,7 +134,7 @@ impl RepositoryWorker<'_> {
         let Listing { backups, missing, .. } = self.list().await?;
         let mut damaged: BTreeMap<_, _> =
             missing.into_iter().map(|id| (id, "its manifest is missing".to_owned())).collect();
-        let mut intact = 0;
+        let (mut intact, mut damaged_pack) = (0, None);
         for batch in Vec::from_iter(backups).chunks(LARGE_BATCH) {
             let output = self.run(MaintenanceStep::Verify(batch.to_vec())).await?;
             let changes = self.changes(&output.backups, |_, backup| CatalogChange::Verified {
@@ -140,10 +143,15 @@ impl RepositoryWorker<'_> {
             });
             self.record(changes).await?;
             intact += output.backups.len();
+            damaged_pack = damaged_pack.or(output.damaged_pack);
             damaged.extend(output.damaged);
         }
         self.report_damage(damaged).await?;
-        Ok(format!("{intact} backup(s) are intact").into())
+        let mut message = format!("{intact} backup(s) are intact");
+        if let Some(pack) = &damaged_pack {
+            message += &format!(", but {pack} is damaged in a part that they do not need");
+        }
+        Ok(TaskSummary { is_warning: damaged_pack.is_some(), ..message.into() })
     }
 
     pub(super) async fn sync(&self, to: &RepositoryWorker<'_>) -> Result<TaskSummary> {

@@ -4,7 +4,9 @@ pub mod clock;
 pub mod config;
 pub mod encryption;
 pub mod log;
+pub mod repository;
 pub mod systemd;
 pub mod trace;
+pub mod attempt;
 
 pub use clock::Clock;

@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock, RwLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use novacron_backup::{BackupKey, BackupWriter};
 use novacron_protocol::api::{INDEX_HEADER, PREFIX};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
@@ -95,23 +96,21 @@ impl MemberFleet {
         assert_eq!(status.code(), Some(77), "{}", self.log_of(number));
     }
 
-    /// Enables scheduled backups on a member, and returns the paths of the first backup and its
-    /// key.
-    pub(crate) fn back_up(&mut self, number: u8) -> (PathBuf, PathBuf) {
-        let (backups, key) = (self.dir.path().join("backups"), self.dir.path().join("backup.key"));
-        fs::create_dir(&backups).unwrap();
-        fs::write(&key, "a key of at least thirty-two characters").unwrap();
-        let more = self.members[&number].config.with_extension("d");
-        fs::create_dir(&more).unwrap();
-        let (directory, key_file) = (backups.display(), key.display());
-        let text = format!("[backup]\ndirectory = \"{directory}\"\nkey_file = \"{key_file}\"\n");
-        fs::write(more.join("backup.toml"), text).unwrap();
-        self.kill(number);
-        self.start(number);
-        let backup = eventually("a backup to be taken", || {
-            let mut files = fs::read_dir(&backups).unwrap().map(|file| file.unwrap().path());
-            files.find(|path| path.extension().is_some_and(|extension| extension == "backup"))
+    /// Takes a backup from a member, and returns the paths of the backup and its key.
+    pub(crate) fn back_up(&self, number: u8) -> (PathBuf, PathBuf) {
+        const SECRET: &str = "a key of at least thirty-two characters";
+        let (backup, key) = (self.dir.path().join("backup"), self.dir.path().join("backup.key"));
+        fs::write(&key, SECRET).unwrap();
+        let url = format!("https://{}{PREFIX}/cluster/backup", self.api(number));
+        let response = eventually("a backup to start", || {
+            let request = self.client.agent.post(&url);
+            let response = request.header("authorization", &self.client.authorization).send_empty();
+            response.ok().filter(|response| response.status() == 200)
         });
+        let secret = BackupKey::from_file_content(SECRET).unwrap();
+        let mut writer = BackupWriter::new(File::create(&backup).unwrap(), &secret).unwrap();
+        std::io::copy(&mut response.into_body().into_reader(), &mut writer).unwrap();
+        writer.finish().unwrap();
         (backup, key)
     }
 

@@ -90,11 +90,13 @@ fn run(
         MaintenanceStep::Prune { now, immediate } => {
             let grace = if immediate { Duration::ZERO } else { DEFAULT_GRACE };
             let report = repository()?.prune(now.0, grace, progress)?;
+            output.waiting_packs = report.waiting_packs + report.locked_packs;
             output.freed = ByteCount(report.freed_bytes);
             output.stored = ByteCount(report.stored_bytes);
         }
         MaintenanceStep::Verify(backups) => {
             let report = repository()?.verify(&backups, progress)?;
+            output.damaged_pack = report.damaged_packs.into_iter().next();
             output.backups = report.intact.into_iter().collect();
             output.damaged = causes(report.damaged);
         }

@@ -1,0 +1,120 @@
+//! The leader's loop that runs queued maintenance tasks and deletes backups.
+//!
+//! All work is idempotent, so a new leader starts the unfinished tasks again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use novacron_controlplane_core::command::{RepositoryCommand, TaskSummary};
+use novacron_controlplane_core::resources::backup::repository::QueuedTask;
+use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::{Name, ObjectId, OperationId};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::worker::{MaintenanceContext, RETRY_PAUSE, Result, bounded};
+
+/// Minimum time between passes, so that a busy cluster does not pay for each change.
+const PASS_INTERVAL: Duration = Duration::from_millis(50);
+/// Tasks that run on the leader at once, so that they leave CPU time for Raft. Checks and the tasks
+/// on hosts do not count.
+const LOCAL_TASKS_MAX: usize = 2;
+
+/// A repository's deletions run beside its task, so that they do not wait for a long verification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Task { operation: OperationId, is_local: bool },
+    Deletions(ObjectId),
+}
+
+/// Maintains the repositories whenever this member is the leader. Exits when Raft stops.
+pub async fn run_repository_maintenance(context: MaintenanceContext) {
+    let mut status = context.source.cluster.watch_status();
+    loop {
+        let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
+        let deposed = async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
+        let is_running = tokio::select! {
+            is_running = deposed => is_running,
+            () = lead(&context) => false,
+        };
+        if !is_running {
+            return;
+        }
+    }
+}
+
+async fn lead(context: &MaintenanceContext) {
+    let mut states = context.source.cluster.watch();
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<Job, AbortHandle>::new());
+    loop {
+        running.retain(|_, handle| !handle.is_finished());
+        let state = states.borrow_and_update().clone();
+        let deleting: BTreeSet<_> = state.deleting_backups().map(|it| it.spec.repository).collect();
+        let mut wanted = BTreeSet::new();
+        for repository in state.repositories() {
+            let (id, name) = (repository.meta.id, &repository.meta.name);
+            if deleting.contains(&id) {
+                wanted.insert(Job::Deletions(id));
+                let start = || tasks.spawn(delete_backups(context.clone(), name.clone()));
+                running.entry(Job::Deletions(id)).or_insert_with(start);
+            }
+            let Some(queued) = state.maintenance_queue(id).next() else { continue };
+            let is_local =
+                repository.spec.settings.host.is_none() && queued.task != MaintenanceTask::Check;
+            let job = Job::Task { operation: queued.operation, is_local };
+            wanted.insert(job);
+            let local = running.keys().filter(|it| matches!(it, Job::Task { is_local: true, .. }));
+            if !running.contains_key(&job) && (!is_local || local.count() < LOCAL_TASKS_MAX) {
+                let task = run_task(context.clone(), id, name.clone(), queued.clone());
+                running.insert(job, tasks.spawn(task));
+            }
+        }
+        running.iter().filter(|(job, _)| !wanted.contains(job)).for_each(|(_, it)| it.abort());
+        drop(state);
+        sleep(PASS_INTERVAL).await;
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() {
+                return;
+            },
+            Some(_) = tasks.join_next() => {}
+        }
+    }
+}
+
+async fn run_task(context: MaintenanceContext, id: ObjectId, name: Name, queued: QueuedTask) {
+    let result = match Box::pin(execute(&context, &name, &queued.task)).await {
+        Ok(summary) => Ok(TaskSummary { message: bounded(&summary.message), ..summary }),
+        Err(error) => Err(bounded(&error.to_string())),
+    };
+    let finish = RepositoryCommand::Finish { repository: id, operation: queued.operation, result };
+    while let Err(error) = context.propose(finish.clone()).await {
+        tracing::warn!(repository = %name, %error, "cannot record the result of maintenance");
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn execute(
+    context: &MaintenanceContext,
+    name: &Name,
+    task: &MaintenanceTask,
+) -> Result<TaskSummary> {
+    let worker = context.worker(name).await?;
+    match *task {
+        MaintenanceTask::Check => worker.check().await,
+        MaintenanceTask::Scan => worker.scan().await,
+        MaintenanceTask::Prune { immediate } => worker.prune(immediate).await,
+        MaintenanceTask::Verify => worker.verify().await,
+        MaintenanceTask::Sync { ref to } => worker.sync(&context.worker(to).await?).await,
+        MaintenanceTask::BackUpControlPlane { images } => {
+            worker.back_up_control_plane(images).await
+        }
+    }
+}
+
+async fn delete_backups(context: MaintenanceContext, name: Name) {
+    let work = async { context.worker(&name).await?.delete_marked().await };
+    if let Err(error) = Box::pin(work).await {
+        tracing::warn!(repository = %name, %error, "cannot delete backups");
+        sleep(RETRY_PAUSE).await;
+    }
+}
