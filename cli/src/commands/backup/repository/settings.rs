@@ -1,0 +1,154 @@
+//! `novacron repository create` and `update`.
+
+use std::path::PathBuf;
+
+use novacron_protocol::Name;
+use novacron_protocol::backup::repository::{
+    RepositoryLocation, RepositorySettings, RepositoryView,
+};
+use serde_json::json;
+
+use crate::client::ApiRequest;
+use crate::commands::backup::location::{LocationArgs, credentials, read_text};
+use crate::error::{CliError, CliResult};
+use crate::invocation::Invocation;
+use crate::{output, resolve, wait};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CreateArgs {
+    /// Name of the repository
+    name: Name,
+    #[command(flatten)]
+    location: LocationArgs,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpdateArgs {
+    /// Name or ID of the repository
+    repository: String,
+    /// Use this path or URL, after you have moved the repository's data there
+    #[arg(long)]
+    location: Option<String>,
+    /// Replace the S3 credentials with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    #[arg(long)]
+    new_credentials: bool,
+    /// Allow all projects
+    #[arg(long, conflicts_with = "allow")]
+    allow_all: bool,
+    /// Run maintenance on the leader again
+    #[arg(long, conflicts_with = "host")]
+    no_host: bool,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct SettingsArgs {
+    /// Open an existing repository with the key in this file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Use the repository for backups that name none
+    #[arg(long)]
+    default: bool,
+    /// Allow only these projects
+    #[arg(long, value_name = "PROJECT", value_delimiter = ',')]
+    allow: Vec<Name>,
+    /// Run maintenance on this host, because the members cannot reach the repository
+    #[arg(long)]
+    host: Option<Name>,
+    /// Encrypt control-plane backups with this age public key
+    #[arg(long, value_name = "KEY")]
+    control_plane_key: Option<String>,
+    /// Protect each backup with S3 Object Lock for this many days; nobody can shorten a lock
+    #[arg(long, value_name = "DAYS")]
+    lock_days: Option<u32>,
+    /// Name the S3 server's site, whose bandwidth cap then does not apply
+    #[arg(long)]
+    site: Option<Name>,
+    /// Keep the newest N backups of each VM
+    #[arg(long, value_name = "N")]
+    keep_last: Option<u32>,
+    /// Keep the last backup of each of N days
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u32>,
+    /// Keep the last backup of each of N weeks
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+    /// Keep the last backup of each of N months
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
+    /// Keep the last backup of each of N years
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u32>,
+}
+
+impl SettingsArgs {
+    fn apply(self, mut spec: RepositorySettings) -> CliResult<RepositorySettings> {
+        if let RepositoryLocation::S3 { lock_days, site, .. } = &mut spec.location {
+            *lock_days = self.lock_days.unwrap_or(*lock_days);
+            *site = self.site.or(site.take());
+        } else if self.lock_days.is_some() || self.site.is_some() {
+            return Err(CliError::new("--lock-days and --site apply only to S3 repositories"));
+        }
+        if let Some(path) = &self.key_file {
+            spec.secrets.get_or_insert_default().key = Some(read_text(path)?);
+        }
+        if !self.allow.is_empty() {
+            spec.projects = self.allow;
+        }
+        spec.default |= self.default;
+        spec.host = self.host.or(spec.host);
+        spec.control_plane_key = self.control_plane_key.or(spec.control_plane_key);
+        let keep = &mut spec.retention;
+        keep.last = self.keep_last.unwrap_or(keep.last);
+        keep.daily = self.keep_daily.unwrap_or(keep.daily);
+        keep.weekly = self.keep_weekly.unwrap_or(keep.weekly);
+        keep.monthly = self.keep_monthly.unwrap_or(keep.monthly);
+        keep.yearly = self.keep_yearly.unwrap_or(keep.yearly);
+        Ok(spec)
+    }
+}
+
+pub(super) fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
+    let (client, name) = (invocation.client()?, args.name);
+    let (location, secrets) = args.location.resolve()?;
+    let spec = RepositorySettings { secrets: Some(secrets), ..RepositorySettings::new(location) };
+    let body = json!({ "name": name, "spec": args.settings.apply(spec)? });
+    // The operation of the first check has the repository's id.
+    let id = client.post::<RepositoryView>("/repositories", &body)?.view.meta.id;
+    let check = wait::until_end(client, client.get(&format!("/operations/{id}"))?)?;
+    wait::ensure_done(&check.view).map_err(|error| {
+        error.hint(format!(
+            "fix the cause and run `novacron repository check {name}`, or run `novacron \
+             repository delete {name}`"
+        ))
+    })?;
+    let created = client.get::<RepositoryView>(&format!("/repositories/{id}"))?;
+    let text = format!("repository {name} is ready, with {} backup(s)\n", created.view.backups);
+    invocation.output.print(&created.value, text)?;
+    if !created.view.key_exported {
+        output::note(&format!("keep its key outside the cluster: novacron repository key {name}"));
+    }
+    Ok(())
+}
+
+pub(super) fn update(invocation: &Invocation, args: UpdateArgs) -> CliResult {
+    let client = invocation.client()?;
+    let RepositoryView { meta, mut spec, .. } = resolve::find(client, &args.repository)?.view;
+    if let Some(new) = args.location {
+        let (RepositoryLocation::Directory { path: old } | RepositoryLocation::S3 { url: old, .. }) =
+            &mut spec.location;
+        *old = new;
+    }
+    spec.secrets = args.new_credentials.then(credentials).transpose()?;
+    spec.host.take_if(|_| args.no_host);
+    spec.projects.retain(|_| !args.allow_all);
+    let spec = args.settings.apply(spec)?;
+    let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });
+    let path = format!("/repositories/{}", meta.id);
+    let response = client.execute(&ApiRequest::replace(&path, &body, meta.etag))?;
+    let text = format!("repository {} is updated\n", meta.name);
+    invocation.output.print(&response.json::<RepositoryView>()?.value, text)
+}
