@@ -40,6 +40,7 @@ pub fn run(ending: Ending) -> Result<()> {
     }
     let mut lab = build_lab(&mut narrator, driver)?;
     start_fleet(&mut narrator, &mut lab)?;
+    lab.add_repository()?;
     let fleet = lab.fleet();
     run_vms(&mut narrator, &fleet, &lab.guest, driver)?;
     kill_leader(&mut narrator, &mut lab, &fleet, driver)?;

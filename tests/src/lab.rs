@@ -241,6 +241,22 @@ impl Lab {
         Fleet::new(self.cli())
     }
 
+    /// Restarts all agents as one site whose link has the bandwidth `caps`.
+    ///
+    /// # Errors
+    /// If an agent cannot be reconfigured or does not report its site.
+    pub fn form_site(&mut self, caps: &str) -> Result<()> {
+        for host in &mut self.hosts {
+            let config = self.dir.join(host.name()).join("agent.toml");
+            let text = fs::read_to_string(&config)?.replace("rack =", "site = 'shop', rack =");
+            fs::write(&config, text)?;
+            host.configure(&format!("link_caps = '{caps}'"))?;
+        }
+        wait::for_true("site labels", Duration::from_secs(120), || {
+            Ok(self.fleet().hosts()?.iter().all(|host| host.meta.labels.value("site").is_some()))
+        })
+    }
+
     /// Creates a VM from a TOML spec.
     ///
     /// # Errors
@@ -267,6 +283,16 @@ impl Lab {
     pub fn member_mut(&mut self, name: &str) -> Result<&mut Member> {
         let found = self.members.iter_mut().find(|member| member.name() == name);
         found.with_context(|| format!("no member is called {name}"))
+    }
+
+    /// Creates the default backup repository, `default`, and returns its directory.
+    ///
+    /// # Errors
+    /// If the CLI command fails.
+    pub fn add_repository(&self) -> Result<PathBuf> {
+        let dir = self.dir().join("backups");
+        self.cli().run(&["repository", "create", "default", &dir.to_string_lossy(), "--default"])?;
+        Ok(dir)
     }
 
     pub fn dir(&self) -> &Path {

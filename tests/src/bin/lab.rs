@@ -107,6 +107,7 @@ fn up(name: String, members: u8, hosts: u8, driver: Option<DriverName>) -> Resul
         member.append_config("[raft]\ntick_ms = 60\n")?;
     }
     lab.start()?;
+    lab.add_repository()?;
     lab.cli().write_wrapper(&wrapper)?;
     lab.leave_running();
     println!("{}", wrapper.display());
