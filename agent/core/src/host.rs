@@ -11,10 +11,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{
-    DesiredSet, DesiredVm, LocalOverride, ObservedVm, OnDisconnect, StopMode, TargetState, VmState,
+    DesiredSet, DesiredVm, DiskRetention, LocalOverride, ObservedVm, OnDisconnect, StopMode, TargetState, VmState,
 };
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
@@ -29,6 +30,7 @@ use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmT
 
 mod poll;
 mod start_order;
+mod scheduled;
 
 use poll::HypervisorPoller;
 use start_order::StartSequence;
@@ -88,6 +90,7 @@ struct ManagedVm {
     last_task_poll: u64,
     /// Time at which the VM began to require the host's lease, if it previously needed none.
     protected_since: Option<Duration>,
+    restore: Option<Box<ObservedRestore>>,
 }
 
 /// Why the agent rejected a power state request that was made directly on this host.
@@ -417,7 +420,7 @@ impl HostReconciler {
     /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
     /// poll.
     pub fn report(&self) -> Option<HostReport> {
-        let vms = self.vms.values().map(|entry| entry.reconciler.observed());
+        let vms = self.vms.values().map(|entry| ObservedVm { restore: entry.restore.clone(), ..entry.reconciler.observed() });
         let overrides = self.overrides.iter().map(|(vm, local_override)| (*vm, *local_override));
         self.poller.has_succeeded().then(|| HostReport {
             generation: self.desired.generation,
@@ -493,6 +496,26 @@ impl HostReconciler {
     /// Records the IP addresses that a lookup found for `vm`.
     pub fn handle_addresses(&mut self, vm: VmId, found: Vec<IpAddr>) {
         if self.vms.get_mut(&vm).is_some_and(|entry| entry.reconciler.handle_addresses(found)) {
+            self.changed();
+        }
+    }
+
+    /// Whether the VM may have failed over, which would make its disks on this host stale.
+    pub fn may_have_failed_over(&self, vm: VmId) -> bool {
+        self.vms.get(&vm).is_some_and(|ManagedVm { reconciler, .. }| {
+            let DesiredVm { spec, target, retention, .. } = &**reconciler.desired();
+            // The control plane asks a host to keep all disks of a VM that it has taken away.
+            *retention == DiskRetention::All
+                || (reconciler.is_held() && spec.ha.fails_over() && *target == TargetState::Running)
+        })
+    }
+
+    /// Records the progress of the VM's restore, for the next report.
+    pub fn handle_restore(&mut self, vm: VmId, seen: Option<ObservedRestore>) {
+        if let Some(entry) = self.vms.get_mut(&vm)
+            && entry.restore.as_deref() != seen.as_ref()
+        {
+            entry.restore = seen.map(Box::new);
             self.changed();
         }
     }
@@ -573,7 +596,7 @@ impl HostReconciler {
                 None => {
                     let last_task_poll = self.poller.newest();
                     let reconciler = VmReconciler::new(vm, counts, outcome);
-                    let entry = ManagedVm { last_task_poll, protected_since: None, reconciler };
+                    let entry = ManagedVm { last_task_poll, protected_since: None, restore: None, reconciler };
                     self.vms.insert(entry.reconciler.desired().id, entry);
                 }
             }

@@ -40,7 +40,7 @@ pub(super) struct StoredBackup {
 pub(super) enum AttemptError {
     #[error("the VM was deleted or has left the host")]
     VmGone,
-    #[error("the VM is migrating, or its disks are not ready")]
+    #[error("the VM is migrating or fenced, or its disks are not ready")]
     VmBusy,
     #[error("the host no longer has access to the repository")]
     NoRepository,

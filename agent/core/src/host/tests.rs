@@ -1,6 +1,7 @@
 //! Example-based and property tests of the host reconciler.
 
 mod drift;
+mod scheduled;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -187,8 +188,10 @@ fn a_vm_that_needs_a_lease_runs_only_under_one() {
     actions(&mut host);
     host.handle_observed(MS * 115_499, &both(DomainState::On));
     assert_eq!((tasks(&mut host), host.poll_timeout()), (Vec::new(), Some(MS * 115_500)));
+    assert!(!host.may_have_failed_over(vm_id(1)));
     host.handle_timeout(MS * 115_500);
     assert_eq!(tasks(&mut host), [(vm_id(1), "destroy")], "5 s before the end of the lease");
+    assert_eq!([1, 2].map(|id| host.may_have_failed_over(vm_id(id))), [true, false]);
 }
 
 #[test]

@@ -126,6 +126,10 @@ impl Transaction<'_> {
         if !is_update {
             return Ok(Outcome::Done);
         }
+        // Otherwise any host could supply the data from which a failover restores the VM.
+        if let Some(vm) = self.vm(request.origin.vm).filter(|vm| !vm.status.has_been_on(host)) {
+            return Err(conflict!("cannot record a backup of {vm}: it has not been on this host"));
+        }
         let backup = match known {
             Some(backup) => backup,
             None => self.new_backup(request.repository, request.manifest, &request.origin)?,

@@ -105,6 +105,7 @@ fn host_has_the_repository_key_only_while_it_backs_up() {
     assert_eq!(code(start(&mut lab, 2)), RejectionCode::Conflict);
     assert_eq!((keys(&lab), generation(&lab)), ([1, 0], before.next()));
     let request = jobs(&lab, 1).remove(0);
+    assert_eq!(code(report(&mut lab, 2, &request, true)), RejectionCode::Conflict);
     for is_ok in [true, true, false] {
         report(&mut lab, 1, &request, is_ok).unwrap();
         assert_eq!(states(&lab), [BackupState::Complete]);
