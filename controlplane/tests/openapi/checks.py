@@ -22,7 +22,7 @@ RULES = {
         r"/below: must not be greater than",
         r"/ends_at: must be after|/repeat_days: must be longer",
         r"start: must not be after the end|since_ms: cannot be combined with start",
-        r"another (disk|NIC) |is used twice",
+        r"another (disk|NIC) |is used twice|is reserved for the root disk",
     ],
     "relates a query parameter to a header or the body": [
         r"If-Match: cannot be combined with lost=true",
@@ -35,6 +35,10 @@ RULES = {
     "parses a URL or a mail address": [
         r"/source: (must be a catalogue name|cannot download)",
         r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
+    ],
+    "parses a cron expression or time zone, or depends on a schedule's action": [
+        r"^(/spec)?/(cron|time_zone): |/name: must be at most 42 ",
+        r"/selector: .* for the action|/action/(kind|repository|to|url|secret|expect): ",
     ],
     "catches a mistake in a metric query": [
         r"/metric: there is no metric ",
