@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::error::{RepositoryError, Result};
+use crate::error::{RepositoryError, Result, if_intact};
 use crate::format::config::CONFIG;
 use crate::format::encoding::encode;
 use crate::format::key::random;
@@ -36,10 +36,22 @@ impl Repository {
                 }
             }
         }
+        if outcome.is_ok() {
+            self.store.retain(&key)?;
+        }
         // If this fails, a later prune deletes it.
         let _ = self.store.delete(&pending);
-        outcome?;
-        Ok(self.store.retain(&key)?)
+        outcome
+    }
+
+    /// Applies Object Lock to complete manifests whose writers stopped before they did so.
+    pub(crate) fn lock_interrupted_commits(&self) -> Result<()> {
+        for object in self.store.list(PENDING)? {
+            if let Some(manifest) = if_intact(self.read_manifest(&object.key))?.flatten() {
+                self.confirm_backup(&manifest.id)?;
+            }
+        }
+        Ok(())
     }
 
     fn put_manifest(&self, key: &str, manifest: &Manifest) -> Result<()> {

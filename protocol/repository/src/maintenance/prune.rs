@@ -47,6 +47,9 @@ impl Repository {
                 abandoned.push(format!("{PENDING}{id}"));
             }
         })?;
+        if !abandoned.is_empty() {
+            self.lock_interrupted_commits()?;
+        }
         abandoned.iter().try_for_each(|key| self.store.delete(key))?;
 
         let PackListing { mut packs, mut marks } = self.list_packs(None)?;

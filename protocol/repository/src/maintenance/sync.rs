@@ -47,6 +47,7 @@ impl Repository {
         ids: &[String],
         progress: &Progress,
     ) -> Result<SyncReport> {
+        destination.lock_interrupted_commits()?;
         let present = BTreeSet::from_iter(destination.list()?);
         let to_protect = &self.protected()? - &destination.protected()?;
         let mut report = SyncReport::default();

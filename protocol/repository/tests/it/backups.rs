@@ -5,6 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::sync::mpsc;
 
+use novacron_repository::store::StoreError;
 use novacron_repository::{
     BackupRequest, DEFAULT_GRACE, DiskSource, Progress, Repository, RepositoryError,
 };
@@ -224,6 +225,20 @@ fn a_backup_locks_everything_that_it_needs() {
     let mut needed = BTreeSet::from(["config".to_owned(), "backups/a2".to_owned()]);
     needed.extend(fixture.objects("packs/").into_iter().map(|pack| pack.key));
     assert_eq!(BTreeSet::from_iter(requests.try_iter().flatten()), needed);
+}
+
+#[test]
+fn a_sync_fails_until_the_copy_is_locked() {
+    let stores = directories();
+    let (fixture, mirror) = (Fixture::new(&stores), Fixture::new(&stores));
+    let ids = [fixture.backup("a1", None, &TestDisk::new(1, 1)).unwrap().id];
+    let failing = mirror.intercept(|_, request| match request {
+        "retain backups/a1" => Err(StoreError::Unavailable("timeout".into())),
+        _ => Ok(()),
+    });
+    let sync =
+        |to: &Fixture| fixture.repository.sync_to(&to.repository, &ids, &Progress::default());
+    assert_eq!([&failing, &failing, &mirror].map(|to| sync(to).is_ok()), [false, false, true]);
 }
 
 #[test]
