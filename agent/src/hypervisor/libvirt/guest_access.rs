@@ -25,6 +25,10 @@ const COMMAND_TIMEOUT_S: i32 = 8;
 const RESPONSE_TOO_LARGE: &str = "Unable to encode message payload";
 /// Largest command that is sent, so that it fits the buffer of the socket to QEMU.
 const COMMAND_BYTES_MAX: usize = 128 << 10;
+/// The guest agent's reason for not running a command while a backup freezes the file systems.
+const FROZEN: &str = "the agent is in frozen state";
+const THAW_TIMEOUT: Duration = Duration::from_secs(2);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CHMOD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHMOD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -178,8 +182,16 @@ impl GuestAgent<'_> {
             let text = "the arguments and input are too large; copy the data to a file instead";
             return Err(CallError::Refused(text.to_owned()));
         }
+        let deadline = Instant::now() + THAW_TIMEOUT;
+        let response = loop {
+            match self.0.qemu_agent_command(&request, COMMAND_TIMEOUT_S, 0) {
+                Err(error) if error.message().contains(FROZEN) && Instant::now() < deadline => {
+                    thread::sleep(THAW_POLL_INTERVAL);
+                }
+                other => break other,
+            }
+        };
         // Report every error as not retryable, because the command may have taken effect.
-        let response = self.0.qemu_agent_command(&request, COMMAND_TIMEOUT_S, 0);
         let response = response.map_err(|error| {
             let reason = match error.message() {
                 text if text.contains(RESPONSE_TOO_LARGE) => {

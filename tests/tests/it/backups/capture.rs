@@ -90,12 +90,14 @@ mod long {
         lab.hosts[0].agent.kill()?;
         host(lab, "cd novacron-scratch/*; touch frozen")?;
         let host = &mut lab.hosts[0];
-        ensure!(virsh(&host.space, &["domfsfreeze", "db"])?.contains("Froze 1"));
+        let freeze = ["qemu-agent-command", "db", r#"{"execute":"guest-fsfreeze-freeze"}"#];
+        assert_eq!(virsh(&host.space, &freeze)?.trim(), r#"{"return":1}"#);
         let libvirtd = host.libvirtd.as_mut().context("no libvirtd")?;
         libvirtd.kill()?;
         host.agent.start()?;
         libvirtd.start(&host.space)?;
-        guest(lab, "echo thawed >/m/file")
+        // The next attempt freezes the guest again for a moment.
+        wait::for_true("the thaw", LIMIT, || guest(lab, "echo thawed >/m/file").map(|()| true))
     }
 
     /// Fills the disk with `byte` and backs it up. Runs `meanwhile` after the disks are captured
