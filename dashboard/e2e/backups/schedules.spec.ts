@@ -2,7 +2,10 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("a schedule is created, run, paused and deleted", { tag: "@long" }, async ({ admin, errors }) => {
+test("a schedule is created, run, paused and deleted", { tag: "@long" }, async ({
+  admin,
+  errors,
+}) => {
   errors.allow(/status of 422.*schedule-preview/);
   const field = (label: string) => admin.getByLabel(label, { exact: true });
   const button = (name: string) => admin.getByRole("button", { name, exact: true });

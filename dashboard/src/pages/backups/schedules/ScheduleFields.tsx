@@ -93,7 +93,13 @@ export function TimeFields({ spec }: Props) {
           {...spec.text("cron")}
         />
         <SelectField label="Time zone" {...spec.text("time_zone")} options={[...zones]} />
-        {error && <Notice tone="warn">{invalid ? `The ${invalid.pointer === "/cron" ? "expression" : "time zone"} ${invalid.message}.` : errorText(error)}</Notice>}
+        {error && (
+          <Notice tone="warn">
+            {invalid
+              ? `The ${invalid.pointer === "/cron" ? "expression" : "time zone"} ${invalid.message}.`
+              : errorText(error)}
+          </Notice>
+        )}
         {data && <p>{data.description}</p>}
         {data && <ZonedTimes times={data.times} timeZone={time_zone} />}
       </div>
