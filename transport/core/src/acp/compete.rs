@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::cubic::CubicWindow;
 use super::epoch::EpochSample;
 use super::share::{ProbeRtts, ShareProbe};
-use super::steady::SteadyState;
+use super::steady::{SteadyState, queue_target};
 use super::{Acp, AcpPhase};
 
 /// Congestion controller state while it uses CUBIC to compete with loss-based cross traffic.
@@ -61,7 +61,7 @@ impl CompeteState {
             return self.handle_probe(rtts, base);
         }
         if !self.probe.is_active() {
-            let is_short = sample.rtt <= base + base / 32 + Duration::from_millis(1);
+            let is_short = sample.rtt <= base + queue_target(sample.send_rate, base).mul_f64(1.5);
             self.short_queue_epochs = if is_short { self.short_queue_epochs + 1 } else { 0 };
         }
         if self.short_queue_epochs >= SHORT_QUEUE_EPOCHS {
@@ -128,6 +128,7 @@ impl Acp {
             }
             CompeteOutcome::OnlyAcp => {
                 self.steady = SteadyState::default();
+                self.steady.postpone_rebalance();
                 self.enter_steady(now);
                 // All ACP flows get here together. Some may never have seen the base RTT.
                 self.base.forget();

@@ -121,6 +121,10 @@ impl SteadyState {
         // sign that other flows are taking too much bandwidth. That would be wrong here, because
         // the competing traffic has just ended.
         self.peak = 0.0;
+        self.postpone_rebalance();
+    }
+
+    pub(super) fn postpone_rebalance(&mut self) {
         (self.cooldown, self.cooldown_low_share) = (COOLDOWN_EPOCHS, COOLDOWN_EPOCHS_LOW_SHARE);
     }
 
@@ -292,6 +296,9 @@ impl Acp {
                     self.steady.trusted_until = self.steady.trusted_until.max(now + round * 10);
                 }
             }
+        }
+        if sample.lost > 0 && queue <= high && self.trend.is_shared(now) {
+            self.verify_base_rtt(now, round);
         }
         self.rate = self.rate.max(self.mtu as f64);
         self.steady.handle_rate(self.rate, sample.elapsed);

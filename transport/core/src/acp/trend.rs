@@ -24,6 +24,8 @@ pub(super) struct RateTrend {
     changed_at: Option<Duration>,
     variable_until: Duration,
     test_failed: bool,
+    /// Number of blocks since the link began to count as variable.
+    variable_blocks: u32,
     /// Until this time, a decline is attributed to other ACP flows.
     converging_until: Duration,
     /// Until this time, changes are attributed to other flows.
@@ -48,8 +50,16 @@ impl RateTrend {
         self.medians = [last, Some(median)];
         let has_declined = older.is_some_and(|older| median < older * DECLINE_RATIO);
         self.declines = if has_declined && !self.was_idle { self.declines + 1 } else { 0 };
-        let Some(last) = last.filter(|_| now >= self.shared_until) else { return };
+        let Some(last) = last.filter(|_| !self.is_shared(now)) else { return };
         let (rose, fell) = (median > last * CHANGE_SMALL, last > median * CHANGE_SMALL);
+        // Flows displace each other gradually. Early on, that is the likelier cause of a drift.
+        self.variable_blocks = if self.is_variable(now) { self.variable_blocks + 1 } else { 0 };
+        let is_drift = |low: f64, high: f64| (CHANGE_NOISE..CHANGE_SHARP).contains(&(high / low));
+        let has_drifted =
+            older.is_some_and(|older| is_drift(older, last) && is_drift(last, median));
+        if has_drifted && (2..=DRIFT_BLOCKS).contains(&self.variable_blocks) {
+            return self.handle_cross_traffic(now);
+        }
         if self.was_idle {
             self.before_idle.get_or_insert(last.max(older.unwrap_or(last)));
         }
@@ -57,9 +67,11 @@ impl RateTrend {
         let settled = self.before_idle.take_if(|_| !self.was_idle);
         let missed_capacity = settled.is_some_and(|before| median > before * CHANGE_CLEAR);
         let changed_before = self.changed_at.is_some_and(|at| now < at + CHANGE_MEMORY);
-        // A decrease is evidence only on a path where no other flow has been seen.
-        let lost_capacity = self.shared_until.is_zero() && last > median * CHANGE_CLEAR;
-        let fell_sharply = lost_capacity && older.is_some() && last > median * CHANGE_SHARP;
+        // A decrease is evidence only if it is sudden and no other flow has been seen.
+        let was_constant = older.is_some_and(|it| it.max(last) < it.min(last) * CHANGE_NOISE);
+        let lost_capacity =
+            self.shared_until.is_zero() && last > median * CHANGE_CLEAR && was_constant;
+        let fell_sharply = lost_capacity && last > median * CHANGE_SHARP;
         if (missed_capacity || lost_capacity) && changed_before
             || fell_sharply
             || self.is_variable(now) && (rose || fell)
@@ -87,13 +99,20 @@ impl RateTrend {
 
     /// Records that other flows share the bottleneck.
     pub(super) fn handle_cross_traffic(&mut self, now: Duration) {
-        *self = Self { shared_until: now + SHARED_TIME, ..Self::default() };
+        let shared_until = self.shared_until.max(now + SHARED_TIME);
+        *self = Self { shared_until, ..Self::default() };
     }
 
     /// Records that only ACP flows share the bottleneck. Their rates take a while to converge.
     pub(super) fn handle_only_acp(&mut self, now: Duration) {
         self.handle_cross_traffic(now);
+        self.shared_until = now + CHANGE_MEMORY;
         self.converging_until = now + SHARED_TIME;
+    }
+
+    /// Returns whether other flows were seen recently.
+    pub(super) fn is_shared(&self, now: Duration) -> bool {
+        now < self.shared_until
     }
 
     /// Returns whether the link's capacity keeps changing.
@@ -117,8 +136,11 @@ const CHANGE_MEMORY: Duration = Duration::from_secs(30);
 const DECLINE_RATIO: f64 = 0.99;
 /// Rate ratio between blocks that counts as a change.
 const CHANGE_SMALL: f64 = 1.08;
-/// Rate ratio that makes a link count as variable if it has changed before.
-const CHANGE_CLEAR: f64 = 1.12;
+/// Smaller rate ratios between blocks are noise.
+const CHANGE_NOISE: f64 = 1.025;
 /// Ratio of a decrease that does so by itself.
 const CHANGE_SHARP: f64 = 1.25;
+const DRIFT_BLOCKS: u32 = 10;
+/// Rate ratio that makes a link count as variable if it has changed before.
+const CHANGE_CLEAR: f64 = 1.12;
 const DECLINING_BLOCKS: u32 = 4;

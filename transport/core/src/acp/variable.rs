@@ -125,14 +125,14 @@ impl Acp {
 /// Upper bound of the delay that the reserve adds to urgent messages.
 const RESERVE_MAX: Duration = Duration::from_millis(50);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(4_500);
-const TRIAL_EPOCHS: u32 = 3;
+const TRIAL_EPOCHS: u32 = 4;
 const DRAIN_EPOCHS: u32 = 3;
 /// The full reserve, as a fraction of the base RTT.
 const RESERVE_SHARE: f64 = 0.5;
 /// A flow that is alone sees at least this fraction of its reserve as delay.
 const TRIAL_QUEUE_MIN: f64 = 0.85;
 /// Other flows are present if adding the reserve raises the rate by more than this factor.
-const TRIAL_RATE_MAX: f64 = 1.12;
+const TRIAL_RATE_MAX: f64 = 1.1;
 /// A flow that is alone keeps at least this fraction of its rate without the reserve.
 const DRAIN_RATE_MIN: f64 = 0.85;
 /// The reserve after loss, as a fraction of the queueing delay.

@@ -66,7 +66,7 @@ fn check_staggered_flows(seeds: u64) {
     for seed in 0..seeds {
         let mut network = path(40, 1.0, seed);
         let hosts =
-            HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::QUIET };
+            HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::ONE_WAY };
         for flow in 0..8 {
             network.join_acp(MS(503 * flow), hosts);
         }
@@ -155,6 +155,20 @@ fn check_after_cubic(mbps: f64, rtt_ms: u64, buffer_bdp: f64, seed: u64) {
     let packets: u64 = network.flows[0].receiver.per_second[15..25].iter().sum();
     let share = packets as f64 * 12e-3 / 10.0 / mbps;
     assert!((0.35..0.65).contains(&share), "{mbps} Mbit/s, {rtt_ms} ms, seed {seed}: {share}");
+}
+
+#[test]
+fn a_second_flow_is_not_taken_for_a_change_in_capacity() {
+    for seed in 0..8 {
+        let config = LinkConfig::path(Rate::mbps(20.0), MS(40), Loss::None, 1.0);
+        let mut network = Network::new(config, seed);
+        let hosts = HostModel { preemption: MS(4), ..HostModel::ONE_WAY };
+        network.join_acp(S(0), hosts);
+        network.join_acp(MS(550 + seed * 23), hosts);
+        network.run_until(S(12));
+        let index = jain(&network, 7);
+        assert!(index >= 0.9, "seed {seed}: {index}");
+    }
 }
 
 /// Each flow starts while the others have a long queue, and mistakes them for cross traffic.
