@@ -395,6 +395,10 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.end_export(vm, freeze_marker))
     }
 
+    fn flush_disks(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| qemu::QemuMonitor(&connection.domain(vm)?).flush_disks())
+    }
+
     fn open_port(&self, vm: VmId, port: ConsoleKind) -> HypervisorResult<UnixStream> {
         self.call(|connection| match port {
             ConsoleKind::Serial => console::serial(&self.uri, vm),

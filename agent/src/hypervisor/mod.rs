@@ -165,7 +165,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     }
 
     /// Removes and adds dirty bitmaps of a disk from [`Self::open_disks`].
-    fn edit_bitmaps(&self, _vm: VmId, _disk: &DiskBitmaps, _edit: &BitmapEdit) -> HypervisorResult<()> {
+    fn edit_bitmaps(
+        &self,
+        _vm: VmId,
+        _disk: &DiskBitmaps,
+        _edit: &BitmapEdit,
+    ) -> HypervisorResult<()> {
         Err(unsupported("dirty bitmaps"))
     }
 
@@ -177,6 +182,11 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Ends a guest's NBD exports, and thaws it if the file `freeze_marker` exists. Idempotent.
     fn end_export(&self, _vm: VmId, _freeze_marker: &Path) -> HypervisorResult<()> {
+        Ok(())
+    }
+
+    /// Writes the cached data and metadata of an active domain's disks to their files.
+    fn flush_disks(&self, _vm: VmId) -> HypervisorResult<()> {
         Ok(())
     }
 

@@ -60,11 +60,16 @@ pub(super) fn run(report: &mut Report, dir: &Path, size_mib: u64) -> Result<()> 
     let finish = || cli.run(&["operation", "wait", operation.trim()]).map(Some);
     wait::until("the full restore", LIMIT, finish)?;
     let full_s = started.elapsed().as_secs_f64();
+    let started = Instant::now();
+    cli.run(&["vm", "start", "full"])?;
+    wait::for_true("the boot marker", LIMIT, || Ok(fleet.console("full")?.contains(guest::READY)))?;
+    let local_boot_s = started.elapsed().as_secs_f64();
 
     let case = json!({ "name": "live", "size_mib": size_mib, "link_mbit": LINK_MBIT });
     let mut section = report.section("novacron", case);
     section.add("stored_bytes", backup.statistics.unwrap_or_default().stored.0 as f64, "B");
     section.add("until the boot marker", boot_s, "s");
+    section.add("the same from a local disk", local_boot_s, "s");
     section.add("full restore", full_s, "s");
     section.add_with_goal("boot, of full restore", boot_s / full_s, "x", RATIO_MAX);
     minio.kill()?;
@@ -107,6 +112,8 @@ fn create_vm(lab: &Lab, dir: &Path, size_mib: u64) -> Result<()> {
     fleet.cli.run(&["vm", "stop", "source", "--force"])?;
     let root = lab.hosts[0].boot_disk(&fleet.vm("source")?.meta.id.to_string());
     let mut convert = Command::new("qemu-img");
-    process::output(convert.args(["convert", "-n", "-f", "raw", "-O", "qcow2"]).args([&raw, &root]))?;
+    process::output(
+        convert.args(["convert", "-n", "-f", "raw", "-O", "qcow2"]).args([&raw, &root]),
+    )?;
     Ok(fs::remove_file(raw)?)
 }

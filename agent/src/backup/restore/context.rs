@@ -48,7 +48,8 @@ impl JobContext {
         copier: &DiskCopier,
         changed: &Arc<Notify>,
     ) -> Self {
-        let observed = ObservedRestore { id: restore.id, percent: 0, has_ended: false, error: None };
+        let observed =
+            ObservedRestore { id: restore.id, percent: 0, has_ended: false, error: None };
         Self {
             vm: input.vm.id,
             restore: restore.clone(),

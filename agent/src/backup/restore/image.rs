@@ -85,6 +85,8 @@ struct MappedExtent {
     length: u64,
     /// Position in the file.
     offset: Option<u64>,
+    /// Whether the clusters have data or are marked as zero.
+    present: bool,
 }
 
 impl ImageWriter {
@@ -95,22 +97,24 @@ impl ImageWriter {
         size: Option<ByteCount>,
     ) -> StorageResult<Self> {
         create(path, layout, size, "preallocation=metadata")?;
-        let failed = |error: io::Error| StorageError::Refused(format!("cannot map a disk: {error}"));
-        let extents = serde_json::from_value(qemu_img::query(&["map"], path)?);
+        let failed =
+            |error: io::Error| StorageError::Refused(format!("cannot map a disk: {error}"));
         let file = File::options().write(true).open(path).map_err(failed)?;
-        Ok(Self { file, extents: extents.map_err(|error| failed(error.into()))? })
+        Ok(Self { file, extents: map(path).map_err(failed)? })
     }
 
     /// Writes `data` at a guest address. The caller must fsync the file.
     pub(super) fn write_at(&self, mut address: u64, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
             let index = self.extents.partition_point(|it| it.start + it.length <= address);
-            let Some(&MappedExtent { start, length, offset: Some(offset) }) = self.extents.get(index)
+            let Some(&MappedExtent { start, length, offset: Some(offset), .. }) =
+                self.extents.get(index)
             else {
                 return Err(io::Error::other(format!("no cluster is allocated at {address}")));
             };
             let count = (start + length - address).min(data.len() as u64);
-            let (position, (part, rest)) = (offset + address - start, data.split_at(count as usize));
+            let (position, (part, rest)) =
+                (offset + address - start, data.split_at(count as usize));
             self.file.write_all_at(part, position)?;
             // This starts the writeback, so that the final fsync has little to do.
             let advice = rustix::fs::Advice::DontNeed;
@@ -129,7 +133,28 @@ pub(super) fn create_overlay(
     backing: &str,
 ) -> StorageResult<()> {
     create(path, layout, size, "preallocation=off")?;
+    set_backing(path, backing)
+}
+
+/// Makes an inactive disk read its missing clusters from the raw image `backing`.
+pub(super) fn set_backing(path: &Path, backing: &str) -> StorageResult<()> {
     rebase(path, &["-F", "raw", "-b", backing])
+}
+
+/// Whether the file of a restored disk, which may be in use, holds all its clusters.
+///
+/// QEMU 10.0 drops the backing file at the end of a block pull, while the tables for the pulled data
+/// are only in its memory; see `findings/qemu-stream-unflushed.sh`.
+pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
+    Ok(!qemu_img::has_backing_file(path)? && map(path)?.iter().all(|extent| extent.present))
+}
+
+fn map(path: &Path) -> io::Result<Vec<MappedExtent>> {
+    let mut command = Command::new("qemu-img");
+    command.args(["map", "--force-share", "-f", "qcow2", "--output", "json"]).arg(path);
+    let output = command.output()?;
+    serde_json::from_slice(&output.stdout)
+        .map_err(|_| io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }
 
 /// Copies the missing data into an overlay that no guest uses, and drops its backing file.
@@ -143,13 +168,24 @@ pub(super) fn complete_overlay(
     rebase(path, &["-b", ""])
 }
 
-fn create(path: &Path, layout: &DiskLayout, size: Option<ByteCount>, option: &str) -> StorageResult<()> {
+fn create(
+    path: &Path,
+    layout: &DiskLayout,
+    size: Option<ByteCount>,
+    option: &str,
+) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     command.args(["create", "-q", "-f", "qcow2", "-o", option]).arg(path);
     qemu_img::run(command.arg(layout.size_bytes.to_string()), &|| false)?;
     files::restrict_access(path);
-    qemu_io(path, "--discard=unmap", "write -q -z -u", layout.holes(), &|| false)?;
-    size.map_or(Ok(()), |size| qemu_img::grow(path, size))
+    mark_zero(path, layout.holes())?;
+    let Some(size) = size else { return Ok(()) };
+    qemu_img::grow(path, size)?;
+    mark_zero(path, split(layout.size_bytes.next_multiple_of(CLUSTER_BYTES)..size.0, EXTENT_BYTES))
+}
+
+fn mark_zero(path: &Path, ranges: impl Iterator<Item = Range<u64>>) -> StorageResult<()> {
+    qemu_io(path, "--discard=unmap", "write -q -z -u", ranges, &|| false)
 }
 
 fn rebase(path: &Path, backing: &[&str]) -> StorageResult<()> {
@@ -204,13 +240,17 @@ mod tests {
             writer.write_at(extent.start, &bytes).unwrap();
         }
         writer.write_at(1 << 20, b"x").expect_err("a hole has no clusters");
-        create_overlay(&pulled, &layout, None, source.to_str().unwrap()).unwrap();
+        let backing = source.to_str().unwrap();
+        create_overlay(&pulled, &layout, Some(ByteCount((514 << 20) + 512)), backing).unwrap();
+        rebase(&pulled, &["-b", ""]).unwrap();
+        assert!(!is_complete(&pulled).unwrap());
+        set_backing(&pulled, backing).unwrap();
         complete_overlay(&pulled, &layout, &|| false).unwrap();
 
         std::fs::write(&base, vec![0xff; 1 << 20]).unwrap();
         for disk in [written, pulled] {
-            assert!(!qemu_img::has_backing_file(&disk).unwrap());
-            rebase(&disk, &["-F", "raw", "-b", base.to_str().unwrap()]).unwrap();
+            assert!(is_complete(&disk).unwrap());
+            set_backing(&disk, base.to_str().unwrap()).unwrap();
             qemu_img::run(Command::new("qemu-img").arg("check").arg(&disk), &|| false).unwrap();
             let mut compare = Command::new("qemu-img");
             qemu_img::run(compare.arg("compare").args([&disk, &source]), &|| false).unwrap();

@@ -77,13 +77,12 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
     if restore.live {
         let mut backup = None;
         for disk in files.restorable_disks(&vm)? {
-            if installed.contains(&disk.path) && qemu_img::has_backing_file(&disk.path)? {
+            if installed.contains(&disk.path) && !image::is_complete(&disk.path)? {
                 let opened = backup.take().map_or_else(|| open_backup(job, throttle), Ok)?;
                 let (repository, manifest) = &*backup.insert(opened);
                 live.serve(repository.disk_reader(manifest, &disk.name)?, disk)?;
             }
         }
-        job.is_usable.send_replace(true);
         match &restore.purpose {
             RestorePurpose::BootTest(test) => return live.await_boot(test),
             _ => live.complete()?,
@@ -142,7 +141,7 @@ fn stage(
             layout.check_free_space(&path)?;
         }
         if job.restore.live {
-            image::create_overlay(&path, layout, disk.size, &server::new_uri())?;
+            image::create_overlay(&path, layout, disk.size, &server::uri(&server::new_socket()))?;
             continue;
         }
         let writer = ImageWriter::create(&path, layout, disk.size)?;

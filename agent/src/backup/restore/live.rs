@@ -5,6 +5,7 @@
 //! and repeats the read when the guest is resumed.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,10 +60,7 @@ impl<'a> LiveRestore<'a> {
         let mut done_bytes = 0;
         for (name, (path, server)) in &self.disks {
             let report = |bytes| self.job.advance(done_bytes + bytes, total_bytes);
-            // A pull that ends between two calls can make the second one fail.
-            if let Err(error) = self.complete_disk(name, path, server, &report)
-                && qemu_img::has_backing_file(path)?
-            {
+            if let Err(error) = self.complete_disk(name, path, server, &report) {
                 return self.check_reads().and(Err(error));
             }
             done_bytes += size(server);
@@ -95,21 +93,27 @@ impl<'a> LiveRestore<'a> {
     ) -> RestoreResult<()> {
         let (job, mut is_pulling) = (self.job, false);
         let hypervisor = &job.copier.hypervisor;
-        while qemu_img::has_backing_file(path)? {
-            if self.keep_running()? {
-                match hypervisor.pull_progress(job.vm, path)? {
-                    Some(position) => report(position.0),
-                    None if is_pulling => return Err(RestoreError::PullStopped(name.to_owned())),
-                    None => hypervisor.start_pull(job.vm, path)?,
-                }
-                is_pulling = true;
-            } else {
+        let stopped = || RestoreError::PullStopped(name.to_owned());
+        while !image::is_complete(path)? {
+            if !self.keep_running()? {
                 is_pulling = false;
                 self.complete_stopped(path, server)?;
+            } else if let Some(position) = hypervisor.pull_progress(job.vm, path)? {
+                report(position.0);
+            } else if !qemu_img::has_backing_file(path)? {
+                hypervisor.flush_disks(job.vm)?;
+                image::is_complete(path)?.then_some(()).ok_or_else(stopped)?;
+                break;
+            } else if std::mem::replace(&mut is_pulling, true) {
+                return Err(stopped());
+            } else {
+                // If QEMU dies from now on, the disks must be checked before the next start.
+                job.is_usable.send_replace(false);
+                hypervisor.start_pull(job.vm, path)?;
             }
             job.sleep(POLL)?;
         }
-        Ok(())
+        Ok(File::open(path)?.sync_all()?)
     }
 
     /// Completes a disk without QEMU, for as long as the guest is to stay off.
@@ -151,7 +155,8 @@ impl<'a> LiveRestore<'a> {
         Err(RestoreError::NotBooted(condition, test.timeout))
     }
 
-    /// Resumes a guest that a read error has paused. Returns whether the domain is active.
+    /// Resumes a guest that a read error has paused, or allows a stopped one to start. Returns
+    /// whether the domain is active.
     ///
     /// QEMU 10 reconnects in the background, so the first read after an agent restart fails again.
     fn keep_running(&self) -> RestoreResult<bool> {
@@ -162,7 +167,17 @@ impl<'a> LiveRestore<'a> {
             // This fails for a domain that is only starting up.
             let _ = hypervisor.resume(vm);
         }
-        Ok(!matches!(state, None | Some(DomainState::Off | DomainState::Terminating)))
+        let is_active = !matches!(state, None | Some(DomainState::Off));
+        let is_usable = *self.job.is_usable.borrow();
+        if !is_active && !is_usable {
+            for (path, server) in self.disks.values() {
+                if !qemu_img::has_backing_file(path)? && !image::is_complete(path)? {
+                    image::set_backing(path, &server::uri(&server.socket))?;
+                }
+            }
+            self.job.is_usable.send_replace(true);
+        }
+        Ok(is_active)
     }
 
     fn check_reads(&self) -> RestoreResult<()> {

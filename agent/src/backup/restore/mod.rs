@@ -50,14 +50,17 @@ impl Restorer {
                 let all = &core.desired().repositories;
                 let access = all.iter().find(|it| it.id == restore.repository).cloned();
                 let input = JobInput { vm: vm.clone(), access };
-                let job = match obsolete.get(&vm.id).filter(|it| it.restore.id == restore.id).cloned() {
-                    Some(job) => {
-                        obsolete.remove(&vm.id);
-                        *job.input.lock() = input;
-                        job
-                    }
-                    None => self.start(JobContext::new(restore, input, &self.copier, &self.changed)),
-                };
+                let job =
+                    match obsolete.get(&vm.id).filter(|it| it.restore.id == restore.id).cloned() {
+                        Some(job) => {
+                            obsolete.remove(&vm.id);
+                            *job.input.lock() = input;
+                            job
+                        }
+                        None => {
+                            self.start(JobContext::new(restore, input, &self.copier, &self.changed))
+                        }
+                    };
                 self.jobs.insert(vm.id, job);
             }
             for (vm, job) in obsolete {
@@ -72,7 +75,8 @@ impl Restorer {
 
     fn start(&mut self, context: JobContext) -> Arc<JobContext> {
         let job = Arc::new(context);
-        let (own, lock, throttle) = (Arc::clone(&job), self.file_lock(job.vm), Arc::clone(&self.throttle));
+        let (own, lock, throttle) =
+            (Arc::clone(&job), self.file_lock(job.vm), Arc::clone(&self.throttle));
         let spawned = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
             let _files = lock.lock();
             job::run(&own, &throttle);

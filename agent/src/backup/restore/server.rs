@@ -20,25 +20,31 @@ const SOCKET_DIR: &str = "/run/novacron/restores";
 /// The only export name that nbd 0.3 lists. QEMU refuses to use a name that is not listed.
 const EXPORT: &str = "rustnbd";
 
-/// Returns the backing file name for a new export. QEMU runs as a separate user, so the socket is
+/// Returns the socket path for a new export. QEMU runs as a separate user, so the socket is
 /// protected only by its random name in a directory that cannot be listed.
-pub(super) fn new_uri() -> String {
-    format!("nbd+unix:///{EXPORT}?socket={SOCKET_DIR}/{}", Uuid::new_v4())
+pub(super) fn new_socket() -> PathBuf {
+    Path::new(SOCKET_DIR).join(Uuid::new_v4().to_string())
 }
 
-/// Returns the socket in the backing file name of `overlay`, which may be in use.
+/// Returns the name of an export as a backing file.
+pub(super) fn uri(socket: &Path) -> String {
+    format!("nbd+unix:///{EXPORT}?socket={}", socket.display())
+}
+
+/// Returns the socket in the backing file name of `overlay`, or a new one if it has none.
 pub(super) fn socket_of(overlay: &Path) -> StorageResult<PathBuf> {
     let info = qemu_img::query(&["info", "--force-share"], overlay)?;
+    let Some(uri) = info["backing-filename"].as_str() else { return Ok(new_socket()) };
     // QEMU can rewrite the header, so only the socket's name is trusted.
-    let name = info["backing-filename"].as_str().and_then(|uri| uri.rsplit('/').next());
-    let unknown = || StorageError::Refused("a restored disk has an unknown backing file".to_owned());
-    let id: Uuid = name.and_then(|name| name.parse().ok()).ok_or_else(unknown)?;
+    let id: Uuid = uri.rsplit('/').next().and_then(|name| name.parse().ok()).ok_or_else(|| {
+        StorageError::Refused("a restored disk has an unknown backing file".to_owned())
+    })?;
     Ok(Path::new(SOCKET_DIR).join(id.to_string()))
 }
 
 /// Serves a disk until it is dropped.
 pub(super) struct DiskServer {
-    socket: PathBuf,
+    pub(super) socket: PathBuf,
     listener: UnixListener,
     pub(super) state: Arc<Mutex<ServerState>>,
 }
@@ -47,7 +53,7 @@ pub(super) struct DiskServer {
 pub(super) struct ServerState {
     pub(super) reader: Arc<DiskReader>,
     pub(super) read_at: Instant,
-    /// The latest read error that nobody has taken.
+    /// The latest read error, until it is reported.
     pub(super) error: Option<io::Error>,
 }
 

@@ -144,6 +144,14 @@ impl QemuMonitor<'_> {
         self.execute::<Value>("transaction", &json!({ "actions": actions })).map(drop)
     }
 
+    /// Flushes the writable qcow2 disks. QMP has no such command, and this one hides I/O errors.
+    pub(super) fn flush_disks(&self) -> CallResult<()> {
+        self.qcow2_disks()?.iter().try_for_each(|node| {
+            let line = json!({ "command-line": format!("qemu-io {} flush", node.node_name) });
+            self.execute::<Value>("human-monitor-command", &line).map(drop)
+        })
+    }
+
     /// Lists the writable qcow2 disks.
     fn qcow2_disks(&self) -> CallResult<Vec<BlockNode>> {
         #[derive(Deserialize)]

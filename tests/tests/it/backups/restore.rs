@@ -35,7 +35,10 @@ mod long {
 
     fn locate<'a>(lab: &'a Lab, vm: &str) -> Result<(&'a Host, String)> {
         let vm = lab.fleet().vm(vm)?;
-        Ok((lab.host(vm.host.context("the VM has no host")?.name.as_str())?, vm.meta.id.to_string()))
+        Ok((
+            lab.host(vm.host.context("the VM has no host")?.name.as_str())?,
+            vm.meta.id.to_string(),
+        ))
     }
 
     fn file(lab: &Lab, vm: &str, name: &str) -> Result<PathBuf> {
@@ -85,7 +88,11 @@ mod long {
             let (saved, backup) = (sum(lab, "db", DATA)?, back_up(lab, "db")?.meta.name);
             let restore = format!("backup restore {backup}");
             run(lab, &format!("backup test {backup}"))?;
-            fails(lab, &format!("backup test {backup} --expect never --within 1s"), "did not print")?;
+            fails(
+                lab,
+                &format!("backup test {backup} --expect never --within 1s"),
+                "did not print",
+            )?;
 
             let pack = shell("ls -S $(find $0/packs -type f) | head -n 1", &repository)?;
             let flip = || {
@@ -110,6 +117,9 @@ mod long {
             fails(lab, &format!("backup delete {backup}"), "restor")?;
             assert_eq!(lab.hosts[0].files_about(".replaced")?.len(), 2);
             lab.hosts[0].agent.kill()?;
+            // QEMU leaves such a file if it dies at the end of a block pull.
+            let idle = file(lab, "idle", DATA)?;
+            wait::until("the disk's lock", LIMIT, || shell("qemu-img rebase -u -b '' $0", &idle).map(Some))?;
             flip()?;
             lab.hosts[0].agent.start()?;
             wait_for_console(lab, "db", &saved)?;
