@@ -42,7 +42,8 @@ impl<W: Write> TreeArchive<W> {
             FileKind::File => read_exactly(node, metadata.size_bytes, &mut |content| {
                 self.builder.append_data(&mut header, path, content)
             }),
-            FileKind::Symlink => {
+            // `append_link` would normalize a target that is short enough for the header.
+            FileKind::Symlink if header.set_link_name_literal(&metadata.detail).is_err() => {
                 self.builder.append_link(&mut header, path, OsStr::from_bytes(&metadata.detail))
             }
             _ => self.builder.append_data(&mut header, path, io::empty()),
