@@ -13,7 +13,8 @@ use novacron_agent_core::HostReconciler;
 use novacron_agent_core::vm::transition::VmPhase;
 use novacron_daemon::Clock;
 use novacron_protocol::backup::catalog::{
-    BackupMetadata, BackupOrigin, BackupOutcome, BackupProgress, BackupReport, BackupStatistics, DesiredBackup,
+    BackupMetadata, BackupOrigin, BackupOutcome, BackupProgress, BackupReport, BackupStatistics,
+    DesiredBackup,
 };
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
@@ -139,7 +140,8 @@ impl BackupRunner {
         }
         if !is_idle && known.version != Some(core.report_version()) {
             known.version = Some(core.report_version());
-            known.ready = desired.vms.iter().map(|vm| vm.id).filter(|vm| is_ready(core, *vm)).collect();
+            known.ready =
+                desired.vms.iter().map(|vm| vm.id).filter(|vm| is_ready(core, *vm)).collect();
         }
     }
 
@@ -222,7 +224,10 @@ impl BackupRunner {
             let error = match result {
                 Ok(StoredBackup { metadata, full_read }) => {
                     let duration_ms = started.elapsed().into();
-                    return Ok((metadata, BackupStatistics { duration_ms, full_read, ..statistics }));
+                    return Ok((
+                        metadata,
+                        BackupStatistics { duration_ms, full_read, ..statistics },
+                    ));
                 }
                 Err(_) if cancel.is_cancelled() => return Err(AttemptError::Cancelled),
                 Err(error) => error,
@@ -234,7 +239,12 @@ impl BackupRunner {
             if !error.is_transient() || stalled > STALL_TIMEOUT {
                 return Err(error);
             }
-            tracing::info!(vm = %request.origin.vm_name, %error, "backup interrupted; will retry");
+            if matches!(error, AttemptError::VmBusy) {
+                // Checking the VM again takes no I/O, so there is no reason to back off.
+                delay = RETRY_DELAY_MIN;
+            } else {
+                tracing::info!(vm = %request.origin.vm_name, %error, "backup interrupted");
+            }
             self.set_activity(request, BackupActivity::Waiting(format!("will retry: {error}")));
             cancel.run_until_cancelled(sleep(delay)).await.ok_or(error)?;
             delay = (delay * 2).min(RETRY_DELAY_MAX);

@@ -23,10 +23,11 @@ mod long {
 
     #[test]
     fn backups_are_incremental_survive_restarts_and_outlive_their_vm() -> Result<()> {
-        let plan = Plan { name: "backup".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+        let plan = Plan { name: "backup".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
         testing::with_lab(plan, CpuLoad::Low, |lab| {
             let directory = lab.add_repository()?;
             lab.fleet().import_disk("sector", &lab.guest)?;
+            run(lab, "host cordon h2 --reason test")?;
             lab.create_vm(SPEC)?;
             expect(lab, "backup coverage --unprotected", "no-backup")?;
             let [first, second] = only_changes_are_read(lab)?;
@@ -53,7 +54,8 @@ mod long {
             let id = lab.fleet().vm("copy")?.meta.id.to_string();
             let mut check = Command::new("qemu-io");
             check.args(["-r", "-c", "read -P 1 0 8M", "-c", "read -P 2 12M 4k"]);
-            process::output(check.arg(lab.hosts[0].vm_dir(&id).join("data-data.qcow2"))).map(drop)
+            process::output(check.arg(lab.hosts[0].vm_dir(&id).join("data-data.qcow2")))?;
+            backup_follows_a_migration(lab)
         })
     }
 
@@ -95,8 +97,20 @@ mod long {
         lab.members[0].daemon.start()?;
         expect(lab, &format!("operation show {operation}"), "done")?;
         let backups = backups_of(lab, "db")?;
-        assert_eq!([backups[0].state, backups[1].state], [BackupState::Complete, BackupState::Failed]);
+        assert_eq!(
+            [backups[0].state, backups[1].state],
+            [BackupState::Complete, BackupState::Failed]
+        );
         assert_eq!(backups.len(), 5, "the cancelled backup is gone");
+        Ok(())
+    }
+
+    fn backup_follows_a_migration(lab: &Lab) -> Result<()> {
+        run(lab, "vm start copy")?;
+        run(lab, "host uncordon h2")?;
+        run(lab, "vm migrate copy --detach")?;
+        back_up(lab, "copy")?;
+        assert_eq!(lab.hosts[1].agent.count_in_log("backup complete")?, 1);
         Ok(())
     }
 
