@@ -2,7 +2,10 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("an unprotected VM is backed up, and its backup outlives it", { tag: "@long" }, async ({ admin: page, fleet }) => {
+test("an unprotected VM is backed up, and its backup outlives it", { tag: "@long" }, async ({
+  admin: page,
+  fleet,
+}) => {
   await fleet.createVm("ledger", "--stopped");
   const row = page.getByRole("row", { name: "ledger" });
   async function choose(name: string) {

@@ -15,7 +15,12 @@ export function BackupDialog({ vm, onClose }: { vm: Target; onClose: () => void 
   const [protect, setProtect] = useState(false);
   const params = { path: { vm: vm.id }, query: { project: vm.project } };
   const body = { repository: repository || null, full, protected: protect };
-  const field = { label: "Repository", name: "/repository", value: repository, onChange: setRepository };
+  const field = {
+    label: "Repository",
+    name: "/repository",
+    value: repository,
+    onChange: setRepository,
+  };
   const options = [{ value: "", label: "Default" }, ...repositories.items.map((it) => it.name)];
   return (
     <FormDialog
@@ -24,9 +29,22 @@ export function BackupDialog({ vm, onClose }: { vm: Target; onClose: () => void 
       onSubmit={() => unwrap(api.POST("/api/v1/vms/{vm}/backups", { params, body }))}
       onClose={onClose}
     >
-      {enabled ? <SelectField options={options} {...field} /> : <TextField placeholder="Default" {...field} />}
-      <CheckboxField label="Protect from retention and deletion" value={protect} onChange={setProtect} />
-      <CheckboxField label="Read the whole disks" hint="Slower. Only new data is stored." value={full} onChange={setFull} />
+      {enabled ? (
+        <SelectField options={options} {...field} />
+      ) : (
+        <TextField placeholder="Default" {...field} />
+      )}
+      <CheckboxField
+        label="Protect from retention and deletion"
+        value={protect}
+        onChange={setProtect}
+      />
+      <CheckboxField
+        label="Read the whole disks"
+        hint="Slower. Only new data is stored."
+        value={full}
+        onChange={setFull}
+      />
     </FormDialog>
   );
 }

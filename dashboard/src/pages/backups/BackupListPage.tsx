@@ -9,7 +9,10 @@ import { BackupTabs } from "./BackupTabs";
 /** Lists backups, newest first. Their names start with the name of their VM. */
 export default function BackupListPage() {
   const [prefix, setPrefix] = useUrlState("name");
-  const backups = useList("/api/v1/backups", { ...useProject().scope, name_prefix: prefix || undefined });
+  const backups = useList("/api/v1/backups", {
+    ...useProject().scope,
+    name_prefix: prefix || undefined,
+  });
   return (
     <Page title="Backups" tabs={<BackupTabs />}>
       <div className="row">

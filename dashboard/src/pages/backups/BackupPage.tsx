@@ -41,7 +41,12 @@ function Details({ backup }: { backup: Backup }) {
             cost && ["Stored", formatBytes(cost.stored)],
             cost && ["Duration", formatDuration(cost.duration_ms)],
             ["Verified", backup.verified_at ? <Time key="at" at={backup.verified_at} /> : "Never"],
-            ["Boot test", test ? `${test.error ? `Failed: ${test.error}` : "Passed"} (${formatDateTime(test.at)})` : "Never"],
+            [
+              "Boot test",
+              test
+                ? `${test.error ? `Failed: ${test.error}` : "Passed"} (${formatDateTime(test.at)})`
+                : "Never",
+            ],
           ]}
         />
       </Card>
@@ -62,7 +67,13 @@ export default function BackupPage() {
       title={backup?.name ?? id}
       crumbs={[{ label: "Backups", to: paths.backups() }]}
       badge={backup && <BackupBadges backup={backup} />}
-      actions={backup && <Menu label="Actions" items={actions(backup)}>Actions</Menu>}
+      actions={
+        backup && (
+          <Menu label="Actions" items={actions(backup)}>
+            Actions
+          </Menu>
+        )
+      }
     >
       <Loaded query={query}>{(it) => <Details backup={it} />}</Loaded>
       {dialog}

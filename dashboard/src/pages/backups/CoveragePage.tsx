@@ -41,14 +41,31 @@ export default function CoveragePage() {
         label="Coverage"
         list={vms}
         rowKey={(vm) => vm.id}
-        empty={<EmptyState icon={ShieldCheck} title={query.unprotected ? "No unprotected VMs" : "No VMs"} />}
+        empty={
+          <EmptyState
+            icon={ShieldCheck}
+            title={query.unprotected ? "No unprotected VMs" : "No VMs"}
+          />
+        }
         actions={(vm) => [
-          { label: "Back up now", needs: ["write", "backups", vm.project], onSelect: () => open(<BackupDialog vm={vm} onClose={close} />) },
+          {
+            label: "Back up now",
+            needs: ["write", "backups", vm.project],
+            onSelect: () => open(<BackupDialog vm={vm} onClose={close} />),
+          },
         ]}
         columns={[
           { header: "VM", cell: (vm) => <Link to={paths.vm(vm, "backups")}>{vm.name}</Link> },
-          { header: "Status", cell: ({ status, error }) => <StateBadge state={status} tone={TONES[status]} title={error ?? undefined} /> },
-          { header: "Latest backup", cell: (vm) => (vm.latest_at ? <Time at={vm.latest_at} /> : "Never") },
+          {
+            header: "Status",
+            cell: ({ status, error }) => (
+              <StateBadge state={status} tone={TONES[status]} title={error ?? undefined} />
+            ),
+          },
+          {
+            header: "Latest backup",
+            cell: (vm) => (vm.latest_at ? <Time at={vm.latest_at} /> : "Never"),
+          },
           { header: "RPO", secondary: true, cell: (vm) => vm.rpo ?? MISSING },
           { header: "Scheduled", secondary: true, cell: (vm) => (vm.scheduled ? "Yes" : "No") },
           { header: "Project", secondary: true, cell: (vm) => vm.project },

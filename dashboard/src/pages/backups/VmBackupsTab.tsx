@@ -9,14 +9,23 @@ import { BackupTable } from "./BackupTable";
 
 /** Lists a VM's backups and starts new ones. */
 export function VmBackupsTab({ vm }: { vm: Schema<"VmView"> }) {
-  const backups = useList("/api/v1/backups", { project: vm.project, vm: vm.id }, { keepPrevious: false });
+  const backups = useList(
+    "/api/v1/backups",
+    { project: vm.project, vm: vm.id },
+    { keepPrevious: false },
+  );
   const [starting, setStarting] = useState(false);
   return (
     <Section
       title="Backups"
       description={vm.spec.rpo && `The recovery point objective is ${vm.spec.rpo}.`}
       actions={
-        <Button variant="primary" icon={Archive} needs={["write", "backups", vm.project]} onClick={() => setStarting(true)}>
+        <Button
+          variant="primary"
+          icon={Archive}
+          needs={["write", "backups", vm.project]}
+          onClick={() => setStarting(true)}
+        >
           Back up now
         </Button>
       }

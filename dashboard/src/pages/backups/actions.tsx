@@ -23,7 +23,8 @@ export function useBackupActions(onRemoved?: () => void) {
           name,
           needs: ["write", "operations", project],
           consequence: "The next backup can reuse the data that this one has stored.",
-          run: () => unwrap(api.POST("/api/v1/operations/{operation}/cancel", target)).then(onRemoved),
+          run: () =>
+            unwrap(api.POST("/api/v1/operations/{operation}/cancel", target)).then(onRemoved),
         }),
       ];
     }

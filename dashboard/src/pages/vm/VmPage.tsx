@@ -17,11 +17,11 @@ import {
   Tabs,
   Time,
 } from "~/ui";
+import { VmBackupsTab } from "../backups/VmBackupsTab";
 import { VmForecastTab } from "../scheduling/forecast/demand";
 import { useVmActions } from "./actions/useVmActions";
 import { DevicesTab } from "./DevicesTab";
 import { EventsTab } from "./EventsTab";
-import { VmBackupsTab } from "../backups/VmBackupsTab";
 import { GuestTab } from "./guest/GuestTab";
 import { MigrationCard } from "./migration/MigrationCard";
 import { PlacementTab } from "./PlacementTab";
