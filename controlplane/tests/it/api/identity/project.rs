@@ -268,7 +268,7 @@ fn new_project_inherits_nothing_from_a_deleted_one_with_its_name() {
     let delete = |path: &str| lab.member.call("DELETE", path, None);
     delete("/projects/default").expect(409);
     let refusal = delete("/projects/hidden").expect(409).problem().detail;
-    assert!(refusal.contains("images, vms, secrets, volumes"), "{refusal}");
+    assert!(refusal.contains("images, vms, secrets, backups, volumes"), "{refusal}");
     delete("/images/own?project=shop").expect(204);
     delete("/projects/shop").expect(204);
     lab.member.project("shop", json!({}));
