@@ -22,10 +22,17 @@ fn secrets_are_encrypted_and_survive_updates() {
 
     let state = member.state();
     let spec = &state.repositories().next().unwrap().spec;
-    let stored = format!("{created} {} {}", json!(spec), String::from_utf8_lossy(&spec.secrets.bytes));
+    let stored =
+        format!("{created} {} {}", json!(spec), String::from_utf8_lossy(&spec.secrets.bytes));
     assert!(!stored.contains("marker-7a1e") && !stored.contains(key["key"].as_str().unwrap()));
     assert!(state.sealed_fields().iter().any(|field| *field.value == spec.secrets));
-    assert!(member.get("/audit").json.to_string().contains("key of repository one exported"));
+    assert!(
+        member
+            .get("/audit?all_projects=true")
+            .json
+            .to_string()
+            .contains("key of repository one exported")
+    );
 
     for (field, value) in [
         ("secrets", json!({})),
