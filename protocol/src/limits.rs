@@ -13,8 +13,36 @@ pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
 pub const DESIRED_VM_OVERHEAD_BYTES: usize = 876;
+/// Maximum number of schedules in a cluster.
+pub const SCHEDULES_MAX: usize = 500;
+/// Maximum number of schedules in a project.
+pub const SCHEDULES_PER_PROJECT_MAX: usize = 64;
+/// Maximum length of a schedule's name, which is part of the names of its snapshots.
+pub const SCHEDULE_NAME_LEN_MAX: usize = 42;
+/// Maximum length of a cron expression, in bytes.
+pub const CRON_LEN_MAX: usize = 128;
+/// Maximum timeout of a schedule's attempts, in seconds.
+pub const SCHEDULE_TIMEOUT_S_MAX: u32 = 7 * 86_400;
+/// Maximum jitter and retry delay of a schedule, in seconds.
+pub const SCHEDULE_DELAY_S_MAX: u32 = 86_400;
+/// Maximum number of retries of a scheduled run.
+pub const SCHEDULE_RETRIES_MAX: u32 = 10;
+/// Maximum number of snapshots that a schedule keeps of a VM.
+pub const SCHEDULE_SNAPSHOTS_MAX: u32 = 100;
+/// Number of entries in the history of a schedule.
+pub const SCHEDULE_RUNS_RETAINED: usize = 200;
+/// Maximum length of the output of a scheduled run, in bytes.
+pub const RUN_OUTPUT_LEN_MAX: usize = 1024;
+/// Maximum number of scheduled runs in one report of an agent.
+pub const RUN_REPORTS_MAX: usize = 32;
 /// Maximum number of a VM's placement rules of each kind: affinity, anti-affinity and spread.
 pub const RULES_MAX: usize = 8;
+/// Maximum length of the error message of a restore, in bytes.
+pub const RESTORE_ERROR_LEN_MAX: usize = 400;
+/// Maximum number of characters in the console text that a boot test waits for.
+pub const BOOT_TEST_TEXT_LEN_MAX: usize = 128;
+/// Maximum time that a guest gets to pass a boot test.
+pub const BOOT_TEST_TIMEOUT_MAX: Millis = Millis(3_600_000);
 /// Maximum number of taints of a host, and of tolerations of a VM.
 pub const TAINTS_MAX: usize = 16;
 /// Maximum weight of a soft placement rule, or of a part of a host's score.
@@ -51,6 +79,16 @@ pub const MEMBERS_MAX: usize = 7;
 pub const HOSTS_MAX: usize = 10_000;
 /// Maximum number of VMs in a cluster.
 pub const VMS_MAX: usize = 50_000;
+/// Maximum number of VM backups in the catalog. Repositories may hold more.
+pub const BACKUPS_MAX: usize = 200_000;
+/// Maximum number of backups of one VM in the catalog, over all repositories.
+pub const BACKUPS_PER_VM_MAX: usize = 2_000;
+/// Maximum number of manual backups that are running or queued on one host.
+pub const BACKUP_JOBS_PER_HOST_MAX: usize = 256;
+/// Shortest recovery point objective.
+pub const RPO_MIN: Millis = Millis(60_000);
+/// Longest recovery point objective.
+pub const RPO_MAX: Millis = Millis(366 * 24 * 3_600_000);
 /// Maximum number of instance groups in a cluster.
 pub const GROUPS_MAX: usize = 2_000;
 /// Maximum size of an instance group.
@@ -190,6 +228,10 @@ pub const CLOUD_INIT_BYTES_MAX: usize = 64 << 10;
 pub const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of secrets in a cluster.
 pub const SECRETS_MAX: usize = 2_000;
+/// Backup repositories per cluster.
+pub const REPOSITORIES_MAX: usize = 1_000;
+/// Running and waiting maintenance tasks per repository.
+pub const MAINTENANCE_QUEUE_MAX: usize = 16;
 /// Maximum number of data keys: the current one and those that still encrypt values.
 pub const DATA_KEYS_MAX: usize = 64;
 /// Maximum number of SSH keys per VM.

@@ -6,6 +6,10 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
+use crate::backup::catalog::DesiredBackup;
+use crate::backup::repository::RepositoryAccess;
+use crate::backup::restore::{DesiredRestore, ObservedRestore};
+use crate::backup::schedule::DesiredSchedule;
 use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
 use crate::scheduling::dedicated::DedicatedAssignment;
@@ -38,7 +42,9 @@ pub use pin::{CPU_MODES, CpuFeatures, PlatformPin};
 pub use platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
-pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, StopTimeout};
+pub use policy::{
+    HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, RecoveryPointObjective, StopTimeout,
+};
 pub use signed::SignedDesiredSet;
 pub use spec::{ChangeEffect, SpecError, VmSpec};
 
@@ -204,6 +210,9 @@ pub struct DesiredVm {
     /// Initial content of the VM's disks; ignored once they exist.
     #[serde(default, skip_serializing_if = "is_default")]
     pub origin: DiskOrigin,
+    /// The backup that the disks come from, if `origin` is [`DiskOrigin::Backup`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<DesiredRestore>>,
     /// The disks to retain when the VM is removed from this host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: DiskRetention,
@@ -238,6 +247,8 @@ pub enum DiskOrigin {
     /// replica is missing, the agent does not fall back to the boot image, which lacks the VM's
     /// data.
     Replica,
+    /// The disks come from [`DesiredVm::restore`], and replace any that exist.
+    Backup,
 }
 
 /// Selects the disks that a host keeps when a VM is removed from it. The kept disks become
@@ -271,6 +282,15 @@ pub struct DesiredSet {
     /// replicas that are not listed here. It makes an exception for a VM that is failing over to
     /// this host, because that VM's disks are created from the replica.
     pub replicas: Vec<DesiredReplica>,
+    /// Backups that this host must make.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<DesiredBackup>,
+    /// The repositories that the host's backups, restores and schedules use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repositories: Vec<RepositoryAccess>,
+    /// The schedules that select VMs on this host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<DesiredSchedule>,
 }
 
 crate::impl_tagged!(DesiredVm, DesiredSet);
@@ -305,6 +325,8 @@ pub struct ObservedVm {
     pub forced_off: bool,
     /// Last known IP addresses of a running or paused guest. At most `VM_ADDRESSES_MAX`.
     pub addresses: Vec<IpAddr>,
+    /// Progress of [`DesiredVm::restore`].
+    pub restore: Option<Box<ObservedRestore>>,
 }
 
 impl ObservedVm {
@@ -327,6 +349,7 @@ impl ObservedVm {
             has_snapshots: false,
             forced_off: false,
             addresses: Vec::new(),
+            restore: None,
         }
     }
 }

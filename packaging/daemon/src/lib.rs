@@ -1,5 +1,6 @@
 //! Support code shared by both daemons: configuration, clock, logging, traces and systemd.
 
+pub mod attempt;
 pub mod clock;
 pub mod config;
 pub mod encryption;
@@ -7,6 +8,5 @@ pub mod log;
 pub mod repository;
 pub mod systemd;
 pub mod trace;
-pub mod attempt;
 
 pub use clock::Clock;

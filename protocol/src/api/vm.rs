@@ -9,6 +9,7 @@ use crate::api::host::HostRef;
 use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::api::resource::ResourceMeta;
+use crate::backup::restore::RestoreView;
 use crate::limits::STOP_GRACE_MAX;
 use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::vm::{PlatformPin, StopMode, TargetState, VmSpec, VmState};
@@ -150,6 +151,9 @@ pub struct VmView {
     /// Whether the VM was stopped to make room for a VM of higher priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preempted: bool,
+    /// The restore in progress, also while the VM already runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreView>,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     pub observed: ObservedView,

@@ -181,8 +181,13 @@ crate::impl_tagged!(BackupReport, BackupMetadata);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupOutcome {
     /// The manifest is durable in the repository.
-    Complete { metadata: Box<BackupMetadata>, statistics: BackupStatistics },
-    Failed { reason: String },
+    Complete {
+        metadata: Box<BackupMetadata>,
+        statistics: BackupStatistics,
+    },
+    Failed {
+        reason: String,
+    },
 }
 
 impl BackupReport {

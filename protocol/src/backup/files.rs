@@ -47,7 +47,9 @@ pub enum FileAction {
 pub enum FileReply {
     Listing(FileListing),
     /// The file's content follows.
-    File { size_bytes: u64 },
+    File {
+        size_bytes: u64,
+    },
     /// A GNU tar archive of the directory follows.
     Archive,
 }
@@ -76,7 +78,9 @@ pub struct FileEntry {
 }
 
 /// The type of an entry in a backup. Disks, volumes and directories can be listed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, strum::Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, strum::Display,
+)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

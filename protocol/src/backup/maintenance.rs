@@ -37,9 +37,15 @@ pub enum MaintenanceStep {
     /// Deletes backups, even if the repository records them as protected.
     Delete(Vec<String>),
     /// Frees the data that no backup uses.
-    Prune { now: Timestamp, immediate: bool },
+    Prune {
+        now: Timestamp,
+        immediate: bool,
+    },
     Verify(Vec<String>),
-    Copy { backups: Vec<String>, to: Box<RepositoryAccess> },
+    Copy {
+        backups: Vec<String>,
+        to: Box<RepositoryAccess>,
+    },
 }
 
 /// The result of a [`MaintenanceStep`]. Each step sets only the fields that apply to it.

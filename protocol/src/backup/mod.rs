@@ -1,9 +1,9 @@
 //! VM backups, repositories, restores and schedules.
 
-pub mod restore;
 pub mod catalog;
 pub mod files;
-pub mod view;
 pub mod maintenance;
 pub mod repository;
+pub mod restore;
 pub mod schedule;
+pub mod view;

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::restore::BootTestResult;
 use super::catalog::{BackupConsistency, BackupDisk, BackupState, BackupStatistics};
+use super::restore::BootTestResult;
 use crate::api::UtcTime;
 use crate::api::operation::OperationView;
 use crate::api::resource::ResourceMeta;
@@ -67,8 +67,19 @@ pub struct BackupAccepted {
 }
 
 /// How well backups protect a VM. The first variant that applies is reported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[derive(strum::Display, strum::VariantArray)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::Display,
+    strum::VariantArray,
+)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -14,8 +14,8 @@ use super::policy::{HaPolicy, OnDisconnect, OnDrift, RecoveryPointObjective, Sto
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
-    NETWORKS_MAX, PRIORITY_MAX, RPO_MAX, RPO_MIN, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX, VCPUS_MAX,
-    VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
+    NETWORKS_MAX, PRIORITY_MAX, RPO_MAX, RPO_MIN, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX,
+    VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
 use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;

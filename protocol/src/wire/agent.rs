@@ -9,14 +9,15 @@ use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX,
     NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
-    POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
-    VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX,
+    TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
 use crate::wire::join::MemberAddress;
+use crate::wire::site_link::{LinkDemand, LinkGrant};
 use crate::wire::telemetry::trace::VmTrace;
 use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
 
@@ -37,6 +38,8 @@ pub enum FromAgent {
     /// Status of each disk replica that the host sends or stores, sorted by VM id. Sent after a
     /// [`Self::Report`], in traffic class `command`.
     Replicas(Vec<ObservedReplica>),
+    /// Asks the leader for a share of the site's bandwidth cap, in traffic class `command`.
+    LinkDemand(LinkDemand),
 }
 
 /// Error decoding or validating an agent's message.
@@ -62,7 +65,7 @@ impl FromAgent {
     pub fn from_frame(bytes: &[u8]) -> Result<Self, FromAgentError> {
         let message: Self = codec::decode(bytes, FRAME_BYTES_MAX)?;
         match &message {
-            Self::Heartbeat(_) => {}
+            Self::Heartbeat(_) | Self::LinkDemand(_) => {}
             Self::Inventory(inventory) => check_inventory(inventory)?,
             Self::Report(report) => report.check()?,
             Self::Replicas(replicas) => check_replicas(replicas)?,
@@ -86,6 +89,12 @@ impl HostReport {
         self.vms.iter().try_for_each(|vm| {
             check_text(&vm.reason)?;
             check_text(&vm.action_failure)?;
+            let restore_error = vm.restore.as_ref().and_then(|restore| restore.error.as_ref());
+            check_count(
+                "error bytes",
+                restore_error.map_or(0, String::len),
+                RESTORE_ERROR_LEN_MAX,
+            )?;
             check_count("addresses", vm.addresses.len(), VM_ADDRESSES_MAX)?;
             match &vm.migration_outcome {
                 Some(MigrationOutcome::Aborted { reason, .. }) => check_text(reason),
@@ -186,6 +195,8 @@ pub enum ToAgent {
     Traces(Vec<VmTrace>),
     /// How to pace reconnection. Sent on connect and on change, in traffic class `command`.
     Reconnect(ReconnectWindow),
+    /// The host's share of its site's bandwidth cap, in traffic class `command`.
+    LinkGrant(LinkGrant),
 }
 
 /// The period over which the hosts spread their attempts to reconnect to a member.

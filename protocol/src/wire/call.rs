@@ -9,9 +9,9 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::catalog::{BackupProgress, BackupReport};
+use crate::backup::files::{BackupFileRequest, FileReply};
 use crate::backup::maintenance::{StepRequest, StepStatus};
 use crate::backup::schedule::RunReport;
-use crate::backup::files::{BackupFileRequest, FileReply};
 use crate::host::HostInventory;
 use crate::identity::pki::{TrustBundle, TrustStatus};
 use crate::identity::secret::SymmetricKey;

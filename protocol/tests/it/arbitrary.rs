@@ -231,6 +231,7 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
             defined,
             has_snapshots,
             forced_off: !has_snapshots,
+            restore: None,
             addresses: vec![actions.to_be_bytes().into()],
         },
     )
@@ -398,6 +399,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             domain_name: None,
             dedicated: None,
             preempted: false,
+            restore: None,
             pin: Some(samples::pin()),
             revision,
             target,
@@ -415,7 +417,13 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
     let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))
         .prop_map(|(vm, side)| DesiredReplica { vm, side });
     (number(Generation), any::<bool>(), vec(vm, 0..3), vec(replica, 0..3)).prop_map(
-        |(generation, disarmed, vms, replicas)| DesiredSet { generation, disarmed, vms, replicas },
+        |(generation, disarmed, vms, replicas)| DesiredSet {
+            generation,
+            disarmed,
+            vms,
+            replicas,
+            ..DesiredSet::default()
+        },
     )
 }
 

@@ -5,6 +5,10 @@
 
 mod values;
 
+use novacron_protocol::backup::catalog::BackupProgress;
+use novacron_protocol::backup::files::{BackupFileRequest, FileAction, FileQuery, FileReply};
+use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
+use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::SymmetricKey;
@@ -40,6 +44,7 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::{EntryKind, RaftMessage, RaftMessageKind};
+use novacron_protocol::wire::site_link::{LinkDemand, LinkGrant, PeriodUsage};
 use novacron_protocol::wire::telemetry::trace::{TraceParent, VmTrace};
 use novacron_protocol::wire::telemetry::{
     Metric, MetricKind, SeriesKey, TelemetryRequest, TelemetryResponse, Tier,
@@ -188,6 +193,10 @@ samples!(from_agent: FromAgent {
         vms: vec![observed(VmState::Running, ""), observed(VmState::Failed, "no such image")],
         overrides: vec![(vm(), local_override())],
     }),
+    "link-demand": FromAgent::LinkDemand(_) => FromAgent::LinkDemand(LinkDemand {
+        wanted_ppm: [1_000_000, 200],
+        usage: [PeriodUsage { start: Timestamp(86_400_000), used: ByteCount(4_000) }; 2],
+    }),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
         replica_status().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
@@ -205,6 +214,11 @@ samples!(to_agent: ToAgent {
         ..SignedDesiredSet::unsigned(&desired_set())
     }),
     "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
+    "link-grant": ToAgent::LinkGrant(_) => ToAgent::LinkGrant(LinkGrant {
+        share_ppm: [500_000, 10_000],
+        hosts: 3,
+        usage: [PeriodUsage { start: Timestamp(86_400_000), used: ByteCount(4_000) }; 2],
+    }),
     "reconnect": ToAgent::Reconnect(_) => ToAgent::Reconnect(ReconnectWindow::for_fleet(5_000)),
     "traces": ToAgent::Traces(_) => ToAgent::Traces(vec![VmTrace {
         vm: vm(),
@@ -295,6 +309,7 @@ samples!(ha: HaPolicy {
     "none": HaPolicy::None => HaPolicy::None,
     "restart": HaPolicy::Restart => HaPolicy::Restart,
     "recreate": HaPolicy::Recreate => HaPolicy::Recreate,
+    "restore": HaPolicy::Restore => HaPolicy::Restore,
 });
 
 samples!(file_role: FileRole {
@@ -323,7 +338,7 @@ samples!(outcome: MigrationOutcome {
 });
 
 samples!(desired: DesiredSet {
-    "set": DesiredSet { generation: _, disarmed: false, vms: _, replicas: _ } => desired_set(),
+    "set": DesiredSet { disarmed: false, .. } => desired_set(),
     "replicas": DesiredSet { disarmed: true, .. } => DesiredSet {
         generation: Generation(7),
         disarmed: true,
@@ -332,6 +347,7 @@ samples!(desired: DesiredSet {
             .into_iter()
             .map(|(_, side)| DesiredReplica { vm: vm(), side })
             .collect(),
+        ..DesiredSet::default()
     },
 });
 
@@ -339,6 +355,7 @@ samples!(disk_origin: DiskOrigin {
     "image": DiskOrigin::Image => DiskOrigin::Image,
     "vm": DiskOrigin::Vm(_) => DiskOrigin::Vm(vm()),
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
+    "backup": DiskOrigin::Backup => DiskOrigin::Backup,
 });
 
 samples!(replication_side: ReplicationSide {
@@ -428,8 +445,28 @@ samples!(request: CallRequest {
     "adopt": CallRequest::Adopt { vm: _, name: _ } =>
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
     "trust": CallRequest::Trust { install: _ } => CallRequest::Trust { install: Some(TrustBundle::first(vec![3, 4])) },
+    "schedule-runs": CallRequest::ScheduleRuns(_) => CallRequest::ScheduleRuns(Vec::new()),
     "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
     "audit-block": CallRequest::AuditBlock { number: _ } => CallRequest::AuditBlock { number: 3 },
+    "backup-files": CallRequest::BackupFiles(_) => CallRequest::BackupFiles(Box::new(BackupFileRequest {
+        repository: RepositoryAccess {
+            id: values::backup_report().request.manifest,
+            name: "default".parse().unwrap(),
+            location: RepositoryLocation::Directory { path: "/srv/backups".to_owned() },
+            secrets: Default::default(),
+            sealed: None,
+            is_in_site: false,
+        },
+        manifest: values::backup_report().request.manifest,
+        disk: "root".parse().unwrap(),
+        query: FileQuery { path: "part1/etc".to_owned(), action: FileAction::List { offset: 200 } },
+    })),
+    "record-backup": CallRequest::RecordBackup(_) =>
+        CallRequest::RecordBackup(Box::new(values::backup_report())),
+    "backup-progress": CallRequest::BackupProgress { manifest: _ } =>
+        CallRequest::BackupProgress { manifest: values::backup_report().request.manifest },
+    "maintenance": CallRequest::Maintenance(_) =>
+        CallRequest::Maintenance(Box::new(StepRequest { id: novacron_protocol::ObjectId::from_uuid(host().as_uuid()), start: None })),
     "site-peers": CallRequest::SitePeers { image: _ } => CallRequest::SitePeers { image: ImageId(Digest([1; 32])) },
     "image-chunk": CallRequest::ImageChunk { file: _, index: _, ticket: _ } =>
         CallRequest::ImageChunk { file: Digest([1; 32]), index: 2, ticket: 3 },
@@ -448,19 +485,24 @@ samples!(request: CallRequest {
     "snapshot-offset": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
     "memory-consumed": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
     "replica": CallRequest::Replica { vm: _ } => CallRequest::Replica { vm: vm() },
-    "replica-base": CallRequest::ReplicaBase { vm: _, file: _, len: _ } =>
-        CallRequest::ReplicaBase { vm: vm(), file: replica_file(), len: ByteCount::gib(1) },
-    "replica-file": CallRequest::ReplicaFile { vm: _, file: _, len: _, digest: _ } =>
+    "replica-base": CallRequest::ReplicaBase { vm: _, file: _, is_patch: _, len: _ } =>
+        CallRequest::ReplicaBase { vm: vm(), file: replica_file(), is_patch: true, len: ByteCount::gib(1) },
+    "replica-file": CallRequest::ReplicaFile { vm: _, file: _, is_patch: _, len: _, digest: _ } =>
         CallRequest::ReplicaFile {
             vm: vm(),
             file: replica_file(),
+            is_patch: true,
             len: ByteCount::gib(1),
             digest: digest(),
         },
-    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _ } => CallRequest::CommitReplica {
+    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _, version: _ } => CallRequest::CommitReplica {
         vm: vm(),
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
+        version: novacron_protocol::storage::replica::ReplicaVersion {
+            point: novacron_protocol::ObjectId::from_uuid(vm().as_uuid()),
+            parent: None,
+        },
     },
     "multifd-consumed": CallRequest::MultifdConsumed { vm: _, attempt: _, number: _ } =>
         CallRequest::MultifdConsumed { vm: vm(), attempt: 3, number: 2 },
@@ -554,6 +596,11 @@ samples!(response: CallResponse {
     "trust": CallResponse::Trust(_) => CallResponse::Trust(TrustBundle::first(vec![3, 4]).target_status()),
     "audit-progress": CallResponse::AuditProgress { through: _ } => CallResponse::AuditProgress { through: 128 },
     "audit-block": CallResponse::AuditBlock(_) => CallResponse::AuditBlock(vec![1, 2, 3]),
+    "backup-files": CallResponse::BackupFiles(_) =>
+        CallResponse::BackupFiles(FileReply::File { size_bytes: 7 }),
+    "backup-progress": CallResponse::BackupProgress(_) =>
+        CallResponse::BackupProgress(Some(BackupProgress { percent: 5, ..Default::default() })),
+    "maintenance": CallResponse::Maintenance(_) => CallResponse::Maintenance(StepStatus::Done(Box::default())),
     "site-peers": CallResponse::SitePeers(_) => CallResponse::SitePeers(vec![(host(), address("192.0.2.7:7412"))]),
     "guest-access": CallResponse::GuestAccess(_) => CallResponse::GuestAccess(GuestResponse::Written),
     "guest": CallResponse::Guest(_) => CallResponse::Guest(GuestIdentity {
@@ -563,7 +610,8 @@ samples!(response: CallResponse {
     }),
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
     "snapshot-offset": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
-    "replica": CallResponse::Replica { age: _ } => CallResponse::Replica { age: Some(Millis(60_000)) },
+    "replica": CallResponse::Replica { age: _, point: _ } =>
+        CallResponse::Replica { age: Some(Millis(60_000)), point: None },
 });
 
 samples!(call_rejection: CallRejection {

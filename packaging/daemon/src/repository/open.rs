@@ -13,7 +13,9 @@ use novacron_repository::{Repository, RepositoryError, RepositoryKey};
 /// Failure to open or use a repository.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("directory {0} holds no repository: it is not mounted, or not shared with this machine")]
+    #[error(
+        "directory {0} holds no repository: it is not mounted, or not shared with this machine"
+    )]
     NotMounted(String),
     #[error("directory {0} is a separate copy of the repository, not a mount of the shared one")]
     NotShared(String),
@@ -40,7 +42,10 @@ impl From<StoreError> for OpenError {
 ///
 /// # Errors
 /// If the location is unreachable or holds no repository, or the key is wrong.
-pub fn open(access: &RepositoryAccess, throttle: Option<Throttle>) -> Result<Repository, OpenError> {
+pub fn open(
+    access: &RepositoryAccess,
+    throttle: Option<Throttle>,
+) -> Result<Repository, OpenError> {
     let throttle = throttle.filter(|_| !access.is_in_site);
     let store = open_store(&access.location, &access.secrets, throttle)?;
     Repository::open(store, &key_of(access)?).map_err(|error| match &access.location {

@@ -150,6 +150,7 @@ fn delete(repository: &Repository, backups: Vec<String>) -> StepOutput {
 
 fn causes(damaged: Vec<(String, RepositoryError)>) -> BTreeMap<String, String> {
     // A backup may be deleted while a step runs.
-    let damaged = damaged.into_iter().filter(|it| !matches!(it.1, RepositoryError::BackupNotFound(_)));
+    let damaged =
+        damaged.into_iter().filter(|it| !matches!(it.1, RepositoryError::BackupNotFound(_)));
     damaged.map(|(id, error)| (id, error.to_string())).collect()
 }

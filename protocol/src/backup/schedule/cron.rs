@@ -74,7 +74,10 @@ impl CronTimes {
 
     fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let start = jiff::Timestamp::from_second(i64::try_from(time.0 / 1000).ok()?).ok()?;
-        let next = self.cron.find_next_occurrence(&jiff::ZonedDateTime::new(start, self.zone.clone()), false).ok()?;
+        let next = self
+            .cron
+            .find_next_occurrence(&jiff::ZonedDateTime::new(start, self.zone.clone()), false)
+            .ok()?;
         u64::try_from(next.timestamp().as_millisecond()).ok().map(Timestamp)
     }
 

@@ -13,7 +13,8 @@ const LATE_AFTER: Millis = Millis(300_000);
 /// Maximum number of due times that one step examines. The next step continues with the rest.
 const DUE_PER_STEP_MAX: usize = 2_000;
 const LATE: &str = "could not start in time, because of an outage or a migration";
-const INTERRUPTED: &str = "interrupted by a restart or leader change; the action may have completed";
+const INTERRUPTED: &str =
+    "interrupted by a restart or leader change; the action may have completed";
 
 /// The work of one schedule on one VM, or on the cluster.
 #[derive(Debug, Clone, Copy)]

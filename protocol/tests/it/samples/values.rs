@@ -1,5 +1,8 @@
 //! Field values that the sample messages share.
 
+use novacron_protocol::backup::catalog::{
+    BackupOrigin, BackupOutcome, BackupReport, DesiredBackup,
+};
 use novacron_protocol::host::{
     HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, PoolCapacity, SecureBootKeys,
 };
@@ -222,6 +225,7 @@ pub(super) fn desired_set() -> DesiredSet {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        restore: None,
         pin: Some(pin()),
         revision: Generation(5),
         target: TargetState::Running,
@@ -235,7 +239,7 @@ pub(super) fn desired_set() -> DesiredSet {
         origin: DiskOrigin::Vm(vm()),
         retention: DiskRetention::All,
     };
-    DesiredSet { generation: Generation(7), disarmed: false, vms: vec![vm], replicas: Vec::new() }
+    DesiredSet { generation: Generation(7), vms: vec![vm], ..DesiredSet::default() }
 }
 
 pub(crate) fn pin() -> PlatformPin {
@@ -268,6 +272,7 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         migration_outcome: None,
         has_snapshots: true,
         forced_off: true,
+        restore: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }
 }
@@ -316,4 +321,14 @@ pub(crate) fn raft_message(kind: RaftMessageKind) -> RaftMessage {
         context: vec![24],
         priority: -25,
     }
+}
+
+pub(super) fn backup_report() -> BackupReport {
+    let [manifest, repository] =
+        [1, 2].map(Uuid::from_u128).map(novacron_protocol::ObjectId::from_uuid);
+    let [vm_name, project] = ["db", "shop"].map(|name| name.parse().unwrap());
+    let origin =
+        BackupOrigin { vm: vm(), vm_name, project, schedule: None, started_at: Timestamp(3) };
+    let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+    BackupReport { request, outcome: BackupOutcome::Failed { reason: "no space".to_owned() } }
 }
