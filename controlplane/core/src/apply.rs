@@ -67,6 +67,7 @@ impl State {
             .in_trace(envelope.trace);
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {
+            tx.update_schedule_targets();
             tx.update_accounts(&envelope.command);
         }
         if let Some(key) = &envelope.request {
@@ -99,11 +100,14 @@ impl Transaction<'_> {
             Command::Delete { id, expected } => self.delete_any(*id, *expected),
             Command::Alert(command) => Ok(self.execute_alert(command)),
             Command::Audit(command) => self.execute_audit(command),
+            Command::Backup(command) => self.execute_backup(command),
             Command::Cluster(command) => self.execute_cluster(command),
             Command::Group(command) => self.execute_group(command),
             Command::Host(command) => self.execute_host(command),
             Command::Login(command) => self.execute_login(command),
             Command::Rebalance(command) => self.execute_rebalance(command),
+            Command::Repository(command) => self.execute_repository(command),
+            Command::Schedule(command) => self.execute_schedule(command),
             Command::Pki(command) => self.execute_pki(command),
             Command::Vm(command) => self.execute_vm(command),
             Command::Key(command) => self.execute_key(command),
@@ -183,6 +187,13 @@ impl Transaction<'_> {
             C::Migrate { vm, to, auto_converge, operation, expected } => {
                 self.migrate_vm(*vm, *to, *auto_converge, *operation, *expected)
             }
+            C::RestoreInPlace { backup, disks, start, operation } => {
+                self.restore_in_place(*backup, disks, *start, *operation)
+            }
+            C::RestoreAsNew { backup, vm, host, live } => {
+                self.restore_as_new(*backup, vm, *host, *live)
+            }
+            C::TestBackup(request) => self.test_backup(request),
             C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),
             C::Place { vm, host } => self.place(*vm, *host),

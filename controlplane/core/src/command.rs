@@ -9,6 +9,7 @@
 
 mod alert;
 mod audit;
+mod backup;
 mod cluster;
 mod envelope;
 mod group;
@@ -17,6 +18,8 @@ mod key;
 mod login;
 mod pki;
 mod rebalance;
+mod repository;
+mod schedule;
 mod vm;
 
 use novacron_protocol::storage::image::ImageBoot;
@@ -29,6 +32,7 @@ use crate::resources::{AnyManifest, Kind, ResourceId};
 
 pub use self::alert::AlertCommand;
 pub use self::audit::AuditCommand;
+pub use self::backup::{BackupCommand, NewBackup};
 pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
 pub use self::group::GroupCommand;
@@ -37,7 +41,9 @@ pub use self::key::{KeyCommand, ResealedValue};
 pub use self::login::{FirstCredential, LoginCommand, LoginProof, NewLogin, NewUser};
 pub use self::pki::PkiCommand;
 pub use self::rebalance::RebalanceCommand;
-pub use self::vm::{NewClone, NewVm, StartPolicy, VmCommand};
+pub use self::repository::{CatalogChange, RepositoryCommand, TaskSummary};
+pub use self::schedule::ScheduleCommand;
+pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
 pub use crate::resources::vm::action::VmAction;
 pub use crate::store::Manifest;
@@ -63,6 +69,9 @@ pub enum Command {
     Alert(AlertCommand),
     Rebalance(RebalanceCommand),
     Group(GroupCommand),
+    Backup(BackupCommand),
+    Repository(RepositoryCommand),
+    Schedule(ScheduleCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -126,6 +135,20 @@ impl Command {
                 | GroupCommand::SetHealth { .. }
                 | GroupCommand::Scale { .. },
             ) => Version::FIRST,
+            Self::Backup(command) => command.version(),
+            Self::Repository(
+                RepositoryCommand::Start { .. }
+                | RepositoryCommand::Record { .. }
+                | RepositoryCommand::Finish { .. }
+                | RepositoryCommand::ExportKey { .. },
+            ) => Version::FIRST,
+            Self::Schedule(
+                ScheduleCommand::RunNow { .. }
+                | ScheduleCommand::Review { .. }
+                | ScheduleCommand::Step { .. }
+                | ScheduleCommand::Report { .. }
+                | ScheduleCommand::CloseDeparture { .. },
+            ) => Version::FIRST,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),
@@ -153,7 +176,8 @@ macro_rules! impl_from {
     )*};
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
-impl_from!(Key(KeyCommand), Rebalance(RebalanceCommand));
+impl_from!(Backup(BackupCommand), Key(KeyCommand), Rebalance(RebalanceCommand));
+impl_from!(Repository(RepositoryCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 
 /// Raft commands that register VM boot images and track where their data is stored.

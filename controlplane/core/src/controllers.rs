@@ -14,5 +14,6 @@ mod placement;
 mod preemption;
 pub mod rebalance;
 mod replica;
+pub mod schedule;
 pub mod upgrade;
 pub mod what_if;

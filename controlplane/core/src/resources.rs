@@ -54,6 +54,9 @@ macro_rules! registry {
             SchedulingPolicy(
                 scheduling_policies: novacron_protocol::scheduling::policy::SchedulingPolicySpec
             ),
+            Backup(backups: backup::catalog::BackupSpec),
+            Repository(repositories: backup::repository::RepositorySpec),
+            Schedule(schedules: backup::schedule::ScheduleSpec),
         }
     };
 }
@@ -148,6 +151,8 @@ impl ResourceKind {
     pub const fn access(self) -> AccessKind {
         match self {
             Self::Member => AccessKind::Members,
+            Self::Backup => AccessKind::Backups,
+            Self::Repository => AccessKind::Repositories,
             Self::Host => AccessKind::Hosts,
             Self::Image => AccessKind::Images,
             Self::Vm | Self::InstanceGroup => AccessKind::Vms,
@@ -158,6 +163,7 @@ impl ResourceKind {
             Self::Secret => AccessKind::Secrets,
             Self::AlertRule | Self::Silence => AccessKind::Alerts,
             Self::HostGroup | Self::SchedulingPolicy => AccessKind::Scheduling,
+            Self::Schedule => AccessKind::Schedules,
             Self::Receiver => AccessKind::Receivers,
             Self::Token => AccessKind::JoinTokens,
             Self::User | Self::Login | Self::ApiToken => AccessKind::Users,

@@ -4,12 +4,15 @@
 
 mod access;
 mod alert;
+mod backup;
 mod cost;
 pub mod credentials;
 pub mod group;
 mod idempotency;
 mod policy;
 mod project;
+mod repository;
+mod schedule;
 pub mod sealed;
 pub mod selection;
 mod site;
@@ -27,8 +30,8 @@ use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredSet, TargetState};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
-    ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, OperationId, Timestamp, TokenId,
-    UserId, VmId, VolumeId,
+    ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, ObjectId, OperationId, Timestamp,
+    TokenId, UserId, VmId, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +40,7 @@ use crate::audit::AuditLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
 use crate::resources::alert::AlertState;
+use crate::resources::backup::schedule::ScheduleActivity;
 use crate::resources::cluster::Disarmed;
 use crate::resources::event::EventLog;
 use crate::resources::host::{Host, HostKey, ResourceUsage};
@@ -85,6 +89,7 @@ pub struct State {
     pub(crate) rebalancer: Arc<RebalancerState>,
     pub(crate) failover_reserve: FailoverReserve,
     pub(crate) usage_ledger: UsageLedger,
+    pub(crate) schedule_activities: OrdMap<ObjectId, Arc<ScheduleActivity>>,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -395,7 +400,18 @@ impl State {
         // `vms_on` and `replicas_on`.
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
-        Some(DesiredSet { generation, disarmed, vms, replicas })
+        Some(DesiredSet {
+            generation,
+            disarmed,
+            vms,
+            replicas,
+            schedules: self.desired_schedules(host.meta.id),
+            backups: self.desired_backups(host.meta.id),
+            repositories: self
+                .repositories_on(host.meta.id)
+                .map(|it| it.access().for_site(host.site()))
+                .collect(),
+        })
     }
 
     /// Whether a disk replica status reported by `host` changes the cluster state.

@@ -37,7 +37,8 @@ impl RepositoryWorker<'_> {
         let images = if images { ImageInclusion::Included } else { ImageInclusion::LeftOut };
         let (chunks, dir) = (context.source.begin(images).await?, context.scratch_dir.clone());
         run_blocking(move || {
-            let file = FileSource::new(encrypt(chunks, &BackupKey::from_file_content(&key)?, &dir)?)?;
+            let file =
+                FileSource::new(encrypt(chunks, &BackupKey::from_file_content(&key)?, &dir)?)?;
             let request = BackupRequest {
                 id: &id,
                 group: CONTROL_PLANE,

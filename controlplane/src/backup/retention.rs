@@ -37,7 +37,8 @@ pub(super) fn expired(
         let backup = state.backup_at(repository, id.parse().ok()?)?;
         let vm = backup.spec.origin.vm;
         let protected = all_protected.contains(&backup.spec.manifest);
-        (backup.state() == BackupState::Complete).then(|| (vm.to_string(), backup.time(), protected))
+        (backup.state() == BackupState::Complete)
+            .then(|| (vm.to_string(), backup.time(), protected))
     };
     let mut groups = BTreeMap::<String, (Vec<&String>, Vec<RetentionCandidate>)>::new();
     for id in listed {

@@ -9,9 +9,7 @@ use novacron_controlplane_core::command::{CatalogChange, TaskSummary};
 use novacron_controlplane_core::resources::backup::catalog::Backup;
 use novacron_protocol::ObjectId;
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::maintenance::{
-    MaintenanceStep, StepOutput, parse_control_plane_id,
-};
+use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput, parse_control_plane_id};
 use novacron_protocol::backup::repository::{
     RepositoryAccess, RepositoryLocation, RepositorySettings,
 };
@@ -70,7 +68,8 @@ impl RepositoryWorker<'_> {
             return Vec::new();
         }
         let (context, state) = (self.context, self.context.state());
-        let home = self.repository.spec.settings.host.as_ref().and_then(|it| state.host_by_name(it));
+        let home =
+            self.repository.spec.settings.host.as_ref().and_then(|it| state.host_by_name(it));
         let mut machines: Vec<_> = (state.hosts())
             .filter(|host| home.is_none_or(|home| home.site() == host.site()))
             .map(|host| (Peer::Host(host.meta.id), host.to_string()))
@@ -168,7 +167,8 @@ impl RepositoryWorker<'_> {
         // A host can usually reach a central repository, but not the other way round.
         let mut runner = self.repository.clone();
         runner.spec.settings.host = runner.spec.settings.host.or(settings.host.clone());
-        let runner = Self { context: self.context, repository: runner, access: self.access.clone() };
+        let runner =
+            Self { context: self.context, repository: runner, access: self.access.clone() };
         let (mut copied, mut damaged) = (0, BTreeMap::new());
         for batch in wanted.chunks(LARGE_BATCH) {
             let (backups, to) = (batch.to_vec(), Box::new(to.access.clone()));
@@ -242,7 +242,9 @@ impl RepositoryWorker<'_> {
         unknown.retain(|id| id.parse::<ObjectId>().is_ok() && self.is_unknown(&before, id));
         for batch in unknown.chunks(SMALL_BATCH) {
             let mut changes = Vec::new();
-            for (id, metadata) in self.run(MaintenanceStep::Describe(batch.to_vec())).await?.metadata {
+            for (id, metadata) in
+                self.run(MaintenanceStep::Describe(batch.to_vec())).await?.metadata
+            {
                 if let (Ok(manifest), Ok(())) = (id.parse(), metadata.check()) {
                     let (metadata, protected) = (Box::new(metadata), protected.contains(&id));
                     changes.push(CatalogChange::Found { manifest, metadata, protected });

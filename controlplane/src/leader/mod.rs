@@ -7,6 +7,7 @@ pub mod forecast;
 pub mod group;
 pub mod rebalance;
 pub mod resync;
+pub mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -500,6 +501,13 @@ fn send_desired_set(
                 );
                 return true;
             }
+        }
+    }
+    for access in &mut set.repositories {
+        match keyring.open_repository(access) {
+            Ok(()) => {}
+            Err(KeyringError::Locked(_)) => return false,
+            Err(error) => tracing::error!(repository = %access.name, %error, "cannot read the key"),
         }
     }
     let mut signed = SignedDesiredSet::unsigned(&set);

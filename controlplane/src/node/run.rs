@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use crate::api::auth::oidc::{OidcError, OidcProvider};
 use crate::api::{self, ApiContext};
 use crate::audit::{AuditArchive, AuditError, AuditMaintenance, forward_to_syslog};
-use crate::backup::{BackupSource, run_backup_schedule};
+use crate::backup::{BackupSource, MaintenanceContext, run_repository_maintenance};
 use crate::blobs::{self, BlobError, BlobStore};
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
@@ -33,6 +33,7 @@ use crate::leader::forecast::ForecastService;
 use crate::leader::group::GroupService;
 use crate::leader::rebalance::RebalanceService;
 use crate::leader::resync::resync;
+use crate::leader::schedule::{ClusterActions, run_schedules};
 use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
 use crate::node::bootstrap::{self, BootstrapError};
 use crate::node::recover_admin::AdminRecovery;
@@ -45,6 +46,7 @@ use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, 
 use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
+use crate::rpc::site_links::SiteLinks;
 use crate::secrets::{Keyring, KeyringError};
 use crate::telemetry::Telemetry;
 use crate::telemetry::alert::{AlertSender, AlertService};
@@ -184,6 +186,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         snapshot_receiver: SnapshotReceiver::default(),
         cluster_info: ClusterInfo::follow(cluster.clone()),
         bandwidth_profiles: bandwidth_profiles.clone(),
+        site_links: SiteLinks::default(),
         mesh,
         runtime: Runtime::current(),
         raft_runtime,
@@ -220,6 +223,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     tokio::spawn(groups.run());
+    let actions = ClusterActions { cluster: cluster.clone(), keyring: keyring.clone(), clock };
+    tokio::spawn(run_schedules(actions));
     let forecasts = ForecastService {
         telemetry: telemetry.clone(),
         queries: queries.clone(),
@@ -263,16 +268,17 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     recovery.start();
 
-    if let Some(schedule) = &config.backup {
-        let backups = BackupSource {
+    tokio::spawn(run_repository_maintenance(MaintenanceContext {
+        source: BackupSource {
             keyring: keyring.clone(),
             cluster: cluster.clone(),
             blobs: blobs.clone(),
             authority: authority.clone(),
             clock,
-        };
-        tokio::spawn(run_backup_schedule(backups, schedule.clone()));
-    }
+        },
+        peers: peers.clone(),
+        scratch_dir: dir.clone(),
+    }));
 
     let requests = Arc::default();
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests));

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_controlplane_core::command::{BackupCommand, ScheduleCommand};
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::{Actor, Command, Envelope};
+use novacron_daemon::clock;
 use novacron_daemon::repository::StepServer;
 use novacron_protocol::backup::catalog::BackupReport;
-use novacron_controlplane_core::resources::host::HostSpec;
-use novacron_daemon::clock;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;
@@ -458,7 +458,8 @@ impl SessionServer {
     }
 
     async fn commit_report(&self, host: HostId, command: Command) -> Result<(), CallRejection> {
-        let envelope = Envelope::from_actor(self.admission.clock.timestamp(), Actor::Host(host), command);
+        let envelope =
+            Envelope::from_actor(self.admission.clock.timestamp(), Actor::Host(host), command);
         let written = self.cluster.propose(envelope).await;
         let written = written.map_err(|error| CallRejection::Unavailable(error.to_string()))?;
         written.applied.map(drop).map_err(|rejection| CallRejection::Rejected(rejection.message))

@@ -7,12 +7,12 @@ use std::time::Duration;
 use novacron_controlplane_core::command::KeyCommand;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::backup::repository::Repository;
-use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_controlplane_core::resources::identity::secret::DataKey;
 use novacron_controlplane_core::state::sealed::SealPurpose;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
 use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
+use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
@@ -150,7 +150,10 @@ impl Keyring {
     }
 
     /// Decrypts the secrets of a repository without waiting.
-    pub(crate) fn open_repository(&self, access: &mut RepositoryAccess) -> Result<(), KeyringError> {
+    pub(crate) fn open_repository(
+        &self,
+        access: &mut RepositoryAccess,
+    ) -> Result<(), KeyringError> {
         if let Some(sealed) = access.sealed.take() {
             let plain = self.open_cached(SealPurpose::Repository, &sealed)?;
             access.secrets = serde_json::from_slice(&plain).map_err(|_| KeyringError::Invalid)?;

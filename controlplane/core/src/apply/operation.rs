@@ -249,7 +249,9 @@ impl State {
             OperationSubject::Backup(backup) => return self.backup_waits_for(backup),
             OperationSubject::Repository(id) => {
                 let running = self.maintenance_queue(id).next();
-                return running.map(|it| format!("task {} is running", it.task)).unwrap_or_default();
+                return running
+                    .map(|it| format!("task {} is running", it.task))
+                    .unwrap_or_default();
             }
             OperationSubject::Image(_) => {
                 return "the image is being replicated to the members".to_owned();

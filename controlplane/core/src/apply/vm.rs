@@ -69,7 +69,7 @@ impl Transaction<'_> {
 
     /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
     /// use, or if it exceeds the project's quota.
-    fn new_vm(&self, new: &NewVm, (boot, media): BootMedia) -> Result<Vm, Rejection> {
+    pub(crate) fn new_vm(&self, new: &NewVm, (boot, media): BootMedia) -> Result<Vm, Rejection> {
         let spec = normalize(&new.spec, None, boot.as_ref())?;
         let manifest = vm_manifest(new.id, self.target_project(), &new.name, &spec);
         self.require_project(&manifest.project)?;
@@ -107,6 +107,7 @@ impl Transaction<'_> {
             self.check_volume_count(vm, vm.spec.disks.len() + 1)?;
         }
         let vm = self.resources.vms.require_unchanged(id, expected)?;
+        vm.check_restore_allows(action)?;
         let status = vm.display_status(&self.observed(vm));
         if let Some(reason) = action::rejection(action, vm.status.target, status) {
             return Err(conflict!("{vm} {reason}"));
@@ -298,7 +299,11 @@ fn normalize(
 }
 
 /// Rejects placing a VM on `host` if the scheduler found any `reasons` why the host is unsuitable.
-fn check_feasible(vm: &Vm, host: &Host, reasons: &[FilterReason]) -> Result<(), Rejection> {
+pub(super) fn check_feasible(
+    vm: &Vm,
+    host: &Host,
+    reasons: &[FilterReason],
+) -> Result<(), Rejection> {
     if reasons.is_empty() {
         return Ok(());
     }

@@ -11,10 +11,20 @@ pub enum BackupCommand {
     /// Asks a VM's host to make a backup.
     Start(NewBackup),
     /// Records the result of a backup. Safe to repeat.
-    Record { host: HostId, report: Box<BackupReport> },
-    SetProtected { backup: ObjectId, protected: bool },
+    Record {
+        host: HostId,
+        report: Box<BackupReport>,
+    },
+    SetProtected {
+        backup: ObjectId,
+        protected: bool,
+    },
     /// Marks a backup for removal from its repository.
-    Delete { backup: ObjectId, operation: OperationId, expected: Option<LogIndex> },
+    Delete {
+        backup: ObjectId,
+        operation: OperationId,
+        expected: Option<LogIndex>,
+    },
 }
 
 /// A request for a manual backup.

@@ -22,16 +22,32 @@ pub enum RepositoryCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogChange {
     /// The repository has a backup that the catalog lacks.
-    Found { manifest: ObjectId, metadata: Box<BackupMetadata>, protected: bool },
+    Found {
+        manifest: ObjectId,
+        metadata: Box<BackupMetadata>,
+        protected: bool,
+    },
     /// The repository no longer has the backup.
-    Removed { backup: ObjectId },
+    Removed {
+        backup: ObjectId,
+    },
     /// The repository refused to delete the backup.
-    NotRemoved { backup: ObjectId, reason: String },
+    NotRemoved {
+        backup: ObjectId,
+        reason: String,
+    },
     /// The repository protects a backup that the catalog does not.
-    Protected { backup: ObjectId },
+    Protected {
+        backup: ObjectId,
+    },
     /// Retention does not keep the backup. Ignored if it is protected or in use by now.
-    Expired { backup: ObjectId },
-    Verified { backup: ObjectId, damage: Option<String> },
+    Expired {
+        backup: ObjectId,
+    },
+    Verified {
+        backup: ObjectId,
+        damage: Option<String>,
+    },
 }
 
 /// What a successful maintenance task did.

@@ -53,7 +53,12 @@ pub enum VmCommand {
     /// Starts a preempted VM, if its host has room again.
     RestartPreempted { vm: VmId },
     /// Replaces the `disks` of a stopped VM with those in its backup. An empty list means all.
-    RestoreInPlace { backup: ObjectId, disks: Vec<Name>, start: RestoreStart, operation: OperationId },
+    RestoreInPlace {
+        backup: ObjectId,
+        disks: Vec<Name>,
+        start: RestoreStart,
+        operation: OperationId,
+    },
     /// Creates a VM from a backup, on `host` or on the best host.
     RestoreAsNew { backup: ObjectId, vm: NewVm, host: Option<HostId>, live: bool },
     /// Boots a backup in a temporary VM. The operation's result is that of the test.
@@ -63,7 +68,9 @@ pub enum VmCommand {
 impl VmCommand {
     pub(super) fn version(&self) -> Version {
         match self {
-            Self::Create(vm) | Self::Adopt { vm, .. } | Self::RestoreAsNew { vm, .. } => vm.spec.version(),
+            Self::Create(vm) | Self::Adopt { vm, .. } | Self::RestoreAsNew { vm, .. } => {
+                vm.spec.version()
+            }
             Self::SetSpec { spec, .. } => spec.version(),
             Self::SetTarget { action, .. } => match action {
                 VmAction::Start

@@ -34,6 +34,9 @@ impl LockedKeys {
         let is_withheld = |host: &&Host| {
             state.vms_on(host.meta.id).any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
+                || state
+                    .repositories_on(host.meta.id)
+                    .any(|it| self.0.contains(&it.spec.secrets.key))
         };
         state.hosts().filter(is_withheld).map(|host| host.meta.id).collect()
     }

@@ -124,6 +124,8 @@ impl WhatIf {
             "it is migrating".to_owned()
         } else if vm.is_only_on(host) {
             "it has no complete replica".to_owned()
+        } else if state.has_only_copy(host, vm) {
+            "it has no complete backup".to_owned()
         } else if let Some(replica) = replica {
             let reasons = scheduler::reasons_against(state, vm, replica);
             format!("its replica is on {replica}: {}", scheduler::describe(vm, &reasons))

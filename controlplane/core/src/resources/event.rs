@@ -58,6 +58,15 @@ pub enum EventKind {
     /// The delivery of alerts to a receiver started to fail.
     #[strum(to_string = "receiver.failed")]
     ReceiverFailed,
+    /// A backup of a VM was stored in its repository.
+    #[strum(to_string = "backup.completed")]
+    BackupCompleted,
+    /// A backup of a VM failed or timed out.
+    #[strum(to_string = "backup.failed")]
+    BackupFailed,
+    /// Verification found missing or corrupt data in a backup of a VM.
+    #[strum(to_string = "backup.damaged")]
+    BackupDamaged,
     /// The cluster was created.
     #[strum(to_string = "cluster.initialised")]
     ClusterInitialised,
@@ -170,6 +179,18 @@ pub enum EventKind {
     /// An instance group cannot create or remove an instance, for example because of a quota.
     #[strum(to_string = "instance-group.blocked")]
     GroupBlocked,
+    /// A user received the key of a backup repository.
+    #[strum(to_string = "repository.key-exported")]
+    RepositoryKeyExported,
+    /// A maintenance task, such as a prune, was queued.
+    #[strum(to_string = "repository.maintenance-requested")]
+    MaintenanceRequested,
+    /// A maintenance task succeeded.
+    #[strum(to_string = "repository.maintenance-done")]
+    MaintenanceDone,
+    /// A maintenance task failed or found damaged backups.
+    #[strum(to_string = "repository.maintenance-failed")]
+    MaintenanceFailed,
     /// A new member joined with a token.
     #[strum(to_string = "member.joined")]
     MemberJoined,
@@ -188,6 +209,18 @@ pub enum EventKind {
     /// An operation succeeded, failed or was cancelled.
     #[strum(to_string = "operation.ended")]
     OperationEnded,
+    /// A user asked for a schedule to run now.
+    #[strum(to_string = "schedule.requested")]
+    ScheduleRequested,
+    /// A run of a schedule failed, and has no retries left.
+    #[strum(to_string = "schedule.failed")]
+    ScheduleFailed,
+    /// Runs of a schedule could not start in time.
+    #[strum(to_string = "schedule.missed")]
+    ScheduleMissed,
+    /// A schedule cannot run, because its author lost a permission or its repository is gone.
+    #[strum(to_string = "schedule.blocked")]
+    ScheduleBlocked,
     /// A join token was revoked.
     #[strum(to_string = "token.revoked")]
     TokenRevoked,
@@ -207,6 +240,18 @@ pub enum EventKind {
     /// A stop or restart forced a guest off, because it did not shut down in time.
     #[strum(to_string = "vm.forced-off")]
     VmForcedOff,
+    /// A VM's disks hold all the data of a backup.
+    #[strum(to_string = "vm.restored")]
+    VmRestored,
+    /// A restore of a VM failed.
+    #[strum(to_string = "vm.restore-failed")]
+    VmRestoreFailed,
+    /// A backup passed a boot test.
+    #[strum(to_string = "backup.boot-test-passed")]
+    BootTestPassed,
+    /// A backup failed a boot test.
+    #[strum(to_string = "backup.boot-test-failed")]
+    BootTestFailed,
     /// A VM was started or stopped locally on its host.
     #[strum(to_string = "vm.overridden")]
     VmOverridden,

@@ -1,10 +1,12 @@
 //! Operations: long-running requests with a deadline.
 
-use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
+use novacron_protocol::limits::{BOOT_TEST_TIMEOUT_MAX, OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::telemetry::trace::TraceParent;
-use novacron_protocol::{HostId, ImageId, LogIndex, Millis, Name, OperationId, Timestamp, VmId};
+use novacron_protocol::{
+    HostId, ImageId, LogIndex, Millis, Name, ObjectId, OperationId, Timestamp, VmId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
@@ -19,6 +21,9 @@ pub const MIGRATION_TIMEOUT: Millis = Millis(24 * 3600 * 1000);
 
 /// Timeout for draining a host, that is, for migrating all its VMs to other hosts.
 pub const DRAIN_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
+
+/// Timeout for a manual backup. A VM's first backup may take days over a slow link.
+pub const BACKUP_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
 
 /// A long-running request.
 pub type Operation = Object<OperationSpec>;
@@ -50,8 +55,9 @@ impl Spec for OperationSpec {
     const IS_NAMED: bool = false;
 
     fn project(operation: &Operation) -> Option<&Name> {
-        let is_on_host = matches!(operation.spec.subject, OperationSubject::Host(_));
-        (!is_on_host).then_some(&operation.meta.project)
+        use OperationSubject::{Host, Repository};
+        let is_cluster_wide = matches!(operation.spec.subject, Host(_) | Repository(_));
+        (!is_cluster_wide).then_some(&operation.meta.project)
     }
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
@@ -99,6 +105,8 @@ pub enum OperationSubject {
     Vm(VmId),
     Image(ImageId),
     Host(HostId),
+    Backup(ObjectId),
+    Repository(ObjectId),
 }
 
 /// The action that an operation performs. `Display` gives its name in the API.
@@ -122,6 +130,16 @@ pub enum OperationKind {
     DrainHost,
     CloneVm,
     AdoptVm,
+    RestoreVm,
+    TestBackup,
+    CreateBackup,
+    DeleteBackup,
+    CheckRepository,
+    ScanRepository,
+    PruneRepository,
+    VerifyRepository,
+    SyncRepository,
+    BackUpControlPlane,
 }
 
 /// Status of an operation, in lifecycle order.
@@ -150,7 +168,15 @@ impl OperationKind {
     pub const fn timeout(self) -> Millis {
         match self {
             Self::MigrateVm | Self::CloneVm => MIGRATION_TIMEOUT,
-            Self::DrainHost => DRAIN_TIMEOUT,
+            Self::TestBackup => Millis(BOOT_TEST_TIMEOUT_MAX.0 + OPERATION_TIMEOUT.0),
+            Self::DrainHost | Self::RestoreVm => DRAIN_TIMEOUT,
+            Self::CreateBackup => BACKUP_TIMEOUT,
+            Self::CheckRepository
+            | Self::ScanRepository
+            | Self::PruneRepository
+            | Self::VerifyRepository
+            | Self::SyncRepository
+            | Self::BackUpControlPlane => BACKUP_TIMEOUT,
             _ => OPERATION_TIMEOUT,
         }
     }

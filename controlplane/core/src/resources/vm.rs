@@ -8,6 +8,7 @@ pub mod replica;
 use std::sync::Arc;
 
 use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
@@ -59,12 +60,14 @@ impl Spec for VmSpec {
         .chain(vm.status.group.as_ref().map(|membership| VmKey::Group(membership.group)))
         .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
         .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
+        .chain(vm.spec.rpo.map(|_| VmKey::HasRpo))
         .chain(
             (vm.spec.placement.preempt && vm.status.host.is_none())
                 .then_some(VmKey::PendingPreemptor),
         )
         .chain(vm.spec.placement.preemptible.then(|| VmKey::Preemptible(vm.meta.project.clone())))
         .chain(vm.status.preemption.as_ref().map(|_| VmKey::Preempted))
+        .chain(vm.status.restore.as_ref().map(|restore| VmKey::Restoring(restore.manifest)))
         .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
         .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
@@ -81,6 +84,8 @@ pub enum VmKey {
     Host(HostId),
     Unplaced,
     Replicated,
+    /// Indexes VMs that have a recovery point objective.
+    HasRpo,
     ReplicaHost(HostId),
     /// Indexes unplaced VMs that may preempt others.
     PendingPreemptor,
@@ -102,6 +107,8 @@ pub enum VmKey {
     DomainName(Name),
     /// Indexes VMs by their instance group.
     Group(ObjectId),
+    /// Indexes VMs by the manifest of the backup from which they are being restored.
+    Restoring(ObjectId),
 }
 
 impl VmKey {
@@ -187,6 +194,9 @@ pub struct StoredVmStatus {
     /// clone) or from a disk replica (a failover). Once the disks exist, this field returns to its
     /// default, `Image`.
     pub origin: DiskOrigin,
+    /// The restore in progress. It is set exactly if `origin` is `Backup`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<DesiredRestore>>,
     /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
     /// Disks that were removed from the spec but that the host has not detached yet. Each is paired
@@ -255,6 +265,7 @@ impl Default for StoredVmStatus {
             migrated_at: None,
             migration: None,
             origin: DiskOrigin::Image,
+            restore: None,
             keeps_disks: false,
             detached: Vec::new(),
             detached_size: ByteCount::ZERO,
@@ -281,6 +292,8 @@ pub struct VmReport {
     pub has_snapshots: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<std::net::IpAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<ObservedRestore>>,
 }
 
 impl VmReport {
@@ -298,6 +311,7 @@ impl VmReport {
             defined,
             has_snapshots,
             addresses: report.addresses.clone(),
+            restore: report.restore.clone(),
         }
     }
 }
@@ -436,7 +450,7 @@ impl Vm {
     pub fn source(&self) -> Option<VmId> {
         match self.status.origin {
             DiskOrigin::Vm(source) => Some(source),
-            DiskOrigin::Image | DiskOrigin::Replica => None,
+            DiskOrigin::Image | DiskOrigin::Replica | DiskOrigin::Backup => None,
         }
     }
 
@@ -571,6 +585,7 @@ impl Vm {
                 .clone()
                 .map(|kind| OneShotAction { number: self.status.actions, kind }),
             origin: self.status.origin,
+            restore: self.status.restore.clone(),
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

@@ -95,8 +95,9 @@ fn joint_moves(
     host: &Host,
     excluded: &BTreeSet<HostId>,
 ) -> FailoverMoves {
-    let may_leave =
-        |vm: &Vm| restarts(plan, vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm);
+    let may_leave = |vm: &Vm| {
+        restarts(plan, vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm)
+    };
     if !vms.iter().all(may_leave) {
         return Vec::new();
     }

@@ -7,10 +7,11 @@ use std::fmt::Write as _;
 
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
-    AlertCommand, AuditCommand, ClusterCommand, FailoverScope, GroupCommand, HostCommand,
-    ImageCommand, KeyCommand, LoginCommand, LoginProof, NewClone, NewLogin, NewToken, NewUser,
-    OperationCommand, PkiCommand, RebalanceCommand, Redemption, RequestKey, ResealedValue,
-    StartPolicy, VmAction, VmCommand,
+    AlertCommand, AuditCommand, BackupCommand, CatalogChange, ClusterCommand, FailoverScope,
+    GroupCommand, HostCommand, ImageCommand, KeyCommand, LoginCommand, LoginProof, NewClone,
+    NewLogin, NewToken, NewUser, OperationCommand, PkiCommand, RebalanceCommand, Redemption,
+    RepositoryCommand, RequestKey, ResealedValue, ScheduleCommand, StartPolicy, VmAction,
+    VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
@@ -29,6 +30,7 @@ use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::resources::{ResourceId, ResourceKind};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
+use novacron_protocol::backup::repository::MaintenanceTask;
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
@@ -48,6 +50,7 @@ use novacron_protocol::{
     Timestamp, TokenId, UserId, VcpuCount, VolumeId,
 };
 
+use crate::apply::restores;
 use crate::fixture::{
     Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
 };
@@ -234,6 +237,9 @@ samples!(commands: Command {
         => Command::Vm(VmCommand::FinishPreemption { vm: vm(1), host: host(1) }),
     "restart-preempted": Command::Vm(VmCommand::RestartPreempted { .. })
         => Command::Vm(VmCommand::RestartPreempted { vm: vm(1) }),
+    "restore-in-place": Command::Vm(VmCommand::RestoreInPlace { .. }) => restores::in_place(&["root"]),
+    "restore-as-new": Command::Vm(VmCommand::RestoreAsNew { .. }) => restores::as_new(false),
+    "test-backup": Command::Vm(VmCommand::TestBackup(_)) => restores::boot_test(),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
         vm: vm(1),
@@ -279,6 +285,47 @@ samples!(commands: Command {
             status: ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
         }],
     }),
+    "schedule-run-now": Command::Schedule(ScheduleCommand::RunNow { .. }) =>
+        Command::Schedule(ScheduleCommand::RunNow { schedule: ObjectId::from_uuid(id(3)) }),
+    "schedule-review": Command::Schedule(ScheduleCommand::Review { .. }) =>
+        Command::Schedule(ScheduleCommand::Review { schedule: ObjectId::from_uuid(id(3)) }),
+    "schedule-step": Command::Schedule(ScheduleCommand::Step { .. }) =>
+        Command::Schedule(ScheduleCommand::Step {
+            schedule: ObjectId::from_uuid(id(3)),
+            old: Box::default(),
+            new: Box::default(),
+            runs: Vec::new(),
+        }),
+    "schedule-report": Command::Schedule(ScheduleCommand::Report { .. }) =>
+        Command::Schedule(ScheduleCommand::Report { host: host(1), reports: Vec::new() }),
+    "schedule-close-departure": Command::Schedule(ScheduleCommand::CloseDeparture { .. }) =>
+        Command::Schedule(ScheduleCommand::CloseDeparture {
+            schedule: ObjectId::from_uuid(id(3)),
+            departure: (Timestamp(2), vm(1)),
+            through: Timestamp(1),
+            missed: None,
+        }),
+    "repository-start": Command::Repository(RepositoryCommand::Start { .. }) =>
+        Command::Repository(RepositoryCommand::Start {
+            repository: ObjectId::from_uuid(id(3)),
+            task: MaintenanceTask::Prune { immediate: true },
+            operation: operation(4),
+        }),
+    "repository-record": Command::Repository(RepositoryCommand::Record { .. }) =>
+        Command::Repository(RepositoryCommand::Record {
+            repository: ObjectId::from_uuid(id(3)),
+            changes: vec![CatalogChange::Expired { backup: ObjectId::from_uuid(id(3)) }],
+        }),
+    "repository-finish": Command::Repository(RepositoryCommand::Finish { .. }) =>
+        Command::Repository(RepositoryCommand::Finish {
+            repository: ObjectId::from_uuid(id(3)),
+            operation: operation(4),
+            result: Ok("done".to_owned().into()),
+        }),
+    "repository-export-key": Command::Repository(RepositoryCommand::ExportKey { .. }) =>
+        Command::Repository(RepositoryCommand::ExportKey {
+            repository: ObjectId::from_uuid(id(3)),
+        }),
     "group-reconcile": Command::Group(GroupCommand::Reconcile { .. }) =>
         Command::Group(GroupCommand::Reconcile { group: ObjectId::from_uuid(id(3)) }),
     "group-health": Command::Group(GroupCommand::SetHealth { .. }) =>
@@ -300,6 +347,10 @@ samples!(commands: Command {
     "rebalance-advance": Command::Rebalance(RebalanceCommand::Advance) => RebalanceCommand::Advance.into(),
     "rebalance-cancel": Command::Rebalance(RebalanceCommand::Cancel) => RebalanceCommand::Cancel.into(),
     "upgrade": Command::Cluster(ClusterCommand::Upgrade { .. }) => Command::Cluster(ClusterCommand::Upgrade { to: Version(7) }),
+    "backup": Command::Backup(_) => Command::Backup(BackupCommand::SetProtected {
+        backup: ObjectId::from_uuid(id(3)),
+        protected: true,
+    }),
 });
 
 samples!(actors: Actor {
@@ -350,6 +401,7 @@ samples!(outcomes: Outcome {
     "vm": Outcome::Vm { .. } => Outcome::Vm { vm: vm(1), operation: operation(2) },
     "image": Outcome::Image { .. } => Outcome::Image { image: image(), operation: operation(2) },
     "drain": Outcome::Drain { .. } => Outcome::Drain { host: host(1), operation: operation(2) },
+    "operation": Outcome::Operation(_) => Outcome::Operation(operation(2)),
 });
 
 samples!(rejection_codes: RejectionCode {
@@ -384,9 +436,19 @@ samples!(operation_kinds: OperationKind {
     "take-snapshot": OperationKind::TakeSnapshot => OperationKind::TakeSnapshot,
     "revert-vm": OperationKind::RevertVm => OperationKind::RevertVm,
     "delete-snapshot": OperationKind::DeleteSnapshot => OperationKind::DeleteSnapshot,
+    "check-repository": OperationKind::CheckRepository => OperationKind::CheckRepository,
+    "scan-repository": OperationKind::ScanRepository => OperationKind::ScanRepository,
+    "prune-repository": OperationKind::PruneRepository => OperationKind::PruneRepository,
+    "verify-repository": OperationKind::VerifyRepository => OperationKind::VerifyRepository,
+    "sync-repository": OperationKind::SyncRepository => OperationKind::SyncRepository,
+    "back-up-control-plane": OperationKind::BackUpControlPlane => OperationKind::BackUpControlPlane,
     "drain-host": OperationKind::DrainHost => OperationKind::DrainHost,
     "clone-vm": OperationKind::CloneVm => OperationKind::CloneVm,
     "adopt-vm": OperationKind::AdoptVm => OperationKind::AdoptVm,
+    "restore-vm": OperationKind::RestoreVm => OperationKind::RestoreVm,
+    "test-backup": OperationKind::TestBackup => OperationKind::TestBackup,
+    "create-backup": OperationKind::CreateBackup => OperationKind::CreateBackup,
+    "delete-backup": OperationKind::DeleteBackup => OperationKind::DeleteBackup,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -399,8 +461,10 @@ samples!(operation_statuses: OperationStatus {
 
 samples!(subjects: OperationSubject {
     "vm": OperationSubject::Vm(_) => OperationSubject::Vm(vm(1)),
+    "repository": OperationSubject::Repository(_) => OperationSubject::Repository(ObjectId::from_uuid(id(3))),
     "image": OperationSubject::Image(_) => OperationSubject::Image(image()),
     "host": OperationSubject::Host(_) => OperationSubject::Host(host(1)),
+    "backup": OperationSubject::Backup(_) => OperationSubject::Backup(ObjectId::from_uuid(id(3))),
 });
 
 samples!(event_kinds: EventKind {
@@ -442,6 +506,10 @@ samples!(event_kinds: EventKind {
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
     "vm.forced-off": EventKind::VmForcedOff => EventKind::VmForcedOff,
+    "vm.restored": EventKind::VmRestored => EventKind::VmRestored,
+    "vm.restore-failed": EventKind::VmRestoreFailed => EventKind::VmRestoreFailed,
+    "backup.boot-test-passed": EventKind::BootTestPassed => EventKind::BootTestPassed,
+    "backup.boot-test-failed": EventKind::BootTestFailed => EventKind::BootTestFailed,
     "vm.preempted": EventKind::VmPreempted => EventKind::VmPreempted,
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.down": EventKind::HostDown => EventKind::HostDown,
@@ -461,15 +529,26 @@ samples!(event_kinds: EventKind {
     "vm.overridden": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
+    "repository.key-exported": EventKind::RepositoryKeyExported => EventKind::RepositoryKeyExported,
+    "repository.maintenance-requested": EventKind::MaintenanceRequested => EventKind::MaintenanceRequested,
+    "repository.maintenance-done": EventKind::MaintenanceDone => EventKind::MaintenanceDone,
+    "repository.maintenance-failed": EventKind::MaintenanceFailed => EventKind::MaintenanceFailed,
     "instance-group.scaled": EventKind::GroupScaled => EventKind::GroupScaled,
     "instance-group.health-changed": EventKind::GroupHealthChanged => EventKind::GroupHealthChanged,
     "instance-group.blocked": EventKind::GroupBlocked => EventKind::GroupBlocked,
+    "schedule.requested": EventKind::ScheduleRequested => EventKind::ScheduleRequested,
+    "schedule.failed": EventKind::ScheduleFailed => EventKind::ScheduleFailed,
+    "schedule.missed": EventKind::ScheduleMissed => EventKind::ScheduleMissed,
+    "schedule.blocked": EventKind::ScheduleBlocked => EventKind::ScheduleBlocked,
     "rebalance.configured": EventKind::RebalanceConfigured => EventKind::RebalanceConfigured,
     "rebalance.started": EventKind::RebalanceStarted => EventKind::RebalanceStarted,
     "rebalance.finished": EventKind::RebalanceFinished => EventKind::RebalanceFinished,
     "rebalance.stopped": EventKind::RebalanceStopped => EventKind::RebalanceStopped,
     "vm.rebalancing": EventKind::VmRebalancing => EventKind::VmRebalancing,
     "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
+    "backup.completed": EventKind::BackupCompleted => EventKind::BackupCompleted,
+    "backup.failed": EventKind::BackupFailed => EventKind::BackupFailed,
+    "backup.damaged": EventKind::BackupDamaged => EventKind::BackupDamaged,
 });
 
 #[test]

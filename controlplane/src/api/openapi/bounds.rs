@@ -30,8 +30,12 @@ const DATE: &str = "(19[7-9][0-9]|[2-9][0-9]{3})-\
 
 /// Adds bounds to the document's `components.schemas`.
 pub(super) fn bound_schemas(schemas: &mut Value) {
-    for (targets, keywords) in
-        vm_bounds().into_iter().chain(other_bounds()).chain(alert_bounds()).chain(group_bounds())
+    for (targets, keywords) in vm_bounds()
+        .into_iter()
+        .chain(other_bounds())
+        .chain(alert_bounds())
+        .chain(group_bounds())
+        .chain(schedule_bounds())
     {
         for target in targets.split(' ') {
             let pointer = format!("/{}", target.replace('.', "/properties/"));
@@ -98,6 +102,16 @@ fn group_bounds() -> Vec<(&'static str, Value)> {
     ]
 }
 
+fn schedule_bounds() -> Vec<(&'static str, Value)> {
+    vec![
+        ("ScheduleSettings.cron", json!({ "maxLength": limits::CRON_LEN_MAX })),
+        ("ScheduleSettings.timeout_s", range(1, limits::SCHEDULE_TIMEOUT_S_MAX)),
+        ("ScheduleSettings.retries", range(0, limits::SCHEDULE_RETRIES_MAX)),
+        ("ScheduleSettings.retry_delay_s", range(1, limits::SCHEDULE_DELAY_S_MAX)),
+        ("ScheduleSettings.jitter_s", range(0, limits::SCHEDULE_DELAY_S_MAX)),
+    ]
+}
+
 /// Lists targets, as space-separated `Schema` or `Schema.field`, with the keywords to add to them.
 fn vm_bounds() -> Vec<(&'static str, Value)> {
     let line = r"[^\x00-\x08\x0a-\x1f\x7f-\x9f]*";
@@ -116,6 +130,7 @@ fn vm_bounds() -> Vec<(&'static str, Value)> {
         ("VmSpec.networks", json!({ "maxItems": limits::NETWORKS_MAX })),
         ("VmSpec.description", printable(0)),
         ("VmSpec.stop_timeout", duration(Millis(1_000), limits::STOP_GRACE_MAX)),
+        ("VmSpec.rpo", duration(limits::RPO_MIN, limits::RPO_MAX)),
         ("VmSpec.replicate", duration(limits::REPLICATE_MIN, limits::REPLICATE_MAX)),
         ("VmSpec.on_disconnect", pattern(&format!("(keep|fence|stop-after ({STOP_AFTER}))"))),
         ("CpuTopology.cores CpuTopology.threads", range(1, limits::VCPUS_MAX)),

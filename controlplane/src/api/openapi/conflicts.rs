@@ -58,6 +58,7 @@ fn vm_policies() -> Conflicts {
         ("`ha: restart` without replication", without("replicate", ha("restart"))),
         ("`ha: recreate` without an image", without("image", ha("recreate"))),
         ("`ha: recreate` with replication", has([("ha", is("recreate")), ("replicate", set())])),
+        ("`ha: restore` with replication", has([("ha", is("restore")), ("replicate", set())])),
     ]
 }
 

@@ -49,7 +49,9 @@ impl ClusterActions {
                 return self.post(&schedule, &url, secret.as_ref(), run).await;
             }
             ScheduleAction::BootTest { expect } => {
-                return self.test_backups(&schedule, BootTest { expect, ..BootTest::default() }).await;
+                return self
+                    .test_backups(&schedule, BootTest { expect, ..BootTest::default() })
+                    .await;
             }
             ScheduleAction::Prune { .. } => MaintenanceTask::Prune { immediate: false },
             ScheduleAction::Verify { .. } => MaintenanceTask::Verify,
@@ -64,7 +66,8 @@ impl ClusterActions {
         let start = RepositoryCommand::Start { repository, task: task.clone(), operation };
         self.run_operation(operation, Command::Repository(start)).await?;
         let state = self.cluster.state();
-        let result = state.repository(repository).and_then(|it| it.status.results.get(&task.to_string()));
+        let result =
+            state.repository(repository).and_then(|it| it.status.results.get(&task.to_string()));
         Ok(result.map(|it| it.message.clone()).unwrap_or_default())
     }
 
@@ -88,7 +91,8 @@ impl ClusterActions {
             let state = self.cluster.state();
             let found = state.store::<SecretSpec>().by_name(meta.project.as_str(), name);
             let found = found.ok_or_else(|| AttemptError::Failed(format!("no secret {name}")))?;
-            let text = self.keyring.open_text(SealPurpose::Project(&meta.project), &found.spec.value);
+            let text =
+                self.keyring.open_text(SealPurpose::Project(&meta.project), &found.spec.value);
             key = Some(text.await.map_err(AttemptError::failed)?.trim().to_owned());
         }
         let (id, due_at) = (format!("{}-{}", meta.id, run.due.0), UtcTime(run.due));
@@ -159,7 +163,10 @@ impl Drop for CancelOnDrop<'_> {
         let (actions, operation) = (self.actions.clone(), self.operation);
         let state = actions.cluster.state();
         let is_open = state.operation(operation).is_some_and(Operation::is_open);
-        if is_open && actions.cluster.status().ready && let Ok(runtime) = Handle::try_current() {
+        if is_open
+            && actions.cluster.status().ready
+            && let Ok(runtime) = Handle::try_current()
+        {
             let command = OperationCommand::Cancel { operation }.into();
             runtime.spawn(async move { actions.commit(command).await });
         }

@@ -117,8 +117,17 @@ impl KindCheck<'_> {
         assert_eq!(self.items(&prefix), all[..1]);
         assert!(self.items("label=no=match").is_empty());
         // Kinds that belong to the cluster ignore the project.
-        let project_kinds =
-            ["vm", "image", "volume", "secret", "binding", "backup", "operation", "schedule", "instance-group"];
+        let project_kinds = [
+            "vm",
+            "image",
+            "volume",
+            "secret",
+            "binding",
+            "backup",
+            "operation",
+            "schedule",
+            "instance-group",
+        ];
         let status = if project_kinds.contains(&self.kind.name.as_str()) { 404 } else { 200 };
         self.member.get(&format!("{}?project=other", self.path)).expect(status);
         self.member.get(&format!("{}?unknown=1", self.path)).expect(400);

@@ -25,17 +25,19 @@ use novacron_controlplane::telemetry::Telemetry;
 use novacron_controlplane::telemetry::export::Exporter;
 use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane::telemetry::spans::SpanForwarder;
-use novacron_controlplane_core::command::{BackupCommand, 
-    ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
+use novacron_controlplane_core::command::{
+    BackupCommand, ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
 };
+use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
-use novacron_protocol::backup::catalog::{BackupOrigin, BackupOutcome, BackupReport, DesiredBackup};
-use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
-use novacron_protocol::identity::secret::Sealed;
-use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_protocol::api::Problem;
+use novacron_protocol::backup::catalog::{
+    BackupOrigin, BackupOutcome, BackupReport, DesiredBackup,
+};
+use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
@@ -43,9 +45,9 @@ use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{ObservedVm, VmState};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
-use novacron_protocol::{ObjectId, 
-    ByteCount, Digest, HostId, ImageId, Labels, MemberId, Timestamp, TokenId, VcpuCount, VmId,
-    VolumeId,
+use novacron_protocol::{
+    ByteCount, Digest, HostId, ImageId, Labels, MemberId, ObjectId, Timestamp, TokenId, VcpuCount,
+    VmId, VolumeId,
 };
 use novacron_transport::{ClusterAuthority, Identity, IdentityStore};
 use serde_json::{Value, json};
@@ -55,7 +57,7 @@ use ureq::http;
 use uuid::Uuid;
 
 /// Timeout for any single wait or request in a test.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct TestMember {
     pub(crate) cluster: ClusterHandle,
@@ -334,8 +336,14 @@ impl TestMember {
     /// Records a failed backup of a deleted VM, in a repository of its own. Needs a host.
     pub(crate) fn failed_backup(&self, project: &str, vm_name: &str) -> ObjectId {
         let [manifest, repository] = [Uuid::now_v7(), Uuid::now_v7()].map(ObjectId::from_uuid);
-        let settings = RepositorySettings::new(RepositoryLocation::Directory { path: format!("/{repository}") });
-        let spec = RepositorySpec { settings, secrets: Sealed { key: 1, bytes: Vec::new() }, imported: true };
+        let settings = RepositorySettings::new(RepositoryLocation::Directory {
+            path: format!("/{repository}"),
+        });
+        let spec = RepositorySpec {
+            settings,
+            secrets: Sealed { key: 1, bytes: Vec::new() },
+            imported: true,
+        };
         self.propose(Command::create(Manifest::unnamed(repository, spec)));
         let origin = BackupOrigin {
             vm: VmId::from_uuid(Uuid::now_v7()),

@@ -5,3 +5,4 @@ mod forecast;
 mod groups;
 mod rebalance;
 mod rules;
+mod schedules;

@@ -55,7 +55,8 @@ impl Transaction<'_> {
         if vm.status.origin != DiskOrigin::Image {
             return refuse("its disks are still being cloned or restored");
         }
-        let is_sibling = |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
+        let is_sibling =
+            |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
         if let Some(other) = self.backup_jobs_on(host).find(is_sibling) {
             return refuse(&format!("{other} is still running"));
         }
@@ -69,7 +70,8 @@ impl Transaction<'_> {
             started_at: self.clock,
         };
         let message = format!("backup of {vm} started");
-        let latest = self.backups_of(new.vm).rfind(|it| is_sibling(it) && it.status.metadata.is_some());
+        let latest =
+            self.backups_of(new.vm).rfind(|it| is_sibling(it) && it.status.metadata.is_some());
         let parent = latest.map(|backup| backup.spec.manifest);
         let mut backup = self.new_backup(repository, id, &origin)?;
         backup.spec.protected = protected;

@@ -1,6 +1,6 @@
 //! Applies commands for backups, repositories, restores and schedules.
 
-mod restore;
 mod catalog;
 mod repository;
+mod restore;
 mod schedule;

@@ -15,7 +15,9 @@ use crate::resources::backup::repository::{
     MaintenanceResult, QueuedTask, Repository, RepositorySpec,
 };
 use crate::resources::event::EventKind;
-use crate::resources::operation::{OperationKind, OperationSpec, OperationStatus, OperationSubject};
+use crate::resources::operation::{
+    OperationKind, OperationSpec, OperationStatus, OperationSubject,
+};
 use crate::store::Manifest;
 
 impl Lifecycle for RepositorySpec {

@@ -41,7 +41,8 @@ impl State {
     /// # Errors
     /// If the backup has no data, or the VM needs a kernel image that is missing.
     pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
-        let has_image = |id| self.image(id).is_some_and(|it| it.meta.project == backup.meta.project);
+        let has_image =
+            |id| self.image(id).is_some_and(|it| it.meta.project == backup.meta.project);
         let has_pool = |pool: &Name| self.hosts().any(|it| it.disk_capacity(Some(pool)).is_some());
         adapted_spec(metadata_of(backup)?, has_image, has_pool)
             .map_err(|error| conflict!("cannot restore {backup}: {error}"))
@@ -70,7 +71,8 @@ impl State {
         if vm.status.target == TargetState::Absent || vm.status.replicas.complete().is_some() {
             return None;
         }
-        let unfinished = vm.status.restore.clone().filter(|it| it.disks.is_empty() && !it.cancelled);
+        let unfinished =
+            vm.status.restore.clone().filter(|it| it.disks.is_empty() && !it.cancelled);
         let mut restore = unfinished.or_else(|| {
             let backup = self.latest_backup(vm.meta.id)?;
             let id = OperationId::from_uuid(backup.meta.id.as_uuid());
@@ -353,7 +355,15 @@ impl Transaction<'_> {
 
 fn restore_of(backup: &Backup, id: OperationId, purpose: RestorePurpose) -> Box<DesiredRestore> {
     let (repository, manifest, disks) = (backup.spec.repository, backup.spec.manifest, Vec::new());
-    Box::new(DesiredRestore { id, repository, manifest, disks, live: false, purpose, cancelled: false })
+    Box::new(DesiredRestore {
+        id,
+        repository,
+        manifest,
+        disks,
+        live: false,
+        purpose,
+        cancelled: false,
+    })
 }
 
 /// Returns the metadata of a backup that has data. A damaged backup may have intact disks.
@@ -386,7 +396,8 @@ fn check_disks(vm: &Vm, metadata: &BackupMetadata, chosen: &[Name]) -> Result<()
         }
     }
     // UEFI variables without Secure Boot keys would let the firmware boot unsigned code.
-    if chosen.is_empty() && vm.spec.platform().secure_boot && !metadata.spec.platform().secure_boot {
+    if chosen.is_empty() && vm.spec.platform().secure_boot && !metadata.spec.platform().secure_boot
+    {
         return Err(conflict!("{vm} uses Secure Boot, unlike the backup; choose single disks"));
     }
     Ok(())

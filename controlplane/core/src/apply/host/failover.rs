@@ -92,10 +92,12 @@ impl Transaction<'_> {
             self.evict(vm.meta.id, from);
             let disks = match self.assign_host(vm.meta.id, to) {
                 Some(at) => format!("from its replica of {at}"),
-                None => match self.vm(vm.meta.id).and_then(|vm| self.restore_progress(vm)?.backup) {
-                    Some(backup) => format!("from backup {backup}"),
-                    None => "with fresh disks".to_owned(),
-                },
+                None => {
+                    match self.vm(vm.meta.id).and_then(|vm| self.restore_progress(vm)?.backup) {
+                        Some(backup) => format!("from backup {backup}"),
+                        None => "with fresh disks".to_owned(),
+                    }
+                }
             };
             let (from, to) = (self.host_name(Some(from)), self.host_name(Some(to)));
             let message = format!("{vm} failed over to host {to} {disks}: host {from} is lost");

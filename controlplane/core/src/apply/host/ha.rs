@@ -1,8 +1,8 @@
 //! Operator commands for high availability: confirm a host down, remove a lost host, disarm and arm
 //! failover.
 
-use novacron_protocol::vm::HaPolicy;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::HaPolicy;
 use novacron_protocol::vm::{TargetState, lease};
 use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
 
@@ -125,7 +125,9 @@ impl Transaction<'_> {
         let copied_at = vm.status.replicas.complete().and_then(|replica| replica.at);
         // Enabling disk replication shows that the VM's data matters. If no complete disk replica
         // exists, that data was lost with the host. Do not restart such a VM automatically.
-        let has_lost_all = (vm.spec.replicate.is_some() || vm.spec.ha == HaPolicy::Restore) && copied_at.is_none() && vm.status.restore.is_none();
+        let has_lost_all = (vm.spec.replicate.is_some() || vm.spec.ha == HaPolicy::Restore)
+            && copied_at.is_none()
+            && vm.status.restore.is_none();
         let mut message = format!("{vm} lost its disk with host {name}");
         if !vm.spec.ha.fails_over() || has_lost_all {
             self.update_vm(id, |status| status.target = TargetState::Stopped);

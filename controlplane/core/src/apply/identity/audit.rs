@@ -3,7 +3,10 @@
 use novacron_protocol::identity::audit::{AuditResult, ChainLink, RequestOrigin};
 
 use crate::audit::{AuditEntry, BLOCK_RECORDS};
-use crate::command::{AuditCommand, BackupCommand, Command, Envelope, HostCommand, OperationCommand, ScheduleCommand, VmCommand};
+use crate::command::{
+    AuditCommand, BackupCommand, Command, Envelope, HostCommand, OperationCommand, ScheduleCommand,
+    VmCommand,
+};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::{AnyManifest, ResourceId};
 use crate::state::State;
@@ -141,7 +144,9 @@ fn target_of(command: &Command) -> Option<ResourceId> {
         Command::Backup(
             BackupCommand::Delete { backup, .. } | BackupCommand::SetProtected { backup, .. },
         ) => Some(ResourceId::Backup(*backup)),
-        Command::Schedule(ScheduleCommand::RunNow { schedule }) => Some(ResourceId::Schedule(*schedule)),
+        Command::Schedule(ScheduleCommand::RunNow { schedule }) => {
+            Some(ResourceId::Schedule(*schedule))
+        }
         Command::Update { manifest, .. } => Some(manifest.id()),
         Command::Operation(OperationCommand::Cancel { operation }) => {
             Some(ResourceId::Operation(*operation))

@@ -30,6 +30,7 @@ impl Transaction<'_> {
             return Err(conflict!("{source} {why}"));
         }
         self.check_not_migrating(source)?;
+        source.check_not_restoring()?;
         let Some(host) = self.host_of(source) else {
             return Err(conflict!("cannot clone {source}: it has no host"));
         };
@@ -94,7 +95,8 @@ impl Transaction<'_> {
     /// VM is deleted.
     pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
         let is_open = |vm: &&Vm| {
-            vm.status.origin != DiskOrigin::Image && vm.status.target != TargetState::Absent
+            matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Replica)
+                && vm.status.target != TargetState::Absent
         };
         let Some(vm) = self.vm(id).filter(is_open) else { return };
         if state == VmState::Failed && vm.source().is_some() {

@@ -49,7 +49,7 @@ impl Transaction<'_> {
         let is_current = report.revision == vm.status.revision;
         self.store_report(report);
         self.release_memory(report.id);
-        if is_current {
+        if is_current && !self.observe_restore(report) {
             self.finish_reported_work(report);
         }
     }

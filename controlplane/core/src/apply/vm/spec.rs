@@ -100,6 +100,9 @@ impl Transaction<'_> {
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
         self.check_disk_changes(vm, &disk_names_not_in(&spec.disks, &vm.spec.disks), &detached)?;
         let effect = spec.effect_since(&vm.spec);
+        if effect >= Some(ChangeEffect::Live) && vm.status.host.is_some() {
+            vm.check_not_restoring()?;
+        }
         let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
         changed.meta.labels = spec.labels.clone();
         (changed.status.boot, changed.status.media) = (boot, media);

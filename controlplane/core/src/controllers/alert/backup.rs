@@ -19,14 +19,16 @@ pub(super) fn overdue(state: &State, at: Timestamp) -> Findings {
 
 pub(super) fn failed_schedules(state: &State) -> Findings {
     let failed = state.schedules().filter(|(schedule, activity)| {
-        !schedule.spec.settings.paused && (activity.review.problem.is_some() || activity.has_failed())
+        !schedule.spec.settings.paused
+            && (activity.review.problem.is_some() || activity.has_failed())
     });
     let findings = failed.map(|(schedule, activity)| {
         let labels = SeriesLabels::from([
             ("project".to_owned(), schedule.meta.project.to_string()),
             ("schedule".to_owned(), schedule.meta.name.to_string()),
         ]);
-        let problem = activity.review.problem.as_deref().unwrap_or("see `novacron schedule history`");
+        let problem =
+            activity.review.problem.as_deref().unwrap_or("see `novacron schedule history`");
         (labels, Some(problem.to_owned()))
     });
     findings.collect()

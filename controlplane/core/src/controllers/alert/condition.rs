@@ -67,7 +67,11 @@ pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, Q
             let all = [(total, long), (errors, long), (total, short), (errors, short)];
             all.map(|(query, ms)| instant(query, Rate, ms)).into()
         }
-        AlertCondition::HostUnreachable | AlertCondition::RuleFailure | AlertCondition::BackupFailed | AlertCondition::BackupOverdue | AlertCondition::ScheduleFailed => Vec::new(),
+        AlertCondition::HostUnreachable
+        | AlertCondition::RuleFailure
+        | AlertCondition::BackupFailed
+        | AlertCondition::BackupOverdue
+        | AlertCondition::ScheduleFailed => Vec::new(),
     }
 }
 
@@ -149,7 +153,11 @@ pub(super) fn check(
                 (is_significant && long.min(recent) > factor * (1.0 - objective))
                     .then(|| format!("{:.2} % errors", long * 100.0))
             }
-            AlertCondition::HostUnreachable | AlertCondition::RuleFailure | AlertCondition::BackupFailed | AlertCondition::BackupOverdue | AlertCondition::ScheduleFailed => None,
+            AlertCondition::HostUnreachable
+            | AlertCondition::RuleFailure
+            | AlertCondition::BackupFailed
+            | AlertCondition::BackupOverdue
+            | AlertCondition::ScheduleFailed => None,
         })
     };
     let series = tables.first().into_iter().flatten().filter(|(labels, _)| exists(state, labels));

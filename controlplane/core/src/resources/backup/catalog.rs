@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use novacron_protocol::backup::restore::BootTestResult;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupState, BackupStatistics,
 };
+use novacron_protocol::backup::restore::BootTestResult;
 use novacron_protocol::limits::BACKUPS_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::{HostId, ObjectId, OperationId, Timestamp, VmId};

@@ -1,6 +1,6 @@
 //! The data model of backups, repositories and schedules.
 
-pub mod restore;
 pub mod catalog;
 pub mod repository;
+pub mod restore;
 pub mod schedule;

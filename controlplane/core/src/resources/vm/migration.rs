@@ -166,6 +166,9 @@ impl Vm {
                 let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
                 return MigrationReadiness::Blocked(reason.to_owned());
             }
+            if self.status.restore.is_some() {
+                return MigrationReadiness::NotYet("it is being restored from a backup".to_owned());
+            }
             if self.preemptor().is_some() {
                 return MigrationReadiness::NotYet("it is being preempted".to_owned());
             }

@@ -80,7 +80,12 @@ fn metadata(request: &DesiredBackup) -> BackupMetadata {
     }
 }
 
-pub(super) fn report(lab: &mut Fixture, from: u128, request: &DesiredBackup, is_ok: bool) -> ApplyResult {
+pub(super) fn report(
+    lab: &mut Fixture,
+    from: u128,
+    request: &DesiredBackup,
+    is_ok: bool,
+) -> ApplyResult {
     let (metadata, statistics) = (Box::new(metadata(request)), BackupStatistics::default());
     let outcome = match is_ok {
         true => BackupOutcome::Complete { metadata, statistics },

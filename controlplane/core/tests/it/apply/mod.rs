@@ -1,12 +1,15 @@
 //! Scenario tests of the state machine's commands.
 
 mod alerts;
+mod backups;
 pub(crate) mod ca_rotation;
 mod keys;
 mod logins;
 mod mixed_hosts;
 mod names;
 mod projects;
+pub(crate) mod restores;
+mod schedules;
 mod sites;
 
 use novacron_controlplane_core::apply::RaftConfiguration;

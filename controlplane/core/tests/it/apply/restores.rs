@@ -17,7 +17,8 @@ const RESTORE: u128 = 50;
 
 pub(crate) fn in_place(disks: &[&str]) -> Command {
     let (disks, start) = (disks.iter().copied().map(name).collect(), RestoreStart::Start);
-    VmCommand::RestoreInPlace { backup: object(1), disks, start, operation: operation(RESTORE) }.into()
+    VmCommand::RestoreInPlace { backup: object(1), disks, start, operation: operation(RESTORE) }
+        .into()
 }
 
 pub(crate) fn as_new(live: bool) -> Command {
@@ -51,7 +52,8 @@ fn end(lab: &mut Fixture, n: u128, error: Option<&str>) {
     let (host, generation) = (status(lab, n).host.unwrap(), status(lab, n).revision);
     let (id, error) = (operation(RESTORE), error.map(str::to_owned));
     let restore = Some(Box::new(ObservedRestore { id, percent: 0, has_ended: true, error }));
-    let vms = vec![ObservedVm { restore, ..ObservedVm::new(vm(n), generation, VmState::Preparing) }];
+    let vms =
+        vec![ObservedVm { restore, ..ObservedVm::new(vm(n), generation, VmState::Preparing) }];
     lab.apply(HostCommand::Observe { host, generation, vms }).unwrap();
 }
 
@@ -85,13 +87,15 @@ fn only_the_host_decides_how_a_restore_in_place_ends() {
 fn live_restore_holds_its_backup_and_key_after_the_operation() {
     let mut lab = backed_up(cluster());
     let keys = |lab: &Fixture| lab.state.desired_set(host(2)).unwrap().repositories.len();
-    let delete = || BackupCommand::Delete { backup: object(1), operation: operation(3), expected: None };
+    let delete =
+        || BackupCommand::Delete { backup: object(1), operation: operation(3), expected: None };
     lab.apply(as_new(true)).unwrap();
     lab.report(2, VmState::Running, "").unwrap();
     assert_eq!((result(&lab).as_str(), keys(&lab)), ("done", 1));
     lab.apply(delete()).unwrap_err();
     let (vm, operation) = (vm(2), operation(4));
-    let migrate = VmCommand::Migrate { vm, to: None, auto_converge: false, operation, expected: None };
+    let migrate =
+        VmCommand::Migrate { vm, to: None, auto_converge: false, operation, expected: None };
     assert!(field(lab.apply(migrate)).1.contains("being restored"));
     end(&mut lab, 2, None);
     assert_eq!(keys(&lab), 0);
@@ -130,6 +134,9 @@ fn ha_restore_fails_over_only_with_a_backup() {
         let moves = vec![(vm(1), Some(host(2)))];
         lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
         let desired = lab.state.desired_set(host(to)).unwrap().vms.remove(0);
-        assert_eq!((desired.target, desired.restore.map(|it| it.purpose)), (TargetState::Running, purpose));
+        assert_eq!(
+            (desired.target, desired.restore.map(|it| it.purpose)),
+            (TargetState::Running, purpose)
+        );
     }
 }

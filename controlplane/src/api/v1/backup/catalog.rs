@@ -94,7 +94,9 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
             let vm_name = || state.vm(origin.vm).map_or(&origin.vm_name, |vm| &vm.meta.name);
             let stored_in = || state.repository(spec.repository).map(|it| &it.meta.name);
             query.page.after.is_none_or(|after| meta.id < after)
-                && vm.as_deref().is_none_or(|vm| vm_id == Some(origin.vm) || vm_name().as_str() == vm)
+                && vm
+                    .as_deref()
+                    .is_none_or(|vm| vm_id == Some(origin.vm) || vm_name().as_str() == vm)
                 && repository.as_ref().is_none_or(|name| stored_in() == Some(name))
         };
         Ok(query.respond(&ctx, &read, state.store::<BackupSpec>().iter().rev().filter(wanted)))
@@ -192,7 +194,9 @@ async fn coverage(mut ctx: RequestContext) -> ApiResult {
             latest_at: state.latest_backup(vm.meta.id).map(|backup| backup.time().into()),
             rpo: vm.spec.rpo,
             scheduled: state.has_backup_schedule(vm),
-            error: state.unresolved_backup_failure(vm.meta.id).and_then(|it| it.status.error.clone()),
+            error: state
+                .unresolved_backup_failure(vm.meta.id)
+                .and_then(|it| it.status.error.clone()),
         };
         Ok(ApiResponse::ok(&query.page.collect(vms, |vm| vm.meta.id, view)).read_from(&read))
     })

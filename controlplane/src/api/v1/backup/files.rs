@@ -54,7 +54,9 @@ async fn list_files(mut ctx: RequestContext) -> ApiResult {
         return Ok(ApiResponse::ok(&FileListing { items: items.collect(), total: disks.len() }));
     }
     match ask_host(&ctx, &state, backup, &path, FileAction::List { offset }).await? {
-        (CallResponse::BackupFiles(FileReply::Listing(listing)), _) => Ok(ApiResponse::ok(&listing)),
+        (CallResponse::BackupFiles(FileReply::Listing(listing)), _) => {
+            Ok(ApiResponse::ok(&listing))
+        }
         (other, _) => Err(unexpected_response(&other)),
     }
 }
@@ -132,9 +134,11 @@ async fn ask_host(
     // Prefer the hosts that are known to reach the repository.
     let named = repository.spec.settings.host.as_ref().and_then(|name| state.host_by_name(name));
     let of_vm = state.vm(backup.spec.origin.vm).and_then(|vm| state.host(vm.status.host?));
-    let (host, session) = (named.into_iter().chain(of_vm).chain(state.hosts()))
+    // A repository with a host belongs to that host's site, and its key must stay there.
+    let others = state.hosts().filter(|host| named.is_none_or(|it| it.site() == host.site()));
+    let (host, session) = (named.into_iter().chain(of_vm).chain(others))
         .find_map(|host| Some((host, ctx.api.peers.session(Peer::Host(host.meta.id))?)))
-        .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no host is connected"))?;
+        .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no suitable host is connected"))?;
 
     let verb = if action == FileAction::Read { "download" } else { "list" };
     ctx.audit_reveal(backup, &format!("request to {verb} /{}", path.escape_debug())).await?;
@@ -147,7 +151,9 @@ async fn ask_host(
     }));
     let called = session.call_within(TrafficClass::Bulk, &request, FILE_QUERY_TIMEOUT).await;
     match called.map_err(PeerError::from)? {
-        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => Err(conflict(backup, &reason)),
+        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+            Err(conflict(backup, &reason))
+        }
         response => Ok(response),
     }
 }

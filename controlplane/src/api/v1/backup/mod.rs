@@ -1,2 +1,7 @@
 //! Routes for backups, repositories, restores and schedules.
 
+pub(super) mod catalog;
+mod files;
+pub(super) mod repository;
+mod restore;
+pub(super) mod schedule;

@@ -190,7 +190,8 @@ fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Resul
         true => Ok(()),
         false => Err(ApiError::invalid(&format!("/spec/{field}"), message)),
     };
-    let is_line = |it: &str| (1..=TEXT_LEN_MAX).contains(&it.len()) && !it.contains(char::is_control);
+    let is_line =
+        |it: &str| (1..=TEXT_LEN_MAX).contains(&it.len()) && !it.contains(char::is_control);
     let line = format!("must be one line of at most {TEXT_LEN_MAX} bytes");
     let is_s3 = matches!(settings.location, RepositoryLocation::S3 { .. });
     for (field, value) in [
@@ -218,8 +219,9 @@ fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Resul
                 .map_err(|error| ApiError::invalid("/spec/location", error.to_string()))?;
         }
     }
-    let is_public =
-        |key: &str| key.starts_with("age1") && is_line(key) && BackupKey::from_file_content(key).is_ok();
+    let is_public = |key: &str| {
+        key.starts_with("age1") && is_line(key) && BackupKey::from_file_content(key).is_ok()
+    };
     let is_valid = settings.control_plane_key.as_deref().is_none_or(is_public);
     require(is_valid, "control_plane_key", "must be an age public key, which starts with `age1`")?;
     let message = format!("must have at most {ALLOWED_PROJECTS_MAX} entries");

@@ -53,9 +53,9 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
         RestoreDestination::InPlace { disks } if disks.len() > DISKS_MAX + 1 => {
             Err(ApiError::invalid("/to/disks", "lists more disks than a VM can have"))
         }
-        RestoreDestination::InPlace { disks } => {
-            accepted(&ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?)
-        }
+        RestoreDestination::InPlace { disks } => accepted(
+            &ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?,
+        ),
         RestoreDestination::NewVm { name, host, keep_identity } => {
             let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
             let (mut spec, mut warnings) = state.restored_spec(source)?;
@@ -110,7 +110,9 @@ async fn restore_identity(
         Ok(saved.map(|it| repository.attachment(&manifest, &it.name)).transpose()?)
     });
     let Ok(Ok(bytes)) = tokio::time::timeout(USER_DATA_TIMEOUT, read).await else {
-        return Ok(Some("this member cannot read the repository, so the VM has no user-data".into()));
+        return Ok(Some(
+            "this member cannot read the repository, so the VM has no user-data".into(),
+        ));
     };
     spec.cloud_init.user_data = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     user_data::seal(ctx, None, &mut spec.cloud_init).await?;
@@ -125,7 +127,12 @@ async fn restore_identity(
     request_body(content = Option<BootTest>),
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -> ApiResult {
-    ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+    ctx.caller.require(
+        &ctx.api.cluster.state(),
+        Verb::Write,
+        AccessKind::Vms,
+        Some(ctx.project()),
+    )?;
     if let Some((field, message)) = test.error() {
         return Err(ApiError::invalid(&format!("/{field}"), message));
     }

@@ -205,7 +205,10 @@ fn prepare(
             .map_err(|_| ApiError::invalid("/spec/action/url", "must be an http or https URL"))?;
         let secrets = state.store::<SecretSpec>();
         if secret.as_ref().is_some_and(|it| secrets.by_name(ctx.project().as_str(), it).is_none()) {
-            return Err(ApiError::invalid("/spec/action/secret", "is not a secret of this project"));
+            return Err(ApiError::invalid(
+                "/spec/action/secret",
+                "is not a secret of this project",
+            ));
         }
     }
     let who = &ctx.caller.principal;

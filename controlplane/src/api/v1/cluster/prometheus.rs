@@ -7,12 +7,14 @@ use std::{fmt, fs};
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::scheduler::rules::violations;
 use novacron_protocol::Name;
 use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::backup::view::CoverageStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::scheduling::group::{InstanceGroupSpec, InstanceHealth};
 use novacron_transport::SessionStats;
@@ -60,6 +62,9 @@ impl Collector for MemberCollector {
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
         group_metrics(&mut out, &self.0)?;
+        backup_metrics(&mut out, &self.0)?;
+        repository_metrics(&mut out, &self.0)?;
+        schedule_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
@@ -166,6 +171,15 @@ fn rebalance_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
     out.gauge("novacron_rebalance_queued", "Planned migrations that have not started", queued)
 }
 
+fn backup_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (state, now) = (api.cluster.state(), api.clock.timestamp());
+    let count = state.store::<BackupSpec>().len();
+    out.gauge("novacron_backups", "Number of VM backups in the catalog", count)?;
+    let vms = state.vms().map(|vm| state.backup_coverage(vm, now));
+    let vms = count_by("status", CoverageStatus::VARIANTS.iter().copied(), vms);
+    out.family("novacron_backup_coverage_vms", "Number of VMs, by backup `status`", vms)
+}
+
 fn alert_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let state = api.cluster.state();
     let all = [AlertSeverity::Info, AlertSeverity::Warning, AlertSeverity::Critical];
@@ -186,7 +200,14 @@ fn event_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     total("novacron_vm_forced_stops", EventKind::VmForcedOff, subject)?;
     let subject = "Old copies and replicas of VMs whose disks were kept";
     total("novacron_vm_disks_kept", EventKind::VmDisksKept, subject)?;
+    total("novacron_backups_completed", EventKind::BackupCompleted, "Completed VM backups")?;
+    total("novacron_backups_failed", EventKind::BackupFailed, "Failed VM backups")?;
+    total("novacron_backups_damaged", EventKind::BackupDamaged, "VM backups found damaged")?;
     total("novacron_vm_preemptions", EventKind::VmPreempted, "Preemptions of VMs")?;
+    total("novacron_vm_restores", EventKind::VmRestored, "Completed restores of VMs")?;
+    total("novacron_vm_restore_failures", EventKind::VmRestoreFailed, "Failed restores of VMs")?;
+    total("novacron_boot_tests_passed", EventKind::BootTestPassed, "Passed boot tests of backups")?;
+    total("novacron_boot_tests_failed", EventKind::BootTestFailed, "Failed boot tests of backups")?;
     let subject = "Expired host certificates that were replaced";
     total("novacron_host_reenrolments", EventKind::HostReenrolled, subject)
 }
@@ -205,6 +226,46 @@ fn group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "Changes of size by autoscaling, since the cluster was created";
     let scalings = ConstCounter::new(state.events().total(EventKind::GroupScaled));
     out.single("novacron_group_scalings", help, &scalings)
+}
+
+fn repository_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let (mut stored, mut failed, mut finished) = (Vec::new(), Vec::new(), Vec::new());
+    for repository in state.repositories() {
+        let name = ("repository", repository.meta.name.to_string());
+        stored.extend(repository.status.stored.map(|it| ([name.clone()], ConstGauge::new(it.0))));
+        for (task, result) in &repository.status.results {
+            let labels = [name.clone(), ("task", task.clone())];
+            failed.push((labels.clone(), ConstGauge::new(u64::from(result.failed))));
+            finished.push((labels, ConstGauge::new(result.at.0 / 1_000)));
+        }
+    }
+    let help = "Size of the backup data after the last prune, by `repository`";
+    out.family("novacron_repository_stored_bytes", help, stored)?;
+    let help = "1 if the last maintenance failed, otherwise 0, by `repository` and `task`";
+    out.family("novacron_repository_task_failed", help, failed)?;
+    let help = "Unix time at which the last maintenance ended, by `repository` and `task`";
+    out.family("novacron_repository_task_timestamp_seconds", help, finished)
+}
+
+fn schedule_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let activities = || state.schedules().map(|(_, activity)| activity);
+    let blocked = activities().filter(|it| it.review.problem.is_some()).count();
+    let help = "Schedules that lack a permission or their repository";
+    out.gauge("novacron_schedules_blocked", help, blocked)?;
+    let failing = activities().filter(|it| it.has_failed()).count();
+    let help = "Schedules whose latest run failed or was missed";
+    out.gauge("novacron_schedules_failing", help, failing)?;
+    let totals = [
+        ("succeeded", activities().map(|it| it.totals.succeeded).sum::<u64>()),
+        ("failed", activities().map(|it| it.totals.failed).sum()),
+        ("missed", activities().map(|it| it.totals.missed).sum()),
+        ("skipped", activities().map(|it| it.totals.skipped).sum()),
+    ];
+    let runs = totals.map(|(state, sum)| ([("state", state.to_owned())], ConstGauge::new(sum)));
+    let help = "Finished runs of the existing schedules, by `state`";
+    out.family("novacron_schedule_runs", help, runs)
 }
 
 fn login_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

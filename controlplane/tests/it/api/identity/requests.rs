@@ -80,6 +80,7 @@ fn path(route: &str, operation: &Value, targets: &Targets<'_>) -> String {
     let query = required.map(|it| match it["name"].as_str().unwrap() {
         "metric" => "&metric=novacron_vm_cpus",
         "name" => "&name=uploaded",
+        "cron" => "&cron=@daily",
         "pid" => "&pid=1",
         "path" => "&path=/etc/hostname",
         "verb" => "&verb=read",
@@ -129,9 +130,16 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "matchers": [], "starts_at": at, "ends_at": at }))
         }
         "/receivers/{receiver}" => manifest(json!({ "target": { "type": "webhook" } })),
+        "/repositories/{repository}" => {
+            manifest(json!({ "location": { "kind": "directory", "path": "/mnt/nas/sample" } }))
+        }
+        "/repositories/{repository}/maintenance" => json!({ "kind": "scan" }),
         "/what-if" => json!({ "host": (targets.object)("host") }),
         "/host-groups/{host-group}" | "/scheduling-policies/{scheduling-policy}" => {
             manifest(json!({}))
+        }
+        "/schedules/{schedule}" => {
+            manifest(json!({ "cron": "@daily", "action": { "kind": "start" }, "selector": {} }))
         }
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),

@@ -87,13 +87,18 @@ mod long {
     fn refused_webhook_is_signed_and_retried_with_the_same_id() {
         let member = TestMember::start();
         let (cluster, keyring) = (member.cluster.clone(), member.keyring.clone());
-        member.runtime.spawn(run_schedules(ClusterActions { cluster, keyring, clock: member.clock }));
+        member.runtime.spawn(run_schedules(ClusterActions {
+            cluster,
+            keyring,
+            clock: member.clock,
+        }));
         let (requests_tx, requests) = mpsc::channel();
         let router = axum::Router::new().fallback(move |headers: HeaderMap, body: String| {
             requests_tx.send((headers, body)).unwrap();
             std::future::ready(StatusCode::SERVICE_UNAVAILABLE)
         });
-        let listener = member.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener =
+            member.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         member.runtime.spawn(axum::serve(listener, router).into_future());
         member.post("/secrets", json!({ "name": "key", "spec": { "value": "s3" } })).expect(201);

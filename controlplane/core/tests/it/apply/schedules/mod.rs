@@ -66,7 +66,8 @@ fn run_counts_once_and_only_from_the_host_of_its_vm() {
     let run = run.finish(RunState::Failed, lab.clock(), "private");
     for (from, failed) in [(2, 0), (1, 1), (1, 1)] {
         let reports = vec![RunReport { schedule, run: run.clone() }];
-        lab.apply(Command::Schedule(ScheduleCommand::Report { host: host(from), reports })).unwrap();
+        lab.apply(Command::Schedule(ScheduleCommand::Report { host: host(from), reports }))
+            .unwrap();
         let activity = lab.state.schedule_activity(schedule).unwrap();
         assert_eq!((activity.totals.failed, activity.has_failed()), (failed, failed > 0));
     }

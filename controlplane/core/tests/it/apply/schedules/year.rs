@@ -180,8 +180,10 @@ impl World {
             agent.schedules = schedules.map(|it| (it.id, (it, self.times.clone()))).collect();
             (agent.generation, agent.has_lost_lease) = (generation, false);
         }
-        let (now, may_start, has_attempt) = (self.lab.clock(), !agent.has_lost_lease, agent.has_attempt);
-        let changes = agent.jobs.step(now, &agent.schedules, |_| may_start, |_| status(has_attempt));
+        let (now, may_start, has_attempt) =
+            (self.lab.clock(), !agent.has_lost_lease, agent.has_attempt);
+        let changes =
+            agent.jobs.step(now, &agent.schedules, |_| may_start, |_| status(has_attempt));
         if changes.has_changed {
             agent.stored = agent.jobs.clone();
         }

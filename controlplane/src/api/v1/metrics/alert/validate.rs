@@ -44,7 +44,11 @@ pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
             ensure((0.0..=1.0).contains(objective), "condition/objective", "must be 0 to 1")?;
             ensure(*factor >= 0.0, "condition/factor", "must not be negative")?;
         }
-        AlertCondition::HostUnreachable | AlertCondition::RuleFailure | AlertCondition::BackupFailed | AlertCondition::BackupOverdue | AlertCondition::ScheduleFailed => {}
+        AlertCondition::HostUnreachable
+        | AlertCondition::RuleFailure
+        | AlertCondition::BackupFailed
+        | AlertCondition::BackupOverdue
+        | AlertCondition::ScheduleFailed => {}
     }
     Ok(spec)
 }
