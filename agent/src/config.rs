@@ -46,7 +46,7 @@ pub struct Config {
     /// Interval between heartbeats to the control plane, in milliseconds.
     #[serde(default = "default_heartbeat_interval_ms")]
     heartbeat_interval_ms: u64,
-    /// Bandwidth caps for the link to the control plane. Unlimited by default.
+    /// Bandwidth caps of the site's link, shared by its hosts. Unlimited by default.
     #[serde(default, deserialize_with = "caps")]
     pub link_caps: Option<BandwidthCaps>,
     /// Resources reserved for the host OS.

@@ -15,7 +15,8 @@ use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{
-    DesiredSet, DesiredVm, DiskRetention, LocalOverride, ObservedVm, OnDisconnect, StopMode, TargetState, VmState,
+    DesiredSet, DesiredVm, DiskRetention, LocalOverride, ObservedVm, OnDisconnect, StopMode,
+    TargetState, VmState,
 };
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
@@ -29,8 +30,8 @@ use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
 mod poll;
-mod start_order;
 mod scheduled;
+mod start_order;
 
 use poll::HypervisorPoller;
 use start_order::StartSequence;
@@ -420,7 +421,10 @@ impl HostReconciler {
     /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
     /// poll.
     pub fn report(&self) -> Option<HostReport> {
-        let vms = self.vms.values().map(|entry| ObservedVm { restore: entry.restore.clone(), ..entry.reconciler.observed() });
+        let vms = self.vms.values().map(|entry| ObservedVm {
+            restore: entry.restore.clone(),
+            ..entry.reconciler.observed()
+        });
         let overrides = self.overrides.iter().map(|(vm, local_override)| (*vm, *local_override));
         self.poller.has_succeeded().then(|| HostReport {
             generation: self.desired.generation,
@@ -596,7 +600,12 @@ impl HostReconciler {
                 None => {
                     let last_task_poll = self.poller.newest();
                     let reconciler = VmReconciler::new(vm, counts, outcome);
-                    let entry = ManagedVm { last_task_poll, protected_since: None, restore: None, reconciler };
+                    let entry = ManagedVm {
+                        last_task_poll,
+                        protected_since: None,
+                        restore: None,
+                        reconciler,
+                    };
                     self.vms.insert(entry.reconciler.desired().id, entry);
                 }
             }

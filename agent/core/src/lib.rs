@@ -28,6 +28,7 @@ pub mod lease;
 pub mod migration;
 pub mod replication;
 pub mod sample_clock;
+pub mod schedule;
 pub mod telemetry;
 pub mod vm;
 

@@ -22,6 +22,7 @@ mod domain;
 mod drift;
 mod handover;
 mod retry;
+mod scheduled;
 mod shutdown;
 mod task;
 pub mod transition;
@@ -30,7 +31,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{
     DesiredVm, ObservedVm, OneShotAction, OneShotKind, StopMode, TargetState, VmState,
@@ -44,7 +44,9 @@ pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
-use retry::{CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF};
+use retry::{
+    CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
+};
 use shutdown::ShutdownTimer;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};
@@ -72,6 +74,9 @@ pub struct VmReconciler {
     /// recorded it as started, so that an agent crash cannot repeat it.
     action: Option<OneShotAction>,
     action_failure: String,
+    /// Whether the action in flight comes from a schedule, which reports the result itself.
+    is_action_scheduled: bool,
+    scheduled_restart: Option<StopMode>,
     retry: Option<RetryState>,
     attempts: u32,
     crashes: u32,
@@ -143,6 +148,8 @@ impl VmReconciler {
             counts,
             submitted: journaled,
             action: None,
+            is_action_scheduled: false,
+            scheduled_restart: None,
             action_failure: if was_interrupted { INTERRUPTED.to_owned() } else { String::new() },
             retry: None,
             attempts: 0,
@@ -468,6 +475,7 @@ impl VmReconciler {
         }
         if self.state.is_halted() || self.desired.target == TargetState::Paused {
             self.counts.restarts = self.counts.restarts.max(self.desired.restarts);
+            self.scheduled_restart = None;
         }
         if let Some(action) = self.next_action() {
             self.counts.actions_started = action.number;
@@ -607,6 +615,7 @@ impl VmReconciler {
             has_snapshots: self.has_snapshots,
             forced_off: self.forced_off,
             addresses: self.addresses.known().to_vec(),
+            restore: None,
         }
     }
 
@@ -642,6 +651,9 @@ impl VmReconciler {
 
     fn handle_action_ended(&mut self, outcome: TaskOutcome) {
         self.state = VmPhase::Unknown;
+        if std::mem::take(&mut self.is_action_scheduled) {
+            return;
+        }
         self.counts.actions_finished = self.counts.actions_started;
         match outcome {
             TaskOutcome::Done => self.counts.defined = self.defining,
@@ -678,7 +690,9 @@ impl VmReconciler {
             (TargetState::Running, None) if self.desired.restarts > self.journaled.restarts => {
                 VmGoal::Restart(mode)
             }
-            (TargetState::Running, None) => VmGoal::Run,
+            (TargetState::Running, None) => {
+                self.scheduled_restart.map_or(VmGoal::Run, VmGoal::Restart)
+            }
         };
         let is_up = self.state.is_up();
         let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
@@ -702,7 +716,8 @@ impl VmReconciler {
         // Choose the stop mode, which sets the shutdown grace period. `self.hold` applies if the VM
         // is stopping because the control plane is unreachable. `desired.stop_mode` applies if the
         // user requested the stop.
-        let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
+        let requested = self.scheduled_restart.unwrap_or(self.desired.stop_mode);
+        let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(requested);
         let grace = mode.grace(self.desired.spec.stop_timeout).into();
         self.shutdown = match next {
             VmPhase::Stopping => self.shutdown.or(Some(ShutdownTimer::start(now, grace))),
@@ -770,14 +785,6 @@ impl VmReconciler {
             VmStep::Resume => VmTask::Resume,
         }
     }
-}
-
-fn truncate_reason(mut text: String) -> String {
-    if text.len() > TEXT_LEN_MAX {
-        let end = (0..=TEXT_LEN_MAX).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-        text.truncate(end);
-    }
-    text
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use novacron_daemon::repository::{self, OpenError};
 use novacron_protocol::backup::catalog::{
-    BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup,
-    NVRAM_ATTACHMENT, ROOT_DISK, TPM_ATTACHMENT, USER_DATA_ATTACHMENT,
+    BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup, NVRAM_ATTACHMENT, ROOT_DISK,
+    TPM_ATTACHMENT, USER_DATA_ATTACHMENT,
 };
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::storage::replica::ReplicaFileRole;

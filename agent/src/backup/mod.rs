@@ -1,7 +1,7 @@
 //! Backups and restores of this host's VMs.
 
-pub(crate) mod restore;
 mod attempt;
 mod job_log;
 mod outbox;
+pub(crate) mod restore;
 pub(crate) mod runner;

@@ -1,5 +1,6 @@
 //! Handlers for RPCs from control-plane members.
 
+mod backup_files;
 mod export;
 mod serial;
 
@@ -7,13 +8,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_daemon::repository::StepServer;
+use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::limits::{CONSOLES_PER_HOST_MAX, EXPORTS_PER_HOST_MAX};
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
 use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, HostState};
-use novacron_protocol::{Name, VmId, VolumeId};
+use novacron_protocol::{Name, ObjectId, VmId, VolumeId};
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -42,6 +45,8 @@ pub struct RpcHandler {
     serial: Arc<SerialConsoles>,
     slow_calls: Arc<Semaphore>,
     exports: Arc<Semaphore>,
+    file_readers: Arc<Semaphore>,
+    maintenance: StepServer,
 }
 
 /// A query to the event loop. The response is `None` until the agent has listed the host's domains.
@@ -51,6 +56,8 @@ pub enum LoopQuery {
     HostState(oneshot::Sender<Option<Box<HostState>>>),
     /// Asks whether the agent manages a VM.
     Owns(VmId, oneshot::Sender<Option<bool>>),
+    /// Requests the progress of the backup with this manifest id.
+    BackupProgress(ObjectId, oneshot::Sender<Option<BackupProgress>>),
 }
 
 /// Limit on concurrent libvirt calls that can hang on an unresponsive guest or disk. libvirtd
@@ -82,7 +89,15 @@ impl RpcHandler {
             serial: Arc::default(),
             slow_calls,
             exports,
+            file_readers: Arc::new(Semaphore::new(backup_files::FILE_READERS_MAX)),
+            maintenance: StepServer::default(),
         }
+    }
+
+    /// Replaces the default server for repository maintenance, which has no bandwidth limit.
+    #[must_use]
+    pub(crate) fn with_maintenance(self, maintenance: StepServer) -> Self {
+        Self { maintenance, ..self }
     }
 
     pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
@@ -91,6 +106,10 @@ impl RpcHandler {
             CallRequest::Export { vm, ref only } => {
                 let only = only.clone();
                 self.export(call, vm, only).await
+            }
+            CallRequest::BackupFiles(ref request) => {
+                let request = request.clone();
+                self.backup_files(call, request).await
             }
             CallRequest::Screenshot { vm } => {
                 match self.call_slow(move |hypervisor| hypervisor.screenshot(vm)).await {
@@ -115,6 +134,13 @@ impl RpcHandler {
             CallRequest::ProbeMigration { vm, ref to } => {
                 let probed = self.probe(vm, to, outbound).await;
                 probed.map_or_else(CallResponse::Rejected, |it| CallResponse::Migration(Some(it)))
+            }
+            CallRequest::BackupProgress { manifest } => {
+                let query = |response_tx| LoopQuery::BackupProgress(manifest, response_tx);
+                CallResponse::BackupProgress(self.query_loop(query).await.ok())
+            }
+            CallRequest::Maintenance(ref step) => {
+                CallResponse::Maintenance(self.maintenance.handle(step).await)
             }
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {

@@ -54,6 +54,7 @@ impl Agent {
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
         loop {
             self.act();
+            self.backups.sync(&self.core);
             // A finished task may have turned a disk into a volume. Report the volume first.
             if self.volumes_rx.has_changed().unwrap_or(false) {
                 self.update_volumes();
@@ -78,6 +79,9 @@ impl Agent {
                 Some(control) = messages_rx.recv() => self.handle_message(control, uplink),
                 Some(query) = self.queries_rx.recv() => match query {
                     LoopQuery::HostState(response_tx) => drop(response_tx.send(self.host_state())),
+                    LoopQuery::BackupProgress(manifest, response_tx) => {
+                        let _ = response_tx.send(self.backups.progress(manifest));
+                    }
                     LoopQuery::Owns(vm, response_tx) => {
                         let is_certain = self.core.resync_state().is_some();
                         let _ = response_tx.send(is_certain.then(|| self.core.owns(vm)));
@@ -91,6 +95,7 @@ impl Agent {
                 () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
                 () = self.reporter.report_due() => {}
                 () = self.replication.changed() => {}
+                () = self.executor.restorer.changed() => {}
                 _ = heartbeats.tick() => {
                     // Timers do not advance during host suspend, so check deadlines against the
                     // boot clock.
@@ -122,6 +127,7 @@ impl Agent {
     }
 
     fn act(&mut self) {
+        self.executor.restorer.sync(&mut self.core);
         while let Some(action) = self.core.poll_action() {
             let mut span = tracing::Span::none();
             if let HostAction::Perform { vm, task } = &action {
@@ -201,6 +207,13 @@ impl Agent {
                     response_tx,
                 );
             }
+            LoopInput::Reconciler(call) => call.0(&mut self.core),
+            LoopInput::ScheduledAction { vm, kind, outcome_tx } => {
+                if let Some(action) = self.core.begin_scheduled_action(vm, kind) {
+                    self.scheduled_actions.insert(vm, outcome_tx);
+                    self.executor.perform(action, &mut self.signatures);
+                }
+            }
             LoopInput::Alive(response) => drop(response.send(())),
         }
         Ok(())
@@ -234,6 +247,9 @@ impl Agent {
     fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
         let _span = self.traces.finish(vm, &outcome).entered();
         self.executor.handle_task_done(vm);
+        if let Some(outcome_tx) = self.scheduled_actions.remove(&vm) {
+            let _ = outcome_tx.send(outcome.clone());
+        }
         if let Some(response_tx) = self.handovers.remove(&vm) {
             let _ = response_tx.send(outcome == TaskOutcome::Done);
         }
@@ -272,7 +288,8 @@ impl Agent {
 
     fn rebalance_link(&mut self, uplink: &Uplink) {
         if let Some(link) = &mut self.link {
-            link.rebalance(self.clock.timestamp(), &uplink.sessions());
+            let leader = self.reporter.leader().and_then(|leader| uplink.session(leader));
+            link.rebalance(self.clock.timestamp(), &uplink.sessions(), leader.as_ref());
         }
     }
 
@@ -371,6 +388,13 @@ impl Agent {
             }
             ToAgent::Desired(signed) => self.handle_desired(from, signed),
             ToAgent::Traces(traces) => self.traces.replace(clock::since_boot(), traces),
+            ToAgent::LinkGrant(grant) => {
+                if let Some(link) = &mut self.link
+                    && self.reporter.leader() == Some(from)
+                {
+                    link.handle_grant(self.clock.timestamp(), &uplink.sessions(), grant);
+                }
+            }
             ToAgent::Reconnect(window) => {
                 if let Err(error) = self.members.set_window(window) {
                     tracing::error!(%error, "cannot save the reconnection window");

@@ -1,11 +1,13 @@
 //! The inputs that workers and callbacks send to the event loop.
 
+use std::fmt;
 use std::net::IpAddr;
 
-use novacron_agent_core::{DomainInfo, TaskOutcome};
+use novacron_agent_core::{DomainInfo, HostReconciler, TaskOutcome};
 use novacron_protocol::VmId;
 use novacron_protocol::api::local::{LocalRequest, LocalResponse};
 use novacron_protocol::host::HostNetworks;
+use novacron_protocol::vm::OneShotKind;
 use tokio::sync::oneshot;
 
 use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};
@@ -39,6 +41,22 @@ pub(crate) enum LoopInput {
         request: LocalRequest,
         response_tx: oneshot::Sender<LocalResponse>,
     },
+    Reconciler(ReconcilerCall),
+    /// Asks for an action on behalf of a schedule. `outcome_tx` is dropped if the VM is busy.
+    ScheduledAction {
+        vm: VmId,
+        kind: OneShotKind,
+        outcome_tx: oneshot::Sender<TaskOutcome>,
+    },
     /// A liveness probe for the systemd watchdog.
     Alive(oneshot::Sender<()>),
+}
+
+/// A function that the event loop calls with the reconciler.
+pub(crate) struct ReconcilerCall(pub(crate) Box<dyn FnOnce(&mut HostReconciler) + Send>);
+
+impl fmt::Debug for ReconcilerCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReconcilerCall")
+    }
 }

@@ -16,6 +16,7 @@ mod journal_writer;
 mod lease;
 mod replica_tracker;
 mod reporter;
+mod schedules;
 mod snapshots;
 mod traces;
 
@@ -23,7 +24,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use novacron_agent_core::HostReconciler;
+use novacron_agent_core::{HostReconciler, TaskOutcome};
+use novacron_daemon::repository::StepServer;
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
@@ -35,10 +37,13 @@ use novacron_transport::renew::keep_renewed;
 use novacron_transport::{Identity, IdentityStore};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::backup::restore::Restorer;
+use crate::backup::runner::BackupRunner;
 use crate::config::Config;
 use crate::control::bandwidth_caps::CappedLink;
 use crate::control::members::{MembersError, MembersFile};
 use crate::control::rpc::{LoopQuery, RpcHandler};
+use crate::control::throttle::LinkThrottle;
 use crate::control::uplink::Uplink;
 use crate::files::make_dir;
 use crate::hypervisor::workers::HypervisorWorkers;
@@ -61,6 +66,7 @@ use journal_writer::JournalWriter;
 use lease::LeaseHolder;
 use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
+use schedules::{ScheduleRunner, VmActions};
 use traces::TaskTraces;
 
 /// A fatal error at startup or in the event loop.
@@ -113,6 +119,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         .map_err(|error| io(&vms_dir, error))?
         .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
 
+    let throttle = Arc::new(LinkThrottle::default());
     let admin_socket = admin_socket::listen(&data_dir)
         .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
@@ -122,7 +129,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, events)?;
     let workers = HypervisorWorkers::new(&hypervisor);
     let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
-    let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx);
+    copier.end_stale_captures();
+    let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
+        .with_maintenance(StepServer::new(throttle.hook()));
     let (uplink, links_rx, messages_rx) =
         Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
@@ -132,6 +141,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
     let (migrations_tx, migrations_rx) = mpsc::channel(1);
     let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
+    let backups =
+        BackupRunner::new(&data_dir.join("backups"), copier.clone(), throttle.hook(), wall);
     let replica_store = ReplicaStore::open(files.clone(), wall);
     let inbound = MigrationDestination::new(
         workers.clone(),
@@ -156,7 +167,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let threads = |error| io(Path::new("threads"), error);
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
-    let executor = Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound);
+    let restorer = Restorer::new(copier.clone(), throttle.hook());
+    let executor =
+        Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound, restorer);
     let name = config.host_name().map_err(RunError::Config)?;
     if let Some(spans) = SpanBatches::take("novacron-agent", name.as_str()) {
         tokio::spawn(traces::upload(spans, uplink.links()));
@@ -172,6 +185,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     // agent's saved state. The previous agent process may have exited between saving its state and
     // updating the list.
     lease.sync_protected(&core).map_err(lease_file_error)?;
+    backups.recover(&core);
     tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
     let storage_pools = Arc::clone(files.dirs());
     let samples = SampleSender::start(&data_dir, config.telemetry, &uplink, host_id, wall);
@@ -183,6 +197,12 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         uplink.links(),
         wall,
     );
+    let actions = VmActions {
+        inputs_tx: inputs_tx.clone(),
+        workers: HypervisorWorkers::new(&hypervisor),
+        backups: backups.clone(),
+    };
+    let schedules = ScheduleRunner::open(&data_dir, actions, uplink.links(), wall);
     let mut agent = Agent {
         core,
         lease,
@@ -193,7 +213,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         files,
         usage: collector.usage(),
         reporter: Reporter::default(),
-        link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
+        link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps, &throttle)),
         host_info: None,
         inventory: None,
         described: false,
@@ -207,9 +227,11 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         migration_cache: migration_cache.clone(),
         members,
         handovers: BTreeMap::new(),
+        scheduled_actions: BTreeMap::new(),
         queries_rx,
         migrations_rx,
         replication,
+        backups: backups.clone(),
     };
     uplink.links().set_pacing(agent.pacing());
     uplink.set_members(agent.members.list());
@@ -223,6 +245,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
         () = replicator.run() => Ok(()),
+        () = Box::pin(backups.report(uplink.links())) => Ok(()),
+        () = Box::pin(schedules.run()) => Ok(()),
         () = replica_store.monitor_mounts() => Ok(()),
         () = storage_pools.monitor() => Ok(()),
         () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
@@ -273,6 +297,8 @@ struct Agent {
     /// VMs that have migrated to this host but are not resumed yet. Each has a channel for sending
     /// the result to the waiting migration source.
     handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
+    /// The schedules that wait for the outcome of a VM's task.
+    scheduled_actions: BTreeMap<VmId, oneshot::Sender<TaskOutcome>>,
     queries_rx: mpsc::Receiver<LoopQuery>,
     migrations_rx: mpsc::Receiver<MigrationRequest>,
     /// This host's detached volumes.
@@ -280,6 +306,7 @@ struct Agent {
     /// The storage directories that are mounted.
     mounts_rx: watch::Receiver<Vec<PathBuf>>,
     replication: ReplicationTracker,
+    backups: BackupRunner,
 }
 
 fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {

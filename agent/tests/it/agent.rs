@@ -72,6 +72,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        restore: None,
         pin: None,
         revision: Generation(1),
         target: TargetState::Running,

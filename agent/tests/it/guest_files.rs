@@ -107,7 +107,8 @@ fn preallocated_ext4_blocks_read_as_zeros() {
 
 #[test]
 fn large_directory_is_listed_in_pages() {
-    let disk = TestDisk::build("mkdir -p in/d; (cd in/d; touch $(seq 100 300)); mke2fs -d in disk 4M");
+    let disk =
+        TestDisk::build("mkdir -p in/d; (cd in/d; touch $(seq 100 300)); mke2fs -d in disk 4M");
     let (first, last) = (disk.page("whole/d", 0), disk.page("whole/d", 200));
     assert_eq!((first.items.len(), first.total), (200, 201));
     assert_eq!((last.items[0].name.as_str(), last.items.len()), ("300", 1));

@@ -24,6 +24,7 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        restore: None,
         pin: None,
         revision: Generation(1),
         target: TargetState::Running,

@@ -2,6 +2,7 @@
 
 use super::testing::{desired_vm, vm_id};
 use super::*;
+use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::{MigrationRole, MigrationTarget};
 use novacron_protocol::vm::StopMode;
 use novacron_protocol::{Generation, HostId};

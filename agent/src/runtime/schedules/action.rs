@@ -92,7 +92,8 @@ impl VmActions {
     }
 
     async fn back_up(&self, schedule: &DesiredSchedule, vm: VmId) -> AttemptResult {
-        let repository = schedule.repository.ok_or_else(|| AttemptError::failed("no repository"))?;
+        let repository =
+            schedule.repository.ok_or_else(|| AttemptError::failed("no repository"))?;
         let id = ObjectId::from_uuid(Uuid::now_v7());
         match self.backups.back_up(id, vm, repository, schedule.name.clone()).await {
             BackupOutcome::Complete { statistics, .. } => {
@@ -217,7 +218,8 @@ fn expired(
 ) -> Vec<Name> {
     let prefix = format!("auto-{schedule}-");
     let is_time = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "0") == "00000000-000000";
-    let own = all.filter(|it| it != taken.as_str() && it.strip_prefix(&prefix).is_some_and(is_time));
+    let own =
+        all.filter(|it| it != taken.as_str() && it.strip_prefix(&prefix).is_some_and(is_time));
     let mut older: Vec<Name> = own.filter_map(|name| name.parse().ok()).collect();
     older.sort_unstable();
     older.truncate((older.len() + 1).saturating_sub(keep as usize));

@@ -62,7 +62,11 @@ impl VmFiles {
             let path = self.data_disk(vm.id, data)?;
             disks.push(RestoredDisk { name: data.name.to_string(), path, size: Some(data.size) });
         }
-        disks.iter().filter_map(|it| it.path.parent()).try_for_each(files::make_dir).map_err(disk)?;
+        disks
+            .iter()
+            .filter_map(|it| it.path.parent())
+            .try_for_each(files::make_dir)
+            .map_err(disk)?;
         Ok(disks)
     }
 
@@ -173,7 +177,9 @@ impl VmFiles {
 
     fn read_restore(&self, vm: VmId) -> io::Result<Option<RestoreRecord>> {
         let bytes = files::optional(fs::read(self.of(vm).join(RECORD)))?;
-        bytes.map(|bytes| record::decode(RECORD_FORMAT, &bytes).map_err(io::Error::other)).transpose()
+        bytes
+            .map(|bytes| record::decode(RECORD_FORMAT, &bytes).map_err(io::Error::other))
+            .transpose()
     }
 
     fn save_restore(&self, vm: VmId, restore: &RestoreRecord) -> io::Result<()> {

@@ -34,6 +34,7 @@ impl VmFiles {
             // keeping.
             return Ok(());
         }
+        self.retain_unfinished_restore(vm)?;
         // An incoming migration clears the VM's directory when it starts and when it aborts. After
         // a control-plane restore, that directory may hold a forgotten copy with writes that exist
         // nowhere else.
@@ -141,7 +142,7 @@ impl VmFiles {
     }
 
     /// Moves `path` to `retained/<owner>.<unique id>.<file>` in `pool`.
-    fn retain_file(
+    pub(super) fn retain_file(
         &self,
         path: &Path,
         pool: Option<&Name>,
