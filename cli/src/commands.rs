@@ -51,6 +51,15 @@ enum Command {
     /// Manage instance groups: identical VMs with health checks, updates and autoscaling
     #[command(subcommand)]
     Group(scheduling::group::GroupCommand),
+    /// Back up and restore VMs
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Manage backup repositories
+    #[command(subcommand)]
+    Repository(backup::repository::RepositoryCommand),
+    /// Run backups, snapshots and other actions at the times of a cron expression
+    #[command(subcommand)]
+    Schedule(backup::schedule::ScheduleCommand),
     /// Manage detached volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -194,6 +203,9 @@ impl Command {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
             Self::Group(command) => scheduling::group::run(invocation, command),
+            Self::Backup(command) => backup::run(invocation, command),
+            Self::Repository(command) => backup::repository::run(invocation, command),
+            Self::Schedule(command) => backup::schedule::run(invocation, command),
             Self::Volume(command) => volume::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),

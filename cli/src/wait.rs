@@ -73,6 +73,7 @@ pub(crate) fn ensure_done(view: &OperationView) -> CliResult {
         ("vm", Some(name)) if view.kind == "create-vm" => {
             failure.hint(format!("run `novacron vm explain {name}` for placement details"))
         }
+        ("vm", _) if matches!(view.kind.as_str(), "restore-vm" | "test-backup") => failure,
         ("vm", _) if view.kind == "clone-vm" => failure.hint("the partial clone was removed"),
         ("vm", Some(name)) => failure.hint(format!("check the VM with `novacron vm show {name}`")),
         ("host", Some(name)) => failure.hint(format!("resume with `novacron host drain {name}`")),

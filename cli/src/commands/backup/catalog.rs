@@ -149,7 +149,10 @@ fn create(invocation: &Invocation, vm: &str, body: &CreateBackup, detach: Detach
             output::note(&format!("all data was read: {reason}"));
         }
         let (name, took) = (&backup.view.meta.name, invocation.took());
-        Ok(format!("backup {name} is complete after {took}: read {}, stored {}\n", cost.read, cost.stored))
+        Ok(format!(
+            "backup {name} is complete after {took}: read {}, stored {}\n",
+            cost.read, cost.stored
+        ))
     })
 }
 
@@ -200,7 +203,8 @@ fn fields(backup: &BackupView) -> Fields {
         .push("disks", Cell::or_dash(Some(disks.join(", "))))
         .push("verified", Cell::or_dash(backup.verified_at));
     if let Some(test) = &backup.boot_test {
-        let result = test.error.as_ref().map_or("passed".to_owned(), |why| format!("failed: {why}"));
+        let result =
+            test.error.as_ref().map_or("passed".to_owned(), |why| format!("failed: {why}"));
         fields.push("boot test", Cell::new(format!("{} {result}", test.at)));
     }
     if let Some(cost) = &backup.statistics {

@@ -40,7 +40,8 @@ pub(crate) enum FilesCommand {
 }
 
 pub(super) fn run(invocation: &Invocation, command: FilesCommand) -> CliResult {
-    let (FilesCommand::Files { backup, path } | FilesCommand::Extract { backup, path, .. }) = &command;
+    let (FilesCommand::Files { backup, path } | FilesCommand::Extract { backup, path, .. }) =
+        &command;
     let id = resolve::find::<BackupView>(invocation.client()?, backup)?.view.meta.id;
     let target = |route: &str| format!("/backups/{id}/{route}?path={}", encode(path));
     match &command {

@@ -1,11 +1,11 @@
 //! Commands for backups, repositories and schedules.
 
-mod restore;
 mod catalog;
 mod files;
 mod location;
 mod offline;
 pub(super) mod repository;
+mod restore;
 pub(super) mod schedule;
 
 use crate::error::CliResult;

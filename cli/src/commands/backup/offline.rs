@@ -89,7 +89,8 @@ fn list(invocation: &Invocation, repository: &Repository) -> CliResult {
     for id in repository.list().map_err(failure)? {
         match repository.manifest(&id) {
             Ok(manifest) => {
-                let origin = BackupMetadata::from_bytes(&manifest.metadata).ok().map(|it| it.origin);
+                let origin =
+                    BackupMetadata::from_bytes(&manifest.metadata).ok().map(|it| it.origin);
                 let disks: Vec<_> = manifest.disks.iter().map(|disk| disk.name.clone()).collect();
                 let size = ByteCount(manifest.disks.iter().map(|disk| disk.size_bytes).sum());
                 backups.push((manifest.created_ms, id, origin, disks, size));
@@ -178,7 +179,8 @@ fn write_disk(
     check_name(disk)?;
     let file = File::create_new(dir.join(&raw)).map_err(failure)?;
     let step = format!("reading disk {disk}");
-    with_progress(&step, |it| repository.restore_to_file(manifest, disk, &file, it)).map_err(failure)?;
+    with_progress(&step, |it| repository.restore_to_file(manifest, disk, &file, it))
+        .map_err(failure)?;
     let progress = Progress::start();
     progress.set(format!("converting disk {disk}"), "");
     let convert = ["convert", "-f", "raw", "-O", "qcow2", "-t", "writeback", &raw, &qcow2];

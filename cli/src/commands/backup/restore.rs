@@ -79,7 +79,8 @@ pub(super) fn run(invocation: &Invocation, command: RestoreCommand) -> CliResult
 }
 
 fn restore(invocation: &Invocation, args: RestoreArgs) -> CliResult {
-    let RestoreArgs { backup, name, in_place, disks, host, keep_identity, start, live, detach } = args;
+    let RestoreArgs { backup, name, in_place, disks, host, keep_identity, start, live, detach } =
+        args;
     let client = invocation.client()?;
     let backup = resolve::find::<BackupView>(client, &backup)?.view;
     let (start, result) = match (live, start) {

@@ -24,8 +24,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for runs that have not appeared, such as those on unreachable hosts.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const ACTIONS: [&str; 12] = [
-    "backup", "snapshot", "start", "stop", "restart", "command", "boot-test", "webhook", "prune",
-    "verify", "sync", "control-plane-backup",
+    "backup",
+    "snapshot",
+    "start",
+    "stop",
+    "restart",
+    "command",
+    "boot-test",
+    "webhook",
+    "prune",
+    "verify",
+    "sync",
+    "control-plane-backup",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -299,7 +309,8 @@ fn list(invocation: &Invocation, schedules: &[ScheduleView]) -> String {
 fn summary(invocation: &Invocation, response: &JsonResponse<ScheduleView>) -> String {
     let (schedule, spec) = (&response.view, &response.view.spec);
     let RunTotals { succeeded, failed, skipped, missed } = schedule.totals;
-    let runs = format!("{succeeded} succeeded, {failed} failed, {missed} missed, {skipped} skipped");
+    let runs =
+        format!("{succeeded} succeeded, {failed} failed, {missed} missed, {skipped} skipped");
     let mut fields = Fields::default();
     fields.push("name", Cell::new(&schedule.meta.name)).push("action", Cell::new(&spec.action));
     let details = response.value["spec"]["action"].as_object().into_iter().flatten();

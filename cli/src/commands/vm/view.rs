@@ -135,6 +135,9 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         fields.push("dedicated", Cell::new(&vm.spec.dedicated));
         fields.push("assigned", Cell::or_dash(vm.dedicated.as_ref()));
     }
+    if let Some(restore) = &vm.restore {
+        fields.push("restore", Cell::new(restore));
+    }
     if vm.preempted {
         fields.push("preempted", Cell::new("yes, by a VM of higher priority; its disks are kept"));
     }

@@ -129,6 +129,9 @@ fn maintain(invocation: &Invocation, args: &TaskArgs, task: &MaintenanceTask) ->
         let results = client.get::<RepositoryView>(&path)?.view.maintenance;
         let result = results.into_iter().find(|it| it.task == task.to_string());
         // A summary that is a warning has been printed already.
-        Ok(result.filter(|_| ended.reason.is_none()).map(|it| it.message + "\n").unwrap_or_default())
+        Ok(result
+            .filter(|_| ended.reason.is_none())
+            .map(|it| it.message + "\n")
+            .unwrap_or_default())
     })
 }
