@@ -8,7 +8,8 @@ import { Fleet } from "./harness/fleet";
 const vm = { project: "default", name: "accessible" };
 
 // The type makes a new page a compile error until it is listed here.
-const PAGES: Record<Exclude<keyof typeof paths, "login"> | "notFound", string> = {
+// A backup has a generated name, so backups/catalog.spec.ts checks its page.
+const PAGES: Record<Exclude<keyof typeof paths, "login" | "backup"> | "notFound", string> = {
   overview: paths.overview(),
   vms: paths.vms(),
   vmCreate: paths.vmCreate(),
@@ -16,8 +17,13 @@ const PAGES: Record<Exclude<keyof typeof paths, "login"> | "notFound", string> =
   groupCreate: paths.groupCreate(),
   group: paths.group(vm),
   groupEdit: paths.groupEdit(vm),
+  schedules: paths.schedules(),
+  scheduleCreate: paths.scheduleCreate(),
+  schedule: paths.schedule(vm),
+  scheduleEdit: paths.scheduleEdit(vm),
   images: paths.images(),
   volumes: paths.volumes(),
+  backups: paths.backups(),
   secrets: paths.secrets(),
   hosts: paths.hosts(),
   scheduling: paths.scheduling(),

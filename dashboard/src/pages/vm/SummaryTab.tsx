@@ -93,6 +93,7 @@ const ON_HOST_FAILURE = {
   none: "Wait for the host",
   restart: "Restart from the replica",
   recreate: "Recreate from the image",
+  restore: "Restore from the latest backup",
 };
 
 /** The first tab of the VM page. */
