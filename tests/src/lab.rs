@@ -291,7 +291,13 @@ impl Lab {
     /// If the CLI command fails.
     pub fn add_repository(&self) -> Result<PathBuf> {
         let dir = self.dir().join("backups");
-        self.cli().run(&["repository", "create", "default", &dir.to_string_lossy(), "--default"])?;
+        self.cli().run(&[
+            "repository",
+            "create",
+            "default",
+            &dir.to_string_lossy(),
+            "--default",
+        ])?;
         Ok(dir)
     }
 

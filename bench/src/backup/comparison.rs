@@ -19,7 +19,8 @@ use crate::harness::progress;
 use crate::harness::report::Report;
 
 /// Each case, and its target for NovaCron's time as a fraction of the fastest peer's.
-const CASES: [(&str, f64); 3] = [("full", 2.0 / 3.0), ("incremental", 0.05), ("restore", 2.0 / 3.0)];
+const CASES: [(&str, f64); 3] =
+    [("full", 2.0 / 3.0), ("incremental", 0.05), ("restore", 2.0 / 3.0)];
 const STORED_RATIO_MAX: f64 = 1.1;
 const AGENT_MIB_MAX: f64 = 200.0;
 

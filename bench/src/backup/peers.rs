@@ -73,7 +73,8 @@ impl Peer {
         let mut command = Command::new(program);
         command.args(line.split_whitespace()).current_dir(&self.dir);
         command.envs(["RESTIC_REPOSITORY", "BORG_REPO"].map(|key| (key, &self.repository)));
-        command.envs(["RESTIC_CACHE_DIR", "BORG_BASE_DIR"].map(|key| (key, self.dir.join("cache"))));
+        command
+            .envs(["RESTIC_CACHE_DIR", "BORG_BASE_DIR"].map(|key| (key, self.dir.join("cache"))));
         command.envs(["RESTIC_PASSWORD", "BORG_PASSPHRASE"].map(|key| (key, "benchmark")));
         command
     }

@@ -173,7 +173,7 @@ impl SimulatedAgent {
                 self.is_reported = false;
             }
             ToAgent::Lease { sent } => self.handle_lease(sent),
-            ToAgent::Members(_) | ToAgent::Traces(_) => {}
+            ToAgent::Members(_) | ToAgent::Traces(_) | ToAgent::LinkGrant(_) => {}
         }
     }
 

@@ -196,7 +196,10 @@ impl Machine {
                 self.fencer.renew(sent.into());
                 agent.core.handle_lease(now, sent.into());
             }
-            ToAgent::Members(_) | ToAgent::Traces(_) | ToAgent::Reconnect(_) => {}
+            ToAgent::Members(_)
+            | ToAgent::Traces(_)
+            | ToAgent::LinkGrant(_)
+            | ToAgent::Reconnect(_) => {}
         }
     }
 

@@ -128,8 +128,7 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     if may.iter().any(|module| path.starts_with(module)) {
         return Vec::new();
     }
-    const RULE: &str =
-        "only libvirt and libnbd calls, malloc tuning, the watchdog and the TUN device may be unsafe";
+    const RULE: &str = "only libvirt and libnbd calls, malloc tuning, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }

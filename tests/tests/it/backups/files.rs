@@ -19,7 +19,9 @@ mod long {
             let shell = |script: &str| {
                 let script = format!("PATH=$PWD:$PATH\n{script}");
                 let mut shell = Command::new("sh");
-                process::output(shell.args(["-ec", &script]).current_dir(&dir).env("REPO", &repository))
+                process::output(
+                    shell.args(["-ec", &script]).current_dir(&dir).env("REPO", &repository),
+                )
             };
             let fails = |script: &str, cause: &str| {
                 let stderr = shell(&format!("! {script} 2>&1")).unwrap();

@@ -1,3 +1,10 @@
 //! Backups, restores and schedules.
 
+mod capture;
+mod catalog;
 mod control_plane;
+mod files;
+mod repository;
+mod restore;
+mod schedules;
+pub(crate) mod support;

@@ -124,7 +124,8 @@ mod long {
 
     #[test]
     fn lost_control_plane_is_restored_from_a_repository() -> Result<()> {
-        let plan = Plan { name: "fetch".to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
+        let plan =
+            Plan { name: "fetch".to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
         testing::with_lab(plan, CpuLoad::Low, |lab| {
             let dir = lab.add_repository()?.display().to_string();
             let (identity, file) = (format!("{dir}.age"), format!("{dir}.backup"));
@@ -167,7 +168,8 @@ mod integrations {
         let plan = Plan { name: "minio".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
         testing::with_lab(plan, CpuLoad::High, |lab| {
             // The lab has its own network namespace, so MinIO's default port is free.
-            let (dir, url) = (lab.dir().display(), format!("http://{}:9000/vms", member_address(1)));
+            let (dir, url) =
+                (lab.dir().display(), format!("http://{}:9000/vms", member_address(1)));
             let mut argv = lab.network.net.entry();
             let server = format!("env MINIO_BROWSER=off minio server -S {dir}/certs {dir}/s3");
             argv.extend(server.split(' ').map(str::to_owned));
@@ -177,7 +179,9 @@ mod integrations {
                 "curl -sf --noproxy '*' -XPUT --aws-sigv4 aws:amz:us-east-1:s3 -u \
                  minioadmin:minioadmin -Hx-amz-bucket-object-lock-enabled:true {url}"
             );
-            wait::for_true("MinIO", LIMIT, || lab.hosts[0].space.shell(&create_bucket).map(|_| true))?;
+            wait::for_true("MinIO", LIMIT, || {
+                lab.hosts[0].space.shell(&create_bucket).map(|_| true)
+            })?;
             succeeds(lab, &format!("repository create s3 {url}/lab --lock-days 1"), "is ready")?;
             create_vm(lab)?;
             let first = back_up(lab)?;

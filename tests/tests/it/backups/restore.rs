@@ -119,7 +119,9 @@ mod long {
             lab.hosts[0].agent.kill()?;
             // QEMU leaves such a file if it dies at the end of a block pull.
             let idle = file(lab, "idle", DATA)?;
-            wait::until("the disk's lock", LIMIT, || shell("qemu-img rebase -u -b '' $0", &idle).map(Some))?;
+            wait::until("the disk's lock", LIMIT, || {
+                shell("qemu-img rebase -u -b '' $0", &idle).map(Some)
+            })?;
             flip()?;
             lab.hosts[0].agent.start()?;
             wait_for_console(lab, "db", &saved)?;

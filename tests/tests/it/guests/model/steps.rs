@@ -54,8 +54,12 @@ pub(super) const WEIGHTS: [(Verb, u32); 15] = [
     (Verb::Migrate, 3),
 ];
 /// Additional verbs of the sequences with backups.
-pub(super) const FAULT_WEIGHTS: [(Verb, u32); 4] =
-    [(Verb::CancelMigration, 5), (Verb::KillQemu, 5), (Verb::KillLibvirtd, 9), (Verb::KillAgent, 9)];
+pub(super) const FAULT_WEIGHTS: [(Verb, u32); 4] = [
+    (Verb::CancelMigration, 5),
+    (Verb::KillQemu, 5),
+    (Verb::KillLibvirtd, 9),
+    (Verb::KillAgent, 9),
+];
 const DISKS_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 2;
 
