@@ -54,14 +54,12 @@ pub enum LinkPriority {
 }
 
 impl LinkPriority {
-    /// Returns the range of the delay before `attempt` (starting at 0), given the fleet's
-    /// reconnection `window`.
-    fn delays(self, window: Duration, attempt: u32) -> Range<Duration> {
-        match (self, attempt) {
-            (Self::LeaseHolder, _) => Duration::ZERO..window / 16,
-            (Self::Leader, 0) => window / 2..window,
-            (Self::Leader, _) => window / 8..window / 4,
-            (Self::Follower, _) => window * 2..window * 5,
+    /// Returns the range of the delay before each attempt, given the fleet's reconnection `window`.
+    fn delays(self, window: Duration) -> Range<Duration> {
+        match self {
+            Self::LeaseHolder => Duration::ZERO..window / 16,
+            Self::Leader => window / 2..window,
+            Self::Follower => window * 2..window * 5,
         }
     }
 }
@@ -198,9 +196,8 @@ impl ReconnectingLink {
     /// that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
-        let Range { start, end } = self.priority.delays(self.window, self.attempt);
+        let Range { start, end } = self.priority.delays(self.window);
         let paced = start + crate::jitter(end.saturating_sub(start), entropy);
-        let paced = paced.saturating_sub(elapsed);
         self.paced_until = (!paced.is_zero()).then_some(now + paced);
         let until = now + delay.saturating_sub(elapsed).max(delay / 4).max(paced);
         self.attempt = self.attempt.saturating_add(1);
@@ -258,7 +255,7 @@ mod tests {
     fn lease_holders_reconnect_first_and_followers_are_dialled_last() {
         let [holder, leader, follower] =
             [LinkPriority::LeaseHolder, LinkPriority::Leader, LinkPriority::Follower]
-                .map(|priority| priority.delays(WINDOW, 0));
+                .map(|priority| priority.delays(WINDOW));
         assert!(holder.end < leader.start && leader.end < follower.start);
     }
 
