@@ -52,6 +52,7 @@ pub(super) struct FleetCounters {
     pub(super) restarted_ms: AtomicU64,
     /// Hosts that have had a heartbeat answered since then.
     pub(super) hosts_back: AtomicU64,
+    pub(super) lease_holders_back: AtomicU64,
     /// How long the last lease holder among them took.
     pub(super) lease_holders_back_ms: AtomicU64,
 }
@@ -66,6 +67,7 @@ struct SimulatedAgent {
     /// The term and session in which the inventory was sent.
     introduced: Option<(Term, u64)>,
     is_reported: bool,
+    needs_lease: bool,
     holds_lease: bool,
     window: ReconnectWindow,
     renewed_at: Option<Millis>,
@@ -76,8 +78,14 @@ impl SimulatedFleet {
         self.started.elapsed().into()
     }
 
-    /// Starts the agent of host `number` on the current runtime.
-    pub(super) fn spawn(self: &Arc<Self>, authority: &ClusterAuthority, number: u32) -> Result<()> {
+    /// Starts the agent of host `number` on the current runtime. With `needs_lease`, it behaves as
+    /// a lease holder once it has a VM.
+    pub(super) fn spawn(
+        self: &Arc<Self>,
+        authority: &ClusterAuthority,
+        number: u32,
+        needs_lease: bool,
+    ) -> Result<()> {
         let (host, request) = (records::host_id(number), KeyRequest::generate()?);
         let certificate = authority.sign_host(request.csr(), host, CERTIFICATE_TTL)?;
         let identity = request.into_identity(&certificate, authority.certificate())?;
@@ -102,6 +110,7 @@ impl SimulatedFleet {
             leadership: Default::default(),
             introduced: None,
             is_reported: false,
+            needs_lease,
             holds_lease: false,
             window: self.window,
             renewed_at: None,
@@ -165,7 +174,7 @@ impl SimulatedAgent {
                 }
                 let added = set.vms.len().saturating_sub(self.report.vms.len());
                 self.fleet.counters.vms.fetch_add(added as u64, Relaxed);
-                self.holds_lease = set.vms.iter().any(|vm| vm.spec.needs_lease());
+                self.holds_lease = self.needs_lease && !set.vms.is_empty();
                 self.vms.send_replace(set.vms.iter().map(|vm| vm.id).collect());
                 let running =
                     set.vms.iter().map(|vm| ObservedVm::new(vm.id, vm.revision, VmState::Running));
@@ -187,6 +196,7 @@ impl SimulatedAgent {
         if sent.0 >= restarted && before.is_none_or(|before| before.0 < restarted) {
             counters.hosts_back.fetch_add(1, Relaxed);
             if self.holds_lease {
+                counters.lease_holders_back.fetch_add(1, Relaxed);
                 counters.lease_holders_back_ms.fetch_max(now - restarted, Relaxed);
             }
         }

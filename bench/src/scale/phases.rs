@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::cluster::ClusterView;
 use novacron_protocol::api::vm::{CreateVm, StartChoice};
-use novacron_protocol::vm::{Nic, OnDisconnect, VmSpec, lease};
+use novacron_protocol::vm::{Nic, VmSpec, lease};
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{ByteCount, ImageId, Labels, Term, VcpuCount};
 use novacron_transport::ClusterAuthority;
@@ -31,6 +31,7 @@ use crate::harness::usage::{self, BackgroundLoad};
 
 /// The VMs are created in this many equal bursts.
 const BURSTS: u32 = 5;
+const HOSTS_PER_LEASE_HOLDER: u32 = 10;
 const CLIENTS: usize = 128;
 const BUSY_PROCESSES: usize = 50;
 const AGENT_START_INTERVAL: Duration = Duration::from_millis(5);
@@ -43,7 +44,7 @@ const MEMORY_GOAL_MIB: f64 = 400.0;
 
 /// A cluster with its simulated agents.
 pub(super) struct ScaleRun {
-    _agents: Runtime,
+    _agents: [Runtime; 2],
     clients: Runtime,
     cluster: Cluster,
     fleet: Arc<SimulatedFleet>,
@@ -61,9 +62,9 @@ impl ScaleRun {
         hosts: u32,
         sends_metrics: bool,
     ) -> Result<Self> {
-        let threads = available_parallelism()?.get().div_ceil(2);
-        let mut agents = Builder::new_multi_thread();
-        let agents = agents.worker_threads(threads).thread_name("agents").enable_all().build()?;
+        // Real hosts do not wait for each other's CPU. Lease holders have a deadline, so they get
+        // threads of their own, which run before those of the other agents.
+        let (holders, agents) = (agent_runtime("holders", 0)?, agent_runtime("agents", 10)?);
         let clients = Builder::new_current_thread().enable_all().build()?;
         let cluster = Cluster::start(bench, name, 0)?;
         let (leader, data) = (&cluster.sites[cluster.leader()?], &cluster.sites[0].data);
@@ -80,14 +81,15 @@ impl ScaleRun {
         });
         let authority = ClusterAuthority::load(data)?;
         for number in 1..=hosts {
-            let _entered = agents.enter();
-            fleet.spawn(&authority, number)?;
+            let needs_lease = number.is_multiple_of(HOSTS_PER_LEASE_HOLDER);
+            let _entered = if needs_lease { holders.enter() } else { agents.enter() };
+            fleet.spawn(&authority, number, needs_lease)?;
             sleep(AGENT_START_INTERVAL);
             let connected = || fleet.counters.sessions.load(Relaxed) / MEMBERS as u64;
             wait("the agents to connect", || Ok(connected() + 25 > number.into()))?;
         }
         let admin = Arc::new(AdminContext::read(data, leader.api)?);
-        let run = Self { _agents: agents, clients, cluster, fleet, admin, hosts, term };
+        let run = Self { _agents: [holders, agents], clients, cluster, fleet, admin, hosts, term };
         run.wait_connected()?;
         run.log("connected")?;
         Ok(run)
@@ -202,20 +204,22 @@ impl ScaleRun {
         let (counters, began) = (&self.fleet.counters, Instant::now());
         counters.restarted_ms.store(self.fleet.now().0, Relaxed);
         counters.hosts_back.store(0, Relaxed);
+        counters.lease_holders_back.store(0, Relaxed);
+        counters.lease_holders_back_ms.store(0, Relaxed);
         self.cluster.members.iter_mut().try_for_each(Program::restart)?;
         wait("a leader", || Ok(self.cluster.leader().is_ok()))?;
         section.add("restart_to_api", began.elapsed().as_secs_f64(), "s");
         let term = self.view()?.term;
-        self.wait_connected()?;
-        section.add_with_goal("restart_to_all_hosts", began.elapsed().as_secs_f64(), "s", 30.0);
+        let connected = self.wait_connected();
+        section.add("hosts_back", counters.hosts_back.load(Relaxed) as f64, "hosts");
+        section.add("lease_holders", counters.lease_holders_back.load(Relaxed) as f64, "hosts");
         let holders = counters.lease_holders_back_ms.load(Relaxed) as f64 / 1e3;
         section.add("restart_to_lease_holders", holders, "s");
-        let sessions = u64::from(self.hosts) * MEMBERS as u64;
-        wait("the sessions with followers", || Ok(counters.sessions.load(Relaxed) == sessions))?;
-        section.add("restart_to_all_sessions", began.elapsed().as_secs_f64(), "s");
+        self.add_lease_age(section, "across_restart");
+        connected?;
+        section.add_with_goal("restart_to_all_hosts", began.elapsed().as_secs_f64(), "s", 30.0);
         let elections = (self.view()?.term.0 - term.0) as f64;
         section.add_with_goal("elections_while_reconnecting", elections, "terms", 0.0);
-        self.add_lease_age(section, "across_restart");
         self.log("restarted")
     }
 
@@ -264,13 +268,17 @@ impl ScaleRun {
     }
 }
 
-/// One VM in a hundred needs a lease.
+fn agent_runtime(name: &str, niceness: i32) -> Result<Runtime> {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(available_parallelism()?.get().div_ceil(2)).thread_name(name);
+    // On Linux, niceness is a property of each thread.
+    builder.on_thread_start(move || _ = rustix::process::nice(niceness));
+    Ok(builder.enable_all().build()?)
+}
+
 fn new_vm(number: u32, image: ImageId) -> Result<CreateVm> {
     let mut spec = VmSpec::new(VcpuCount(2), ByteCount::gib(8), image);
     spec.networks = vec![Nic { bridge: Some("br0".parse()?), ..Nic::default() }];
-    if number.is_multiple_of(100) {
-        spec.on_disconnect = OnDisconnect::Fence;
-    }
     let labels = Labels::from_pairs([format!("app=a{}", number % 500).as_str(), "tier=web"])?;
     Ok(CreateVm { name: format!("vm-{number}").parse()?, spec, start: StartChoice::Start, labels })
 }
