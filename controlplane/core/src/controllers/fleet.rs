@@ -37,6 +37,11 @@ const OBSERVATIONS_PER_COMMAND: usize = 64;
 const REPLICAS_PER_COMMAND: usize = 256;
 /// Maximum number of timed-out operations listed in one `Expire` command.
 const EXPIRIES_PER_COMMAND: usize = 1_000;
+/// Pause per lost host after a search that found no VM to fail over. After an outage, thousands of
+/// hosts are lost, and searching their VMs in every pass would delay their return.
+const FAILOVER_PAUSE_PER_HOST: Duration = Duration::from_micros(200);
+/// Fewer lost hosts are searched in every pass.
+const FAILOVER_PAUSE_HOSTS_MIN: usize = 50;
 
 /// The Raft leader's controller for hosts and VMs. Holds the latest agent reports received since
 /// this member became leader.
@@ -52,6 +57,8 @@ pub struct FleetController {
     contact_since: Duration,
     /// Monotonic time of the latest call to [`Self::reconcile`].
     reconciled_at: Duration,
+    /// The earliest time for the next search for VMs to fail over.
+    failover_search_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
     /// Hosts whose latest inventory may differ from the recorded one.
     new_inventories: BTreeSet<HostId>,
@@ -217,6 +224,9 @@ impl FleetController {
         withheld: &BTreeSet<HostId>,
     ) -> Vec<Command> {
         self.leases.settle(plan);
+        if now < self.failover_search_at {
+            return Vec::new();
+        }
         let is_armed = plan.disarmed().is_none();
         let is_lost = |host: &Host| match host.status.connectivity {
             // The control plane was restored from a backup, and this host has not reported its VMs
@@ -241,6 +251,9 @@ impl FleetController {
                 self.leases.suspend(host, generation);
                 commands.push(HostCommand::FailOver { host, generation, moves }.into());
             }
+        }
+        if commands.is_empty() && lost.len() >= FAILOVER_PAUSE_HOSTS_MIN {
+            self.failover_search_at = now + FAILOVER_PAUSE_PER_HOST * lost.len() as u32;
         }
         commands
     }
