@@ -195,7 +195,7 @@ fn unauthenticated_connections_are_closed() {
         ));
         let mut malformed = dial(&member, address).await;
         malformed.write_all(&[0xff; 100]).await.unwrap();
-        let _ = timeout(TIMEOUT / 2, malformed.read_to_end(&mut Vec::new())).await.unwrap();
+        let _ = timeout(TIMEOUT / 6, malformed.read_to_end(&mut Vec::new())).await.unwrap();
 
         let mut idle = dial(&member, address).await;
         let user = Http2Client::connect_to(&member, address).await;
@@ -209,7 +209,7 @@ fn unauthenticated_connections_are_closed() {
         sleep(Duration::from_secs(34)).await;
         tokio::time::resume();
 
-        let _ = timeout(TIMEOUT / 2, idle.read_to_end(&mut Vec::new())).await.unwrap();
+        let _ = timeout(TIMEOUT / 6, idle.read_to_end(&mut Vec::new())).await.unwrap();
         assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
         unauthenticated.sender.ready().await.expect_err("its connection has ended");
     });
