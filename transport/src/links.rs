@@ -99,6 +99,8 @@ type SessionSlot = Arc<Mutex<Option<Session>>>;
 /// A successful connection to any other control-plane member counts as recovery. Without a restart,
 /// exponential backoff could delay the attempt's next packet by seconds.
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
+/// Unanswered pings after which a lease holder replaces a low-priority session.
+const UNANSWERED_PINGS_MAX: u32 = 3;
 /// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;
 
@@ -178,6 +180,7 @@ impl Links {
             came_up_rx: self.came_up_tx.subscribe(),
             pacing_rx: self.pacing_tx.subscribe(),
             purpose: DialPurpose::General,
+            unanswered: (0, 0),
         };
         tokio::spawn(driver.run());
         LinkHandle { wanted_tx, session }
@@ -210,6 +213,8 @@ struct LinkTask {
     pacing_rx: watch::Receiver<ReconnectPacing>,
     /// The purpose of the current connection attempt or session.
     purpose: DialPurpose,
+    /// The bytes that the session had received at the last ping, and the pings since that changed.
+    unanswered: (u64, u32),
 }
 
 impl LinkTask {
@@ -229,9 +234,7 @@ impl LinkTask {
             let must_ping =
                 self.purpose == DialPurpose::LowPriority && self.pacing_rx.borrow().holds_lease;
             tokio::select! {
-                () = sleep(KEEP_ALIVE_MAX), if must_ping => {
-                    session.iter().for_each(Session::ping_urgently);
-                }
+                () = sleep(KEEP_ALIVE_MAX), if must_ping => self.ping(),
                 Ok(()) = self.pacing_rx.changed() => self.follow_pacing(),
                 changed = self.wanted_rx.changed() => match changed {
                     Ok(()) => self.handle_address_change().await,
@@ -247,6 +250,18 @@ impl LinkTask {
 
     fn peek(&self) -> Option<Session> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Pings the member, or closes the session if a normal idle timeout would have expired.
+    fn ping(&mut self) {
+        let Some(session) = self.peek() else { return };
+        let ((before, pings), received) = (self.unanswered, session.stats().received_bytes);
+        self.unanswered = (received, if received == before { pings + 1 } else { 0 });
+        if self.unanswered.1 < UNANSWERED_PINGS_MAX {
+            session.ping_urgently();
+        } else {
+            session.close(CloseReason::Finished);
+        }
     }
 
     fn follow_pacing(&mut self) {
@@ -305,6 +320,7 @@ impl LinkTask {
         match result {
             Ok(session) => {
                 self.link.handle_dialled(now);
+                self.unanswered = (0, 0);
                 self.last_reached = Some(session.remote_addr());
                 self.came_up_tx.send_replace(());
                 self.came_up_rx.mark_unchanged();

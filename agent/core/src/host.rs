@@ -506,10 +506,10 @@ impl HostReconciler {
             .filter(|(vm, _)| needs_lease(&self.desired, vm))
     }
 
-    /// Returns whether any VM must stop if the control plane stays unreachable.
+    /// Returns whether any VM must stop if the control plane stays unreachable while HA is armed.
     pub fn stops_vms_without_contact(&self) -> bool {
         let mut vms = self.vms.values().map(|entry| entry.reconciler.desired());
-        vms.any(|vm| needs_lease(&self.desired, vm) || vm.spec.on_disconnect != OnDisconnect::Keep)
+        vms.any(|vm| vm.spec.needs_lease() || vm.spec.on_disconnect != OnDisconnect::Keep)
     }
 
     /// Returns the power state that was requested for `vm` directly on this host, if that request

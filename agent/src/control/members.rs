@@ -17,7 +17,7 @@ use crate::files;
 pub struct MembersFile {
     path: PathBuf,
     members: Vec<MemberAddress>,
-    /// Saved so that the hosts of a large fleet also pace their connections after a power failure.
+    /// Saved so that a restarted host of a large fleet opens low-priority sessions from the start.
     window: ReconnectWindow,
 }
 

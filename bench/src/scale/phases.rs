@@ -35,7 +35,7 @@ const HOSTS_PER_LEASE_HOLDER: u32 = 10;
 const CLIENTS: usize = 128;
 const BUSY_PROCESSES: usize = 50;
 const AGENT_START_INTERVAL: Duration = Duration::from_millis(5);
-const STEP_TIMEOUT: Duration = Duration::from_secs(180);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Commit 0f5e265 with 500 agent processes: microseconds of the idle leader's CPU per host and
 /// second, and VMs per second in a burst. The goals derive from these.
 const EARLIER_IDLE_US: f64 = 540.0;

@@ -42,8 +42,8 @@ pub enum LinkPhase {
 }
 
 /// How soon a host needs a session. In a large fleet, the less urgent sessions wait, so that their
-/// handshakes do not delay the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// handshakes do not delay the others. The most urgent priority sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkPriority {
     /// The host has VMs that stop unless its lease is renewed.
     LeaseHolder,
@@ -94,9 +94,9 @@ impl ReconnectingLink {
     }
 
     /// Sets the fleet's reconnection window and this link's priority, which determine the least
-    /// delay of each retry. A link that was waiting as a follower's and is now needed dials at once.
+    /// delay of each retry. A waiting link that becomes more urgent dials at once.
     pub fn set_pacing(&mut self, window: Duration, priority: LinkPriority) {
-        let is_promoted = self.priority == LinkPriority::Follower && priority != self.priority;
+        let is_promoted = priority < self.priority;
         (self.window, self.priority) = (window, priority);
         let is_paced =
             matches!(self.state, LinkPhase::Waiting { .. }) && self.paced_until.is_some();
