@@ -197,11 +197,11 @@ bench-consensus: ## Compare writes, reads and failover with etcd; QUICK=1, FAILO
 		$(if $(QUICK),--quick)
 
 .PHONY: bench-scale
-bench-scale: ## Measure members with 5,000 connected hosts and 50,000 VMs; QUICK=1
+bench-scale: ## Measure members with 5,000 connected hosts and 50,000 VMs; BUSY_SECONDS=120, QUICK=1
 	@packaging/setup.sh build
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale \
-		$(if $(QUICK),--hosts 500 --seconds 10 --busy-seconds 20)
+		$(if $(QUICK),--hosts 500 --seconds 10 --busy-seconds 20,--busy-seconds $(or $(BUSY_SECONDS),120))
 
 .PHONY: bench-scheduler
 bench-scheduler: ## Compare placement and rebalancing with simple schedulers; DATA=DIR, QUICK=1
