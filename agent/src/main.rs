@@ -114,7 +114,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             if !systemd::is_service() {
                 config.fencer_program = Some((std::env::current_exe()?, path));
             }
-            in_runtime(async { runtime::run(config, systemd::stop_requested()).await })??;
+            in_runtime(async { Box::pin(runtime::run(config, systemd::stop_requested())).await })??;
             Ok(())
         }
         Command::Fencer { config } => {

@@ -21,6 +21,7 @@ use crate::resources::backup::catalog::{Backup, BackupSpec};
 use crate::resources::backup::restore::{adapted_spec, boot_test_spec};
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
+use crate::resources::operation::Operation;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::{Vm, VmKey};
 use crate::scheduler;
@@ -264,7 +265,7 @@ impl Transaction<'_> {
             Some(seen) if seen.id == restore.id && seen.has_ended => seen.error.clone(),
             _ if is_test && report.state == VmState::Failed => Some(report.reason.clone()),
             _ => {
-                let is_open = self.operation(restore.id).is_some_and(|it| it.is_open());
+                let is_open = self.operation(restore.id).is_some_and(Operation::is_open);
                 return is_open && (is_test || !restore.live);
             }
         };
