@@ -383,7 +383,17 @@ fn check_disks(vm: &Vm, metadata: &BackupMetadata, chosen: &[Name]) -> Result<()
         return Err(conflict!("the backup has no disk {name}; it has: {}", names.join(", ")));
     }
     for saved in metadata.disks.iter().filter(|it| chosen.is_empty() || chosen.contains(&it.name)) {
-        let size = match vm.spec.disks.iter().find(|disk| disk.name == saved.name) {
+        let [current, earlier] = [&vm.spec.disks, &metadata.spec.disks]
+            .map(|disks| disks.iter().find(|disk| disk.name == saved.name));
+        let [volume, earlier_volume] = [current, earlier].map(|disk| disk?.volume);
+        if chosen.is_empty() && volume.is_some() && volume != earlier_volume {
+            return Err(conflict!(
+                "disk {} of {vm} is a volume that was attached after the backup; choose that disk \
+                 explicitly to overwrite it",
+                saved.name
+            ));
+        }
+        let size = match current {
             Some(disk) => disk.size,
             None if saved.name.as_str() == ROOT_DISK => vm.root_disk().round_up(ByteCount::SECTOR),
             None => ByteCount::ZERO,

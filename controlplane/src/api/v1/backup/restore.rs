@@ -127,15 +127,15 @@ async fn restore_identity(
     request_body(content = Option<BootTest>),
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -> ApiResult {
-    ctx.caller.require(
-        &ctx.api.cluster.state(),
-        Verb::Write,
-        AccessKind::Vms,
-        Some(ctx.project()),
-    )?;
+    let state = ctx.read_latest().await?.state;
+    ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
     if let Some((field, message)) = test.error() {
         return Err(ApiError::invalid(&format!("/{field}"), message));
     }
+    // The temporary VM keeps the backup's storage pools and CPU model.
+    let (mut spec, _) = state.restored_spec(ctx.find::<BackupSpec>(&state)?)?;
+    (spec.networks, spec.dedicated) = Default::default();
+    ctx.caller.require_host_powers(&state, None, &spec)?;
     let (vm, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let command =
         |backup| VmCommand::TestBackup(BootTestRequest { backup, vm, operation, test }).into();
