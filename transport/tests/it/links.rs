@@ -73,29 +73,6 @@ fn only_hosts_without_a_lease_send_fewer_heartbeats_in_a_large_fleet() {
 }
 
 #[tokio::test]
-async fn member_busy_with_handshakes_admits_only_lease_holders() {
-    let cluster = Cluster::new();
-    let member = endpoint(cluster.member(1));
-    let addr = member.local_addr();
-    let is_admitted = async |number, holds_lease| {
-        let (links, mut events) = Links::new(endpoint(cluster.host(number)));
-        let window = ReconnectWindow::for_fleet(5_000);
-        links.set_pacing(ReconnectPacing { window, holds_lease, leader: None });
-        links.set_members(&[(MemberId(1), addr.into())]);
-        matches!(soon(events.recv()).await, Some(LinkEvent::Up(..)))
-    };
-    assert!(is_admitted(1, false).await);
-
-    // These clients send their first packets before the hosts do, and never send a hello.
-    let (client, mut pending) = (Arc::new(RawClient::of(&cluster)), JoinSet::new());
-    for _ in 0..40 {
-        let client = Arc::clone(&client);
-        pending.spawn(async move { client.connect(addr).await });
-    }
-    assert_eq!(tokio::join!(is_admitted(2, false), is_admitted(3, true)), (false, true));
-}
-
-#[tokio::test]
 async fn link_reconnects_after_member_restarts() {
     let cluster = Cluster::new();
     let store = IdentityStore::new(cluster.member(1));
@@ -219,4 +196,32 @@ async fn last_address_is_dialled_when_a_name_does_not_resolve() {
     links.set_members(&[(MemberId(1), format!("m1.invalid:{port}").parse().unwrap())]);
     down(&mut events).await;
     assert_eq!(up(&mut events).await.1.remote_addr(), member.local_addr());
+}
+
+/// Handshakes count as recent for one second, so this test needs a machine that does not stall.
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn member_busy_with_handshakes_admits_only_lease_holders() {
+        let cluster = Cluster::new();
+        let member = endpoint(cluster.member(1));
+        let addr = member.local_addr();
+        let is_admitted = async |number, holds_lease| {
+            let (links, mut events) = Links::new(endpoint(cluster.host(number)));
+            let window = ReconnectWindow::for_fleet(5_000);
+            links.set_pacing(ReconnectPacing { window, holds_lease, leader: None });
+            links.set_members(&[(MemberId(1), addr.into())]);
+            matches!(soon(events.recv()).await, Some(LinkEvent::Up(..)))
+        };
+        assert!(is_admitted(1, false).await);
+
+        // These clients send their first packets before the hosts do, and never send a hello.
+        let (client, mut pending) = (Arc::new(RawClient::of(&cluster)), JoinSet::new());
+        for _ in 0..40 {
+            let client = Arc::clone(&client);
+            pending.spawn(async move { client.connect(addr).await });
+        }
+        assert_eq!(tokio::join!(is_admitted(2, false), is_admitted(3, true)), (false, true));
+    }
 }
