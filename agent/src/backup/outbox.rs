@@ -66,7 +66,7 @@ impl ReportOutbox {
     }
 }
 
-/// Tries each member until one commits the report or refuses it for good.
+/// Tries each member until one commits the report or refuses it permanently.
 async fn is_answered(links: &Links, backup: ObjectId, request: &CallRequest) -> bool {
     for (_, session) in links.sessions() {
         match session.call(TrafficClass::Command, request).await {

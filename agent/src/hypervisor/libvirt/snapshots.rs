@@ -35,7 +35,9 @@ const PFLASH: &str = "type='pflash'";
 impl Connection {
     pub(super) fn snapshots(&self, vm: VmId) -> CallResult<Vec<VmSnapshot>> {
         let mut snapshots = Vec::new();
-        for snapshot in self.domain(vm)?.list_all_snapshots(0)? {
+        // libvirt records whole seconds. Within one second, a parent is older than its children.
+        let all = self.domain(vm)?.list_all_snapshots(sys::VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)?;
+        for snapshot in all {
             snapshots.push(summary(snapshot.name()?, &snapshot.xml_desc(0)?));
         }
         snapshots.sort_by_key(|snapshot| snapshot.taken_at);
