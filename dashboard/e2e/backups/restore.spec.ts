@@ -2,7 +2,10 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("a backup is tested, and restored in place and as a new VM", { tag: "@long" }, async ({ admin: page, fleet }) => {
+test("a backup is tested, and restored in place and as a new VM", { tag: "@long" }, async ({
+  admin: page,
+  fleet,
+}) => {
   await fleet.createVm("archive", "--stopped");
   const { name } = await fleet.json<{ name: string }>("backup create archive");
   const dialog = page.getByRole("dialog");
@@ -16,7 +19,9 @@ test("a backup is tested, and restored in place and as a new VM", { tag: "@long"
   async function restore(vm: string) {
     await dialog.getByRole("button", { name: "Restore" }).click();
     await expect(page.getByRole("heading", { level: 1 })).toHaveText(vm);
-    await expect.poll(() => fleet.cli("event list"), { timeout: 120_000 }).toContain(`VM ${vm} restored from`);
+    await expect
+      .poll(() => fleet.cli("event list"), { timeout: 120_000 })
+      .toContain(`VM ${vm} restored from`);
   }
 
   await choose("Test boot");

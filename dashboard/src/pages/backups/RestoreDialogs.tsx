@@ -29,7 +29,9 @@ function useRestore(backup: Backup) {
     waitForOperation(accepted.operation).catch(showError);
     if (accepted.vm) await navigate(paths.vm(accepted.vm));
   }
-  const startField = <SelectField label="Start the VM" options={STARTS} value={start} onChange={setStart} />;
+  const startField = (
+    <SelectField label="Start the VM" options={STARTS} value={start} onChange={setStart} />
+  );
   return { startField, restore };
 }
 
@@ -43,7 +45,9 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
     <FormDialog
       title={`Restore ${backup.name} as a new VM`}
       submitLabel="Restore"
-      onSubmit={() => restore({ type: "new-vm", name, host: host || null, keep_identity: keepIdentity })}
+      onSubmit={() =>
+        restore({ type: "new-vm", name, host: host || null, keep_identity: keepIdentity })
+      }
       onClose={onClose}
     >
       <TextField label="Name" name="/to/name" required value={name} onChange={setName} />
@@ -65,7 +69,10 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
 export function RestoreInPlaceDialog({ backup, onClose }: Props) {
   const [disk, setDisk] = useState("");
   const { startField, restore } = useRestore(backup);
-  const disks = [{ value: "", label: "All, with UEFI and TPM state" }, ...backup.disks.map((it) => it.name)];
+  const disks = [
+    { value: "", label: "All, with UEFI and TPM state" },
+    ...backup.disks.map((it) => it.name),
+  ];
   return (
     <ConfirmDialog
       title={`Restore ${backup.name} in place`}
@@ -74,7 +81,9 @@ export function RestoreInPlaceDialog({ backup, onClose }: Props) {
       onConfirm={() => restore({ type: "in-place", disks: disk ? [disk] : [] })}
       onClose={onClose}
     >
-      <p>This discards what {backup.vm_name} has written since the backup. The VM must be stopped.</p>
+      <p>
+        This discards what {backup.vm_name} has written since the backup. The VM must be stopped.
+      </p>
       <SelectField label="Disks" options={disks} value={disk} onChange={setDisk} />
       {startField}
     </ConfirmDialog>

@@ -16,7 +16,9 @@ const CANCEL_EFFECTS: Record<string, { text: string; deletes?: boolean }> = {
   "start-vm": { text: "The VM returns to its previous state." },
   "migrate-vm": { text: "The VM stays on its current host, unless the switchover has happened." },
   "create-backup": { text: "The backup stops. Earlier backups are not affected." },
-  "restore-vm": { text: "Unless the disks are already replaced, the VM keeps them. A new VM is deleted." },
+  "restore-vm": {
+    text: "Unless the disks are already replaced, the VM keeps them. A new VM is deleted.",
+  },
   "test-backup": { text: "The test stops and its temporary VM is deleted." },
   "drain-host": { text: "No further migrations start. VMs that have moved stay where they are." },
 };
