@@ -2,14 +2,17 @@
 
 import { readFileSync } from "node:fs";
 import { expect, expectAccessible, test } from "../harness";
+import { FLEET_DIR } from "../harness/fleet";
 
 test("a file is found in a backup and downloaded", { tag: "@long" }, async ({
   admin: page,
   fleet,
 }) => {
-  await fleet.createVm("archive", "--stopped");
+  await fleet.cli(["image", "import", "archive", "--disk", `${FLEET_DIR}/shell.raw`]);
+  await fleet.cli("vm create archive --image archive --memory 128MiB --stopped");
   const { name } = await fleet.json<{ name: string }>("backup create archive");
   await fleet.cli("vm delete archive");
+  await fleet.cli("image delete archive");
   await page.goto("/backups");
   for (const link of [name, "root", "whole"])
     await page.getByRole("link", { name: link, exact: true }).click();
