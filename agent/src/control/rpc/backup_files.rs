@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use novacron_daemon::repository;
@@ -14,6 +15,7 @@ use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_repository::store::Throttle;
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::RpcHandler;
@@ -23,6 +25,8 @@ use crate::blocking;
 pub(super) const FILE_READERS_MAX: usize = 4;
 /// Parts of up to 64 KiB that may wait for the network.
 const QUEUED_PARTS_MAX: usize = 8;
+/// A download ends if its client accepts no part for this long, which frees the reader.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A part of the result; `Ok(None)` marks its end.
 type ResultPart = Result<Option<FileOutput>, FileError>;
@@ -38,10 +42,18 @@ impl RpcHandler {
         };
         let throttle = self.maintenance.throttle();
         let (parts_tx, mut parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
+        let runtime = Handle::current();
         tokio::spawn(blocking::run_long(move || {
-            let result = read(*request, throttle, &parts_tx);
+            let send = |part| runtime.block_on(parts_tx.send_timeout(part, STALL_TIMEOUT)).is_ok();
+            let mut is_whole = true;
+            let result = read(*request, throttle, |part| {
+                is_whole = is_whole && send(Ok(Some(part)));
+                is_whole
+            });
             drop(permit);
-            let _ = parts_tx.blocking_send(result.map(|()| None));
+            if is_whole {
+                send(result.map(|()| None));
+            }
         }));
         let rejection = match parts_rx.recv().await {
             Some(Ok(Some(FileOutput::Reply(reply @ FileReply::Listing(_))))) => {
@@ -62,7 +74,7 @@ impl RpcHandler {
 fn read(
     request: BackupFileRequest,
     throttle: Option<Throttle>,
-    parts_tx: &mpsc::Sender<ResultPart>,
+    output: impl FnMut(FileOutput) -> bool,
 ) -> Result<(), FileError> {
     let repository = repository::open(&request.repository, throttle).map_err(disk_error)?;
     let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
@@ -70,7 +82,6 @@ fn read(
     // This path names the running version even after a package upgrade.
     let mut worker = Command::new("/proc/self/exe");
     worker.arg("read-guest-files");
-    let output = |part| parts_tx.blocking_send(Ok(Some(part))).is_ok();
     novacron_guest_files::query(worker, disk, request.query, output)
 }
 
