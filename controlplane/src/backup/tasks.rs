@@ -238,6 +238,12 @@ impl RepositoryWorker<'_> {
         if !flags.is_empty() {
             self.run(MaintenanceStep::Protect(flags)).await?;
         }
+        let saved = before.backups_in(self.access.id).filter(|it| {
+            let is_new = is_stored(it) && it.spec.protected && !it.status.protection_saved;
+            is_new && backups.contains(&it.spec.manifest.to_string())
+        });
+        let saved = saved.map(|it| CatalogChange::ProtectionSaved { backup: it.meta.id }).collect();
+        self.record(saved).await?;
         let mut unknown = Vec::from_iter(backups.iter().cloned());
         unknown.retain(|id| id.parse::<ObjectId>().is_ok() && self.is_unknown(&before, id));
         for batch in unknown.chunks(SMALL_BATCH) {

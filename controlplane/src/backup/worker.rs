@@ -100,8 +100,8 @@ impl MaintenanceContext {
         step: &MaintenanceStep,
     ) -> Result<StepOutput> {
         let id = ObjectId::from_uuid(Uuid::new_v4());
-        let (mut is_started, mut heard_at) = (false, Instant::now());
-        while heard_at.elapsed() < UNREACHABLE_AFTER {
+        let (mut is_started, mut responded_at) = (false, Instant::now());
+        while responded_at.elapsed() < UNREACHABLE_AFTER {
             let start = (!is_started).then(|| (access.clone(), step.clone()));
             let request = CallRequest::Maintenance(Box::new(StepRequest { id, start }));
             let call = Box::pin(self.peers.call(peer, TrafficClass::Event, &request));
@@ -113,7 +113,7 @@ impl MaintenanceContext {
             match status {
                 StepStatus::Done(output) => return Ok(*output),
                 StepStatus::Failed(cause) => return Err(MaintenanceError::Remote(cause)),
-                StepStatus::Running => (is_started, heard_at) = (true, Instant::now()),
+                StepStatus::Running => (is_started, responded_at) = (true, Instant::now()),
                 StepStatus::Unknown => is_started = false,
             }
         }

@@ -40,6 +40,10 @@ pub enum CatalogChange {
     Protected {
         backup: ObjectId,
     },
+    /// The repository now holds the protection flag. Ignored if the backup is no longer protected.
+    ProtectionSaved {
+        backup: ObjectId,
+    },
     /// Retention does not keep the backup. Ignored if it is protected or in use by now.
     Expired {
         backup: ObjectId,

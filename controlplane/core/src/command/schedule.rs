@@ -18,9 +18,9 @@ pub enum ScheduleCommand {
     Report { host: HostId, reports: Vec<RunReport> },
     /// Records the runs that a host had not reported when a VM left it, unless the host has since
     /// reported more than `through`.
-    CloseDeparture {
+    CloseTarget {
         schedule: ObjectId,
-        departure: (Timestamp, VmId),
+        ended: (Timestamp, VmId),
         through: Timestamp,
         missed: Option<ScheduleRun>,
     },

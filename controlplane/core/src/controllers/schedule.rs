@@ -11,8 +11,8 @@ use crate::state::State;
 
 /// Time that a host gets to report its last runs after a VM has left it.
 const REPORT_GRACE: Millis = Millis(60_000);
-const DEPARTURES_PER_PASS: usize = 64;
-/// Maximum number of missed runs that are counted for a departure: ten weeks of one per minute.
+const TARGETS_PER_PASS: usize = 64;
+/// Maximum number of missed runs that are counted for an ended target: ten weeks of one per minute.
 const UNREPORTED_MAX: usize = 100_000;
 
 /// A command, and the run for which to start an attempt once the command has been accepted.
@@ -33,12 +33,13 @@ pub fn reconcile(
         return vec![(ScheduleCommand::Review { schedule: id }, None)];
     }
     if settings.action.runs_on_agent() {
-        let overdue = activity.departures.iter().take_while(|(key, _)| key.0 + REPORT_GRACE <= now);
-        let commands = overdue.take(DEPARTURES_PER_PASS).map(|(&departure, target)| {
+        let overdue =
+            activity.ended_targets.iter().take_while(|(key, _)| key.0 + REPORT_GRACE <= now);
+        let commands = overdue.take(TARGETS_PER_PASS).map(|(&ended, target)| {
             let through = target.through;
             let applies = !settings.paused && through >= activity.since;
-            let missed = unreported_runs(times, through, departure).filter(|_| applies);
-            (ScheduleCommand::CloseDeparture { schedule: id, departure, through, missed }, None)
+            let missed = unreported_runs(times, through, ended).filter(|_| applies);
+            (ScheduleCommand::CloseTarget { schedule: id, ended, through, missed }, None)
         });
         return commands.collect();
     }

@@ -36,7 +36,8 @@ impl State {
         let allowed = || self.repositories().filter(|it| it.spec.settings.allows(project));
         let Some(name) = name else {
             let only = allowed().next().filter(|_| allowed().count() == 1);
-            return allowed().find(|it| it.spec.settings.default).or(only).ok_or_else(|| {
+            let defaults = allowed().filter(|it| it.spec.settings.default);
+            return defaults.max_by_key(|it| it.status.ready).or(only).ok_or_else(|| {
                 conflict!(
                     "project {project} has no default repository; name one, or add one with \
                      `novacron repository create`"

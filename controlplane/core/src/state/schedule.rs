@@ -6,7 +6,7 @@ use novacron_protocol::backup::restore::RestorePurpose;
 use novacron_protocol::backup::schedule::{DesiredSchedule, ScheduleAction, ScheduleSettings};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::DESIRED_BYTES_MAX;
+use novacron_protocol::limits::{DESIRED_BYTES_MAX, VMS_PER_HOST_MAX};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, Name, ObjectId};
 
@@ -16,6 +16,11 @@ use crate::rejection::Rejection;
 use crate::resources::backup::schedule::{Schedule, ScheduleActivity, ScheduleReview};
 use crate::resources::vm::Vm;
 use crate::store::DEFAULT_PROJECT;
+
+/// Upper bound of the encoded size of a [`DesiredSchedule`] without its settings and VMs.
+const ENTRY_BYTES_MAX: usize = 256;
+/// Upper bound of the encoded size of one VM in a [`DesiredSchedule`].
+const TARGET_BYTES_MAX: usize = 48;
 
 impl Schedule {
     pub(crate) fn selects(&self, vm: &Vm) -> bool {
@@ -67,7 +72,7 @@ impl State {
     pub(crate) fn desired_schedules(&self, host: HostId) -> Vec<DesiredSchedule> {
         let projects: BTreeSet<&Name> = self.vms_on(host).map(|vm| &vm.meta.project).collect();
         let used: u64 = self.vms_on(host).map(|vm| vm.status.entry_bytes.0).sum();
-        let mut free = DESIRED_BYTES_MAX.0.saturating_sub(used);
+        let mut free = DESIRED_BYTES_MAX.0.saturating_sub(used + self.network_bytes(host).0);
         (projects.into_iter().flat_map(|project| self.resources.schedules.with_key(project)))
             .filter_map(|schedule| self.desired_schedule(schedule, host))
             .filter(|desired| {
@@ -76,6 +81,32 @@ impl State {
                 rest.is_some()
             })
             .collect()
+    }
+
+    /// Finds the schedules that do not fit into a host's desired state, each with one such host.
+    pub(crate) fn oversized_schedules(&self) -> BTreeMap<ObjectId, &Name> {
+        let on_agents = || self.schedules().filter(|(_, activity)| !activity.targets.is_empty());
+        let bytes_max = on_agents().map(|(schedule, activity)| {
+            let targets = activity.targets.len().min(VMS_PER_HOST_MAX);
+            tagged::encoded_len(&schedule.spec.settings)
+                + ENTRY_BYTES_MAX
+                + targets * TARGET_BYTES_MAX
+        });
+        let (bytes_max, mut oversized) = (bytes_max.sum::<usize>() as u64, BTreeMap::new());
+        for host in self.hosts().take_while(|_| bytes_max > 0) {
+            let id = host.meta.id;
+            let used = self.usage_of(id).desired_set_bytes + self.network_bytes(id);
+            if used.0 + bytes_max <= DESIRED_BYTES_MAX.0 {
+                continue;
+            }
+            let sent = BTreeSet::from_iter(self.desired_schedules(id).iter().map(|it| it.id));
+            for (schedule, _) in on_agents().filter(|(it, _)| !sent.contains(&it.meta.id)) {
+                if self.desired_schedule(schedule, id).is_some() {
+                    oversized.insert(schedule.meta.id, &host.meta.name);
+                }
+            }
+        }
+        oversized
     }
 
     fn desired_schedule(&self, schedule: &Schedule, host: HostId) -> Option<DesiredSchedule> {
@@ -94,17 +125,21 @@ impl State {
         })
     }
 
+    /// Whether the author of `schedule` currently has a permission in the schedule's project.
+    pub fn author_may(&self, schedule: &Schedule, verb: Verb, kind: AccessKind) -> bool {
+        let author = &schedule.spec.author;
+        let mut groups = author.provider_groups.clone();
+        groups.extend(self.user(author.user).into_iter().flat_map(|it| it.spec.groups.clone()));
+        let scope = kind.in_project().then_some(&schedule.meta.project);
+        self.permissions_of(author.user, &groups, &author.scope, scope).contains(verb, kind)
+    }
+
     /// Checks that the author of `schedule` may perform its action, and finds its repository.
     pub(crate) fn review_of(&self, schedule: &Schedule) -> ScheduleReview {
         let (author, action) = (&schedule.spec.author, &schedule.spec.settings.action);
         let project = &schedule.meta.project;
-        let mut groups = author.provider_groups.clone();
-        groups.extend(self.user(author.user).into_iter().flat_map(|it| it.spec.groups.clone()));
         let mut needed = action.permissions().iter().chain(&[(Verb::Write, AccessKind::Schedules)]);
-        let missing = needed.find(|(verb, kind)| {
-            let scope = kind.in_project().then_some(project);
-            !self.permissions_of(author.user, &groups, &author.scope, scope).contains(*verb, *kind)
-        });
+        let missing = needed.find(|(verb, kind)| !self.author_may(schedule, *verb, *kind));
         // A project's only repository is its default, and adding another must not stop its backups.
         let in_use = (self.schedule_activity(schedule.meta.id))
             .and_then(|activity| self.repository(activity.review.repository?))

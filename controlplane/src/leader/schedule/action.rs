@@ -6,14 +6,16 @@ use novacron_controlplane_core::command::{
     BootTestRequest, OperationCommand, RepositoryCommand, VmCommand,
 };
 use novacron_controlplane_core::resources::backup::schedule::Schedule;
+use novacron_controlplane_core::resources::identity::access::added_host_powers;
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::resources::operation::{Operation, OperationStatus};
-use novacron_controlplane_core::{Command, Envelope};
+use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::backup::repository::MaintenanceTask;
 use novacron_protocol::backup::restore::BootTest;
 use novacron_protocol::backup::schedule::{AttemptError, AttemptResult, RunKey, ScheduleAction};
+use novacron_protocol::identity::access::Verb;
 use novacron_protocol::{Name, ObjectId, OperationId, VmId};
 use serde_json::json;
 use tokio::runtime::Handle;
@@ -113,9 +115,12 @@ impl ClusterActions {
         }
         let mut failures = Vec::new();
         for (id, name) in &vms {
-            let Some(backup) = self.cluster.state().latest_backup(*id).map(|it| it.meta.id) else {
-                failures.push(format!("{name}: no backup\n"));
-                continue;
+            let backup = match testable_backup(&self.cluster.state(), schedule, *id) {
+                Ok(backup) => backup,
+                Err(error) => {
+                    failures.push(format!("{name}: {error}\n"));
+                    continue;
+                }
             };
             let operation = OperationId::from_uuid(self.new_id());
             let vm = VmId::from_uuid(self.new_id());
@@ -170,5 +175,19 @@ impl Drop for CancelOnDrop<'_> {
             let command = OperationCommand::Cancel { operation }.into();
             runtime.spawn(async move { actions.commit(command).await });
         }
+    }
+}
+
+/// Returns the latest backup of `vm`, if the schedule's author could start its test by hand.
+fn testable_backup(state: &State, schedule: &Schedule, vm: VmId) -> Result<ObjectId, AttemptError> {
+    let backup = state.latest_backup(vm).ok_or_else(|| AttemptError::failed("no backup"))?;
+    let (mut spec, _) =
+        state.restored_spec(backup).map_err(|it| AttemptError::Failed(it.message))?;
+    (spec.networks, spec.dedicated) = Default::default();
+    match added_host_powers(None, &spec).find(|it| !state.author_may(schedule, Verb::Write, *it)) {
+        Some(kind) => {
+            Err(AttemptError::Failed(format!("the author lacks the permission `write {kind}`")))
+        }
+        None => Ok(backup.meta.id),
     }
 }

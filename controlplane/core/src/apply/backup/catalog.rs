@@ -217,7 +217,9 @@ impl Transaction<'_> {
             return Err(conflict!("cannot protect {backup}: its state is {}", backup.state()));
         }
         if backup.spec.protected != protected {
-            self.modify::<BackupSpec, _>(id, |spec, _| spec.protected = protected);
+            self.modify::<BackupSpec, _>(id, |spec, status| {
+                (spec.protected, status.protection_saved) = (protected, false);
+            });
             let text = if protected { "is protected" } else { "is no longer protected" };
             self.emit_for_backup(EventKind::Updated(ResourceKind::Backup), id, text);
         }

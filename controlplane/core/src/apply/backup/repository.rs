@@ -24,7 +24,7 @@ impl Lifecycle for RepositorySpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         tx.check_repository(&new.spec)?;
         let outcome = tx.create(new, format!("repository {} created", new.name))?;
-        tx.update_repository_users(new);
+        tx.update_repository_users(new.id);
         // The key is committed before the check initialises the repository with it. If no operation
         // can start now, the repository stays unready until a user checks it.
         let operation = OperationId::from_uuid(new.id.as_uuid());
@@ -36,7 +36,7 @@ impl Lifecycle for RepositorySpec {
         tx.check_repository(&new.spec)?;
         let outcome = tx.replace(old, new, format!("{old} updated"));
         if old.spec != new.spec {
-            tx.update_repository_users(new);
+            tx.update_repository_users(new.id);
         }
         Ok(outcome)
     }
@@ -50,6 +50,15 @@ impl Lifecycle for RepositorySpec {
             return Err(conflict!(
                 "cannot delete {repository}: the cluster has the only copy of its key; save it \
                  with `novacron repository key {}`",
+                repository.meta.name
+            ));
+        }
+        // Retention could delete such a backup after the repository is added again.
+        let is_unsaved = |it: &&Backup| it.spec.protected && !it.status.protection_saved;
+        if let Some(backup) = tx.backups_in(id).find(is_unsaved) {
+            return Err(conflict!(
+                "cannot delete {repository}: the protection of {backup} is not saved in it yet; run \
+                 `novacron repository scan {}`, or unprotect the backup",
                 repository.meta.name
             ));
         }
@@ -149,12 +158,16 @@ impl Transaction<'_> {
         let (at, failed) = (self.clock, result.is_err());
         let event = if failed { EventKind::MaintenanceFailed } else { EventKind::MaintenanceDone };
         self.emit(event, ResourceId::Repository(id), format!("{task} of {name}: {message}"));
+        let was_ready = self.repository(id).is_some_and(|it| it.status.ready);
         self.modify::<RepositorySpec, _>(id, |_, status| {
             status.ready |= !failed;
             status.stored = stored.or(status.stored);
             status.queue.retain(|it| it.operation != operation);
             status.results.insert(task.to_string(), MaintenanceResult { at, failed, message });
         });
+        if !was_ready && !failed {
+            self.update_repository_users(id);
+        }
         self.end_operation(operation, end);
     }
 
@@ -164,8 +177,8 @@ impl Transaction<'_> {
                 // The task reports the backups that did not fit into the catalog.
                 self.import_backup(repository, manifest, metadata);
                 let imported = self.backup_at(repository, manifest).map(|it| it.meta.id);
-                if let Some(id) = imported.filter(|_| protected) {
-                    self.modify::<BackupSpec, _>(id, |spec, _| spec.protected = true);
+                if let Some(backup) = imported.filter(|_| protected) {
+                    self.change_catalog(repository, &CatalogChange::Protected { backup });
                 }
             }
             CatalogChange::Removed { backup } => {
@@ -177,7 +190,14 @@ impl Transaction<'_> {
                 self.abort_backup_deletion(backup, reason);
             }
             CatalogChange::Protected { backup } => {
-                self.modify::<BackupSpec, _>(backup, |spec, _| spec.protected = true);
+                self.modify::<BackupSpec, _>(backup, |spec, status| {
+                    (spec.protected, status.protection_saved) = (true, true);
+                });
+            }
+            CatalogChange::ProtectionSaved { backup } => {
+                self.modify::<BackupSpec, _>(backup, |spec, it| {
+                    it.protection_saved = spec.protected
+                });
             }
             CatalogChange::Expired { backup } => _ = self.mark_backup_deleting(backup),
             CatalogChange::Verified { backup, ref damage } => {
@@ -199,10 +219,14 @@ impl Transaction<'_> {
         settings.projects.iter().try_for_each(|project| self.require_project(project).map(drop))
     }
 
-    /// Keeps the default unique, and sends the hosts the new settings.
-    fn update_repository_users(&mut self, new: &Manifest<RepositorySpec>) {
-        if new.spec.settings.default {
-            let is_previous = |it: &Repository| it.spec.settings.default && it.meta.id != new.id;
+    /// Sends the hosts the settings of a changed repository. A new default replaces one that works
+    /// only after it has passed its first check.
+    fn update_repository_users(&mut self, changed: ObjectId) {
+        let default = self.repository(changed).filter(|it| it.spec.settings.default);
+        if let Some(is_ready) = default.map(|it| it.status.ready) {
+            let is_previous = |it: &Repository| {
+                it.spec.settings.default && it.meta.id != changed && (is_ready || !it.status.ready)
+            };
             for id in self.resources.repositories.ids_where(is_previous) {
                 self.modify::<RepositorySpec, _>(id, |spec, _| spec.settings.default = false);
             }

@@ -79,8 +79,8 @@ impl Transaction<'_> {
             ScheduleCommand::Report { host, reports } => {
                 reports.iter().for_each(|report| self.record_run_report(*host, report));
             }
-            ScheduleCommand::CloseDeparture { schedule, departure, through, missed } => {
-                self.close_departure(*schedule, *departure, *through, missed.clone());
+            ScheduleCommand::CloseTarget { schedule, ended, through, missed } => {
+                self.close_target(*schedule, *ended, *through, missed.clone());
             }
         }
         Ok(Outcome::Done)
@@ -119,7 +119,7 @@ impl Transaction<'_> {
         if let Some(host) = new {
             if let Some(old) = old {
                 // After two moves within a millisecond, only the first host can have had runs.
-                activity.departures.entry((since, vm)).or_insert(old);
+                activity.ended_targets.entry((since, vm)).or_insert(old);
             }
             activity.targets.insert(vm, ScheduleTarget { host, since, through: since });
         } else {
@@ -191,9 +191,9 @@ impl Transaction<'_> {
             return;
         }
         let due = run.key.due;
-        let departure = activity.departures.range((due, vm)..).find(|((_, its), _)| *its == vm);
-        let target = match departure.map(|(key, _)| *key) {
-            Some(key) => activity.departures.get_mut(&key),
+        let ended = activity.ended_targets.range((due, vm)..).find(|((_, its), _)| *its == vm);
+        let target = match ended.map(|(key, _)| *key) {
+            Some(key) => activity.ended_targets.get_mut(&key),
             None => activity.targets.get_mut(&vm),
         };
         if let Some(target) = target.filter(|it| it.host == Some(host) && !run.key.manual) {
@@ -202,7 +202,7 @@ impl Transaction<'_> {
         self.record_run(*id, Some(host), run.clone(), None);
     }
 
-    fn close_departure(
+    fn close_target(
         &mut self,
         id: ObjectId,
         (left_at, vm): (Timestamp, VmId),
@@ -210,7 +210,7 @@ impl Transaction<'_> {
         missed: Option<ScheduleRun>,
     ) {
         let Some(activity) = self.schedule_activity(id) else { return };
-        let target = activity.departures.get(&(left_at, vm)).filter(|it| it.through == through);
+        let target = activity.ended_targets.get(&(left_at, vm)).filter(|it| it.through == through);
         let Some(host) = target.map(|target| target.host) else { return };
         let unfinished = activity.runs.iter().filter(|((key, its_host), record)| {
             (key.vm, *its_host) == (Some(vm), host)
@@ -221,7 +221,7 @@ impl Transaction<'_> {
         let failed: Vec<_> = unfinished
             .map(|(_, record)| record.run.clone().finish(RunState::Failed, left_at, reason))
             .collect();
-        self.activity_mut(id).departures.remove(&(left_at, vm));
+        self.activity_mut(id).ended_targets.remove(&(left_at, vm));
         failed.into_iter().for_each(|run| self.record_run(id, host, run, None));
         if let Some(run) = missed {
             self.record_run(id, host, run, Some(through));

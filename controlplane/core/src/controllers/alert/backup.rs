@@ -18,18 +18,23 @@ pub(super) fn overdue(state: &State, at: Timestamp) -> Findings {
 }
 
 pub(super) fn failed_schedules(state: &State) -> Findings {
-    let failed = state.schedules().filter(|(schedule, activity)| {
-        !schedule.spec.settings.paused
-            && (activity.review.problem.is_some() || activity.has_failed())
-    });
-    let findings = failed.map(|(schedule, activity)| {
+    let oversized = state.oversized_schedules();
+    let active = state.schedules().filter(|(schedule, _)| !schedule.spec.settings.paused);
+    let findings = active.filter_map(|(schedule, activity)| {
+        let problem = match (&activity.review.problem, oversized.get(&schedule.meta.id)) {
+            (Some(problem), _) => problem.clone(),
+            (None, Some(host)) => format!(
+                "it does not run on host {host}, whose VM specs and schedules exceed the size \
+                 limit; move some VMs to another host"
+            ),
+            (None, None) if activity.has_failed() => "see `novacron schedule history`".to_owned(),
+            (None, None) => return None,
+        };
         let labels = SeriesLabels::from([
             ("project".to_owned(), schedule.meta.project.to_string()),
             ("schedule".to_owned(), schedule.meta.name.to_string()),
         ]);
-        let problem =
-            activity.review.problem.as_deref().unwrap_or("see `novacron schedule history`");
-        (labels, Some(problem.to_owned()))
+        Some((labels, Some(problem)))
     });
     findings.collect()
 }

@@ -43,6 +43,8 @@ pub struct BackupStatus {
     pub boot_test: Option<BootTestResult>,
     /// Whether the backup is about to be removed from its repository.
     pub deleting: bool,
+    /// Whether the repository is known to hold the backup's protection flag.
+    pub protection_saved: bool,
 }
 
 /// The creation of a backup by a host.

@@ -60,7 +60,11 @@ pub fn adapted_spec(
     }
     for pool in spec.disks.iter_mut().map(|disk| &mut disk.pool).chain([&mut spec.root.pool]) {
         let missing = pool.take_if(|pool| !has_pool(pool));
-        warnings.extend(missing.map(|it| format!("no host has pool {it}; using default storage")));
+        if missing.is_some() && spec.ha == HaPolicy::Restart && spec.replicate.is_none() {
+            spec.ha = HaPolicy::None;
+            warnings.push("`ha` is off, because the disks are no longer shared".to_owned());
+        }
+        warnings.extend(missing.map(|it| format!("cannot use pool {it}; using default storage")));
     }
     warnings.dedup();
     Ok((spec, warnings))

@@ -71,9 +71,9 @@ pub struct ScheduleActivity {
     pub job: JobState,
     /// The selected VMs of an action that agents run.
     pub targets: OrdMap<VmId, ScheduleTarget>,
-    /// Targets that have ended because the VM left the host, by time of departure. The leader
+    /// Targets that have ended because the VM left the host, by their end time. The leader
     /// records their unreported runs as missed.
-    pub departures: OrdMap<(Timestamp, VmId), ScheduleTarget>,
+    pub ended_targets: OrdMap<(Timestamp, VmId), ScheduleTarget>,
     /// The latest runs.
     pub runs: OrdMap<RunRecordKey, Arc<RunRecord>>,
     pub totals: RunTotals,

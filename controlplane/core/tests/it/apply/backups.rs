@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{
-    BackupCommand, HostCommand, NewBackup, OperationCommand,
+    BackupCommand, CatalogChange, HostCommand, NewBackup, OperationCommand, RepositoryCommand,
 };
 use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::outcome::{ApplyResult, RejectionCode};
@@ -178,6 +178,44 @@ fn running_and_protected_backups_cannot_be_deleted() {
 }
 
 #[test]
+fn repository_cannot_be_deleted_until_it_holds_every_protection() {
+    let (mut lab, backup, repository) = (cluster(), object(1), object(LOCAL));
+    start(&mut lab, 1).unwrap();
+    let request = jobs(&lab, 1).remove(0);
+    report(&mut lab, 1, &request, true).unwrap();
+    lab.apply(RepositoryCommand::ExportKey { repository }).unwrap();
+    let delete = || Command::delete::<RepositorySpec>(repository, None);
+    for _ in 0..2 {
+        for protected in [false, true] {
+            lab.apply(BackupCommand::SetProtected { backup, protected }).unwrap();
+        }
+        assert!(lab.apply(delete()).unwrap_err().message.contains("repository scan local"));
+        let changes = vec![CatalogChange::ProtectionSaved { backup }];
+        lab.apply(RepositoryCommand::Record { repository, changes }).unwrap();
+    }
+    lab.apply(delete()).unwrap();
+}
+
+#[test]
+fn new_default_repository_takes_over_only_after_a_successful_check() {
+    let passed = || Ok("ready".to_owned().into());
+    let finish = |n, result| RepositoryCommand::Finish {
+        repository: object(n),
+        operation: operation(n),
+        result,
+    };
+    for (result, expected) in [(Err("no access".to_owned()), "local"), (passed(), "new")] {
+        let mut lab = cluster();
+        lab.apply(finish(LOCAL, passed())).unwrap();
+        let spec = lab.state.repository(object(LOCAL)).unwrap().spec.clone();
+        lab.apply(Command::create(Manifest::new(object(702), name("new"), spec))).unwrap();
+        lab.apply(finish(702, result)).unwrap();
+        let default = lab.state.repository_for(&name("default"), None).unwrap();
+        assert_eq!(default.meta.name, name(expected));
+    }
+}
+
+#[test]
 fn backup_cannot_name_a_vm_of_another_project() {
     let mut lab = cluster();
     let shop = Manifest::new(object(60), name("shop"), ProjectSpec::default());
@@ -196,7 +234,7 @@ fn metadata_with_user_data_is_refused() {
 }
 
 /// Evaluates the built-in backup rules. Returns the VM's coverage and the firing rules.
-fn assess(lab: &mut Fixture) -> (CoverageStatus, String) {
+pub(super) fn assess(lab: &mut Fixture) -> (CoverageStatus, String) {
     let (mut evaluator, at) = (AlertEvaluator::default(), lab.clock());
     for rule in evaluator.start_round(&lab.state) {
         if let Some(command) = evaluator.evaluate(Duration::ZERO, at, &lab.state, &rule, &[]) {

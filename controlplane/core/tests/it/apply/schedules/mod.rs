@@ -10,8 +10,10 @@ use novacron_protocol::backup::schedule::{
     RunKey, RunReport, RunState, ScheduleAction, ScheduleRun, ScheduleSettings,
 };
 use novacron_protocol::identity::access::TokenScope;
+use novacron_protocol::limits::DESIRED_BYTES_MAX;
 use novacron_protocol::{Labels, ObjectId, UserId};
 
+use super::backups::assess;
 use crate::fixture::{Fixture, event_lines, host, id, name, new_vm, vm};
 
 /// Creates schedule `n` as the administrator.
@@ -73,4 +75,20 @@ fn run_counts_once_and_only_from_the_host_of_its_vm() {
     }
     let events = event_lines(&lab.state);
     assert!(events.matches("schedule.failed").count() == 1 && !events.contains("private"));
+}
+
+#[test]
+fn schedule_that_does_not_fit_into_a_desired_set_raises_an_alert() {
+    let (mut lab, _) = cluster(&Labels::default());
+    let command = vec!["x".repeat(DESIRED_BYTES_MAX.0 as usize / 2)];
+    let large = ScheduleSettings::new(
+        "@daily",
+        ScheduleAction::Command { command },
+        Some(Labels::default()),
+    );
+    for (n, alerts) in [(2, ""), (3, "schedule-failed")] {
+        create(&mut lab, n, large.clone());
+        assert_eq!(lab.state.desired_set(host(1)).unwrap().schedules.len(), 2);
+        assert_eq!(assess(&mut lab).1, alerts);
+    }
 }

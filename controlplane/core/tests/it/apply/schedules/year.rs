@@ -245,7 +245,7 @@ fn run_year(zone: &Zone, pattern: &Pattern, missed: MissedRunPolicy, seed: u64) 
         println!("{case}: {} due, {:?}", due.len(), activity.totals);
         assert_eq!((succeeded + failed, started + missed), (started, due.len() as u64), "{case}");
         assert!(missed > 0 && started > missed, "{case}");
-        assert!(activity.runs.len() <= SCHEDULE_RUNS_RETAINED && activity.departures.is_empty());
+        assert!(activity.runs.len() <= SCHEDULE_RUNS_RETAINED && activity.ended_targets.is_empty());
     }
     let state = &world.lab.state;
     assert!(State::from_snapshot(&state.to_snapshot().unwrap()).unwrap() == *state);
