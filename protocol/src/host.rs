@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
 use crate::encoding::intern::Interner;
+use crate::network::NetworkReport;
 use crate::scheduling::dedicated::DedicatedInventory;
+use crate::storage::pool::PoolReport;
 use crate::storage::volume::Volume;
 use crate::vm::{CpuFeatures, LocalName};
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
@@ -29,17 +31,24 @@ pub struct HostInventory {
     /// `None` for a test hypervisor, which runs no guests and accepts any VM.
     #[serde(default, deserialize_with = "shared_platform")]
     pub platform: Option<Arc<HostPlatform>>,
-    /// The named storage pools that are currently usable.
+    /// The local directory pools that are currently usable.
     pub pools: BTreeMap<Name, PoolCapacity>,
+    /// The state of each pool in the host's desired state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pool_reports: Vec<PoolReport>,
     /// The host's bridges and libvirt networks; `None` if the agent cannot list them all, as with
     /// Open vSwitch. The scheduler then does not check that this host has a VM's networks.
     pub networks: Option<HostNetworks>,
+    /// `None` if the host has no network service, and therefore no managed networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub managed_networks: Option<NetworkReport>,
     /// Labels from the agent's configuration.
     pub labels: Labels,
     /// Address on which the agent listens for incoming VM migrations and disk replication. `None`
     /// if the agent accepts neither.
     pub address: Option<SocketAddr>,
-    /// Detached volumes, sorted by id.
+    /// Detached volumes, sorted by id. The manager of a shared pool lists all of its volumes, and
+    /// another host only those that it has made itself.
     pub volumes: Vec<Volume>,
 }
 
@@ -58,7 +67,9 @@ impl HostInventory {
             dedicated: DedicatedInventory::default(),
             platform: None,
             pools: BTreeMap::new(),
+            pool_reports: Vec::new(),
             networks: None,
+            managed_networks: None,
             labels: Labels::default(),
             address: None,
             volumes: Vec::new(),

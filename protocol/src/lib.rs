@@ -11,6 +11,7 @@ pub mod host;
 pub mod identity;
 pub mod limits;
 pub mod migration;
+pub mod network;
 #[cfg(feature = "planted")]
 pub mod planted;
 pub mod scheduling;

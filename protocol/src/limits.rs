@@ -9,10 +9,25 @@ use crate::types::unit::{Bitrate, ByteCount, Millis};
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Maximum total size of the encoded VM definitions of one host. The leader must be able to send
 /// them all in one protocol frame. At the limit, placement treats the host as full.
-pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
+pub const DESIRED_BYTES_MAX: ByteCount =
+    ByteCount(FRAME_BYTES_MAX as u64 - (384 << 10) - DESIRED_POOLS_BYTES_MAX);
+/// Space in a host's desired state that is set aside for its storage pools.
+pub const DESIRED_POOLS_BYTES_MAX: u64 = 128 << 10;
+/// Maximum number of VMs on one host whose disks are moving between pools.
+pub const DISK_MOVES_PER_HOST_MAX: usize = 8;
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 876;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 892;
+/// Maximum number of security groups in a cluster.
+pub const SECURITY_GROUPS_MAX: usize = 10_000;
+/// Maximum number of security groups in a project.
+pub const SECURITY_GROUPS_PER_PROJECT_MAX: usize = 100;
+/// Maximum number of rules of a security group in each direction.
+pub const SECURITY_RULES_MAX: usize = 64;
+/// Maximum number of addresses that the label rules of one security group match in total.
+pub const SECURITY_PEERS_MAX: usize = 4_096;
+/// Maximum encoded size of a project's security groups with the addresses that they match.
+pub const SECURITY_GROUP_BYTES_PER_PROJECT_MAX: usize = 256 << 10;
 /// Maximum number of schedules in a cluster.
 pub const SCHEDULES_MAX: usize = 500;
 /// Maximum number of schedules in a project.
@@ -169,7 +184,13 @@ pub const DISKS_MAX: usize = 16;
 /// Maximum number of volumes (disks not attached to a VM) on a host. At the limit, a user cannot
 /// detach a disk or keep the disks of a deleted VM, because both create volumes.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
-/// Maximum number of storage pools on a host.
+/// Maximum number of storage pools in a cluster.
+pub const POOLS_MAX: usize = 64;
+/// Maximum length in bytes of a host's explanation why it cannot use a pool.
+pub const POOL_MESSAGE_LEN_MAX: usize = 384;
+/// Maximum number of deleted VMs whose shared disks one host is asked to remove at a time.
+pub const DISK_REMOVALS_MAX: usize = 32;
+/// Maximum number of device pools on a host.
 pub const POOLS_PER_HOST_MAX: usize = 256;
 /// Maximum number of bridges and libvirt networks that a host may report. The limit keeps the
 /// host's inventory small enough for one Raft entry. If a host has more, its agent logs a warning
@@ -181,6 +202,25 @@ pub const PLATFORM_NAMES_MAX: usize = 192;
 pub const MACHINE_ALIASES_MAX: usize = 16;
 /// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
+/// Maximum number of managed networks.
+pub const MANAGED_NETWORKS_MAX: usize = 200;
+/// Maximum number of a network's projects and port forwards, and of a subnet's excluded ranges and
+/// reservations.
+pub const NETWORK_LIST_MAX: usize = 256;
+/// Maximum number of NICs on a bridge, VLAN or VXLAN network.
+pub const PORTS_PER_NETWORK_MAX: usize = 2_048;
+/// Maximum number of hosts with VMs on one such network. Each is told of every new NIC.
+pub const HOSTS_PER_NETWORK_MAX: usize = 256;
+/// Maximum number of DNS servers of a network.
+pub const DNS_SERVERS_MAX: usize = 3;
+/// Minimum MTU of a network in bytes, as required by IPv6.
+pub const MTU_MIN: u16 = 1_280;
+/// Maximum MTU of a network in bytes.
+pub const MTU_MAX: u16 = 9_216;
+/// Highest VXLAN network identifier.
+pub const VNI_MAX: u32 = (1 << 24) - 1;
+/// Maximum length in bytes of the reason why a host cannot set up a network.
+pub const NETWORK_ERROR_LEN_MAX: usize = 256;
 /// Maximum number of NICs of a VM.
 pub const NETWORKS_MAX: usize = 8;
 /// Maximum number of CD drives of a VM.

@@ -12,8 +12,12 @@ use crate::backup::restore::{DesiredRestore, ObservedRestore};
 use crate::backup::schedule::DesiredSchedule;
 use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
+use crate::network::security::DesiredFirewall;
+use crate::network::{DesiredNetwork, NetworkPort};
 use crate::scheduling::dedicated::DedicatedAssignment;
+use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
 use crate::storage::image::{ImageBoot, ImageFile};
+use crate::storage::pool::DesiredPool;
 use crate::storage::replica::DesiredReplica;
 use crate::{Generation, Millis, Name, Timestamp, VmId};
 
@@ -216,9 +220,24 @@ pub struct DesiredVm {
     /// The disks to retain when the VM is removed from this host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: DiskRetention,
+    /// Fencing token for shared disks. It grows when the VM is placed or fails over, but not when
+    /// it migrates.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: u64,
+    /// The disk that is moving to another pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_move: Option<Box<DiskMove>>,
+    /// The NICs that are on managed networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<NetworkPort>,
 }
 
 impl DesiredVm {
+    /// Returns the port of `nic`, if it is on a managed network.
+    pub fn port(&self, nic: &Nic) -> Option<&NetworkPort> {
+        self.ports.iter().find(|port| Some(port.slot) == nic.slot)
+    }
+
     /// Returns the name of the VM's libvirt domain, which stays when the VM is renamed.
     pub fn domain_name(&self) -> &Name {
         self.domain_name.as_ref().unwrap_or(&self.name)
@@ -291,6 +310,15 @@ pub struct DesiredSet {
     /// The schedules that select VMs on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<DesiredSchedule>,
+    /// The managed networks of this host, sorted by id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<DesiredNetwork>,
+    /// The security groups of this host's VMs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub firewall: DesiredFirewall,
+    /// The storage pools of this host, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<DesiredPool>,
 }
 
 crate::impl_tagged!(DesiredVm, DesiredSet);
@@ -327,6 +355,8 @@ pub struct ObservedVm {
     pub addresses: Vec<IpAddr>,
     /// Progress of [`DesiredVm::restore`].
     pub restore: Option<Box<ObservedRestore>>,
+    /// Result of the current phase of [`DesiredVm::disk_move`], once it is final.
+    pub disk_move: Option<Box<DiskMoveOutcome>>,
 }
 
 impl ObservedVm {
@@ -350,6 +380,7 @@ impl ObservedVm {
             forced_off: false,
             addresses: Vec::new(),
             restore: None,
+            disk_move: None,
         }
     }
 }

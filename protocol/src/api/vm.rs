@@ -11,6 +11,7 @@ use crate::api::operation::{OperationRef, OperationView};
 use crate::api::resource::ResourceMeta;
 use crate::backup::restore::RestoreView;
 use crate::limits::STOP_GRACE_MAX;
+use crate::network::view::PortView;
 use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::vm::{PlatformPin, StopMode, TargetState, VmSpec, VmState};
 use crate::{Labels, Millis, Name, VmId};
@@ -174,10 +175,13 @@ pub struct VmView {
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,
-    /// Last known IP addresses of the guest, IPv4 first. The guest controls these values.
+    /// The assigned IP addresses, then the others last seen in the guest, which it controls.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<IpAddr>,
+    /// The NICs on managed networks, with their assigned addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PortView>,
 }
 
 /// A replica of a VM's disks on another host, used for failover.

@@ -7,7 +7,7 @@ use crate::api::resource::ResourceManifest;
 use crate::api::vm::VmRef;
 use crate::{ByteCount, Labels, Name, VolumeId};
 
-/// A detached disk on a host.
+/// A detached disk on a host or in a shared pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeView {
@@ -19,7 +19,8 @@ pub struct VolumeView {
     /// Always empty: hosts store no labels for volumes.
     pub labels: Labels,
     pub spec: VolumeSpec,
-    pub host: HostRef,
+    /// `null` for a volume in a shared pool.
+    pub host: Option<HostRef>,
     /// The VM whose spec refers to this volume, if any. The volume is attached when that VM next
     /// starts.
     pub vm: Option<VmRef>,
@@ -35,8 +36,9 @@ pub type CreateVolume = ResourceManifest<VolumeSpec>;
 pub struct VolumeSpec {
     /// Virtual size of the disk.
     pub size: ByteCount,
-    /// Id or name of the host that stores the volume.
-    pub host: String,
+    /// Id or name of the host that stores the volume. Ignored for a shared pool.
+    #[serde(default)]
+    pub host: Option<String>,
     /// Storage pool that holds the volume; `null` for the host's default disk location.
     #[serde(default)]
     pub pool: Option<Name>,

@@ -62,10 +62,8 @@ pub enum AccessKind {
     JoinTokens,
     /// The CA, signing keys and encryption keys.
     Keys,
-    /// Connecting a NIC to a named bridge, libvirt network or VLAN.
+    /// Connecting a NIC to a named bridge, libvirt network or VLAN, or allowing it to spoof.
     HostBridges,
-    /// Placing a disk in a named storage pool, which is a directory of the host.
-    HostPaths,
     /// Passing the host's CPU or PCI devices through to a guest, or dedicating resources to it.
     HostDevices,
     /// Adopting a host's unmanaged libvirt domains.
@@ -75,6 +73,11 @@ pub enum AccessKind {
     Schedules,
     /// Backup repositories. `reveal` exports their keys.
     Repositories,
+    /// Storage pools. Putting a disk in one depends on the pool's `projects` instead.
+    Pools,
+    /// Managed networks. Using one needs no permission, only a project that it allows.
+    Networks,
+    SecurityGroups,
 }
 
 impl AccessKind {
@@ -94,7 +97,10 @@ impl AccessKind {
             | Self::Projects
             | Self::Hosts
             | Self::Members
+            | Self::Pools
             | Self::Schedules
+            | Self::SecurityGroups
+            | Self::Networks
             | Self::Scheduling
             | Self::Alerts
             | Self::Receivers
@@ -103,13 +109,13 @@ impl AccessKind {
             | Self::JoinTokens => &[Read, Write, Delete],
             Self::Operations | Self::Ha => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],
-            Self::HostBridges | Self::HostPaths | Self::HostDevices | Self::Adoption => &[Write],
+            Self::HostBridges | Self::HostDevices | Self::Adoption => &[Write],
         }
     }
 
     /// Whether this kind gives a VM access to host resources that projects do not isolate.
     pub const fn is_host_power(self) -> bool {
-        matches!(self, Self::HostBridges | Self::HostPaths | Self::HostDevices | Self::Adoption)
+        matches!(self, Self::HostBridges | Self::HostDevices | Self::Adoption)
     }
 
     /// Whether a request for this kind acts in a project.
@@ -122,6 +128,7 @@ impl AccessKind {
                     | Self::Volumes
                     | Self::Backups
                     | Self::Schedules
+                    | Self::SecurityGroups
                     | Self::Secrets
                     | Self::Operations
                     | Self::Events

@@ -246,12 +246,14 @@ impl InstanceGroupSpec {
             || command.iter().map(String::len).sum::<usize>() > TEXT_LEN_MAX
             || command.iter().any(|word| word.is_empty() || word.contains(char::is_control));
         let has_mac = vm.networks.iter().any(|nic| nic.mac.is_some());
+        let has_ip = vm.networks.iter().any(|nic| !nic.addresses.is_empty());
         let has_volume = vm.disks.iter().any(|disk| disk.volume.is_some());
         let has_hostname = vm.cloud_init.hostname.is_some();
         let cannot_update = self.update.max_surge == 0 && self.update.max_unavailable == 0;
         let all = [
             (vm.image.is_none(), "template/image", "is required"),
             (has_mac, "template/networks", "cannot give all instances the same MAC address"),
+            (has_ip, "template/networks", "cannot give all instances the same IP address"),
             (has_volume, "template/disks", "cannot attach one volume to all instances"),
             (has_hostname, "template/cloud_init/hostname", "cannot be shared by all instances"),
             (vm.delete_protection, "template/delete_protection", "must be set per instance"),

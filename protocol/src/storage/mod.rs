@@ -1,6 +1,8 @@
-//! Images, volumes and disk replicas.
+//! Images, pools, volumes and disk replicas.
 
+pub mod disk_move;
 pub mod export;
 pub mod image;
+pub mod pool;
 pub mod replica;
 pub mod volume;

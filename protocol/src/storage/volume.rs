@@ -41,4 +41,10 @@ pub enum VolumeRequest {
     Delete {
         id: VolumeId,
     },
+    /// Starts copying a volume to another pool, or waits a few seconds for that copy to end.
+    Move {
+        id: VolumeId,
+        from: Option<Name>,
+        to: Option<Name>,
+    },
 }

@@ -78,7 +78,7 @@ impl VmSpec {
             |new, old| new.slot.is_some() && new.slot == old.slot,
             |new, old| new.mac.is_some() && new.mac == old.mac,
             |new, old| *new == Nic { slot: None, pci_slot: None, ..old.clone() },
-            |new, old| new.slot.is_none() && new.bridge == old.bridge && new.network == old.network,
+            |new, old| new.slot.is_none() && new.has_same_network(old),
             |new, _| new.slot.is_none(),
         ];
         let cd_rules: [fn(&CdDrive, &CdDrive) -> bool; 3] = [

@@ -1,6 +1,7 @@
 //! Virtual hardware of a VM: firmware, display, disks and NICs.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -158,7 +159,7 @@ pub struct DiskOptions {
     pub bus: Option<DiskBus>,
     /// QEMU cache mode.
     pub cache: DiskCache,
-    /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
+    /// Name of a storage pool. Defaults to the VM's own directory.
     pub pool: Option<Name>,
     /// I/O limits of the disk.
     pub limits: IoLimits,
@@ -184,7 +185,7 @@ pub struct DataDisk {
     /// QEMU cache mode.
     #[serde(default)]
     pub cache: DiskCache,
-    /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
+    /// Name of a storage pool. Defaults to the VM's own directory.
     #[serde(default)]
     pub pool: Option<Name>,
     /// An existing volume to attach. Without one, the disk starts empty.
@@ -232,15 +233,27 @@ pub enum NicModel {
     Rtl8139,
 }
 
-/// A NIC. Without `bridge` or `network` it connects to the host's default network.
+/// A NIC. Without `network`, `bridge` or `libvirt_network` it connects to the managed network
+/// named `default` or, if there is none, to the host's default bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Nic {
+    /// Managed network to connect to.
+    pub network: Option<Name>,
+    /// Addresses to request from the managed network, at most one per family. Others are assigned
+    /// automatically.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub addresses: Vec<IpAddr>,
+    /// Lets the guest use any MAC and IP address on a managed network, as a router does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_spoofing: bool,
     /// Host bridge to connect to.
     pub bridge: Option<LocalName>,
     /// libvirt network to connect to.
-    pub network: Option<LocalName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub libvirt_network: Option<LocalName>,
     /// VLAN id, 1 to 4094.
     pub vlan: Option<u16>,
     /// MAC address. Defaults to a stable address derived from the VM id and `slot`.
@@ -254,6 +267,17 @@ pub struct Nic {
 }
 
 impl Nic {
+    /// Whether the NIC names a bridge or a libvirt network of its host.
+    pub fn is_unmanaged(&self) -> bool {
+        self.bridge.is_some() || self.libvirt_network.is_some()
+    }
+
+    /// Whether both NICs name the same network or bridge, or both name none.
+    pub fn has_same_network(&self, other: &Self) -> bool {
+        (&self.network, &self.bridge, &self.libvirt_network)
+            == (&other.network, &other.bridge, &other.libvirt_network)
+    }
+
     /// Returns the MAC address of this NIC in `vm`. `index` is its position in `networks`, which
     /// matters only until it has a slot.
     pub fn mac_address(&self, vm: VmId, index: usize) -> MacAddress {
@@ -262,8 +286,18 @@ impl Nic {
 
     /// Returns the name and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(&'static str, String)> {
-        if self.bridge.is_some() && self.network.is_some() {
-            return Some(("network", "a NIC can have a bridge or a network, not both".to_owned()));
+        if (self.network.is_some() && self.is_unmanaged())
+            || (self.bridge.is_some() && self.libvirt_network.is_some())
+        {
+            let message = "a NIC can have only one of network, bridge and libvirt_network";
+            return Some(("network", message.to_owned()));
+        }
+        let ipv4 = self.addresses.iter().filter(|address| address.is_ipv4()).count();
+        if ipv4 > 1 || self.addresses.len() - ipv4 > 1 {
+            return Some(("addresses", "must have at most one address per family".to_owned()));
+        }
+        if !self.addresses.is_empty() && self.is_unmanaged() {
+            return Some(("addresses", "needs a managed network".to_owned()));
         }
         if let Some(bridge) = &self.bridge
             && bridge.as_str().len() > INTERFACE_NAME_LEN_MAX
@@ -272,12 +306,16 @@ impl Nic {
                 format!("a bridge name must have at most {INTERFACE_NAME_LEN_MAX} characters");
             return Some(("bridge", message));
         }
+        let number = self.bridge.as_ref().and_then(|name| name.as_str().strip_prefix("ncb"));
+        if number.is_some_and(|number| number.parse::<u32>().is_ok()) {
+            return Some(("bridge", "belongs to a managed network; set `network`".to_owned()));
+        }
         match self.vlan {
             Some(vlan) if !(1..=VLAN_MAX).contains(&vlan) => {
                 Some(("vlan", format!("must be 1 to {VLAN_MAX}, not {vlan}")))
             }
-            Some(_) if self.bridge.is_none() && self.network.is_none() => {
-                Some(("vlan", "needs a bridge or a network".to_owned()))
+            Some(_) if !self.is_unmanaged() => {
+                Some(("vlan", "needs a bridge or a libvirt network".to_owned()))
             }
             _ => None,
         }
@@ -307,6 +345,10 @@ impl MacAddress {
         seed.extend((index as u64).to_le_bytes());
         let [first, second, third, fourth, fifth, ..] = Digest::of(&seed).0;
         Self([LOCAL_PREFIX, first, second, third, fourth, fifth])
+    }
+
+    pub const fn octets(self) -> [u8; 6] {
+        self.0
     }
 
     fn from_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {

@@ -81,8 +81,9 @@ pub enum HaPolicy {
     /// The VM is not restarted on another host.
     #[default]
     None,
-    /// The VM restarts from its disk replica once the failed host's lease has expired. Requires
-    /// `replicate`. The VM runs only while its host can reach the control plane.
+    /// Once the failed host's lease has expired, the VM restarts from its disks in shared pools, or
+    /// from its replica. Unless its pools fence, the VM runs only while its host can reach the
+    /// control plane.
     Restart,
     /// For stateless VMs: once the failed host's lease has expired, the VM starts on another host
     /// from its image, with empty data disks. The VM runs only while its host can reach the control
@@ -103,13 +104,12 @@ impl HaPolicy {
     /// disks.
     pub(super) const fn error(self, has_image: bool, is_replicated: bool) -> Option<&'static str> {
         match self {
-            Self::Restart | Self::Recreate if !has_image => {
+            Self::Recreate if !has_image => {
                 Some("is not supported for a VM without an image, such as an adopted VM")
             }
-            Self::Restart if !is_replicated => Some(
-                "`restart` requires a disk replica; set `replicate`, or use `recreate` to start \
-                 again from the image without the VM's data",
-            ),
+            Self::Restart if !has_image && is_replicated => {
+                Some("`restart` of a VM without an image requires shared pools, not `replicate`")
+            }
             Self::Restore if is_replicated => {
                 Some("`restore` does not use a disk replica; use `restart` or remove `replicate`")
             }

@@ -465,7 +465,7 @@ impl VmSpec {
         spec.delete_protection = false;
         spec.cloud_init.hostname = None;
         for nic in &mut spec.networks {
-            nic.mac = None;
+            (nic.mac, nic.addresses) = (None, Vec::new());
         }
         for disk in &mut spec.disks {
             disk.volume = None;
@@ -490,6 +490,10 @@ impl VmSpec {
             }
             // A path such as `cdroms/1` means that the whole drive is added or removed.
             "cdroms" if field.matches('/').count() == 1 => ChangeEffect::NextStart,
+            "networks" => match field.split('/').nth(2) {
+                None | Some("network" | "mac" | "allow_spoofing") => ChangeEffect::Live,
+                Some(_) => ChangeEffect::NextStart,
+            },
             "cpus" | "memory" | "disk" | "disks" | "root" | "cdroms" => ChangeEffect::Live,
             _ => ChangeEffect::NextStart,
         }
@@ -518,13 +522,29 @@ impl VmSpec {
             || self.root != DiskOptions { limits: self.root.limits, ..before.root.clone() }
     }
 
+    /// Returns whether a NIC differs from `before` in a way that a running guest cannot follow. A
+    /// NIC with another MAC address or managed network is unplugged and plugged in again.
+    fn reconfigures_nics(&self, before: &Self) -> bool {
+        self.networks.iter().any(|new| {
+            before.networks.iter().any(|old| {
+                let is_same_device =
+                    old.mac == new.mac && (new.mac.is_some() || old.slot == new.slot);
+                is_same_device
+                    && old.network == new.network
+                    && *old != Nic { allow_spoofing: old.allow_spoofing, ..new.clone() }
+            })
+        })
+    }
+
     /// Compares this spec with the older spec `before`, and returns how soon all changes take
     /// effect, such as immediately or at the VM's next start. Returns `None` if the specs are
     /// equal.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
         let effect = self.changed_fields(before).map(Self::effect_of).max()?;
         let needs_restart = effect == ChangeEffect::Live
-            && (self.exceeds_hotplug_limits(before) || self.reconfigures_drives(before));
+            && (self.exceeds_hotplug_limits(before)
+                || self.reconfigures_drives(before)
+                || self.reconfigures_nics(before));
         Some(if needs_restart { ChangeEffect::NextStart } else { effect })
     }
 

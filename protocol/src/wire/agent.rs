@@ -7,12 +7,14 @@ use bincode::{Decode, Encode};
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX,
-    NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
-    POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX,
-    TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX, FRAME_BYTES_MAX,
+    MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX,
+    NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX,
+    POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX,
+    RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
+use crate::network::{NetworkHealth, NetworkReport};
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
@@ -110,14 +112,27 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_text(&inventory.hypervisor)?;
     check_text(&inventory.cpu.architecture)?;
     check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
-    check_count("pools", inventory.pools.len(), POOLS_PER_HOST_MAX)?;
+    check_count("pools", inventory.pools.len().max(inventory.pool_reports.len()), POOLS_MAX)?;
+    for report in &inventory.pool_reports {
+        check_count("error bytes", report.message.len(), POOL_MESSAGE_LEN_MAX)?;
+        check_count("removed VMs", report.removed.len(), DISK_REMOVALS_MAX)?;
+    }
     let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
+    inventory.managed_networks.iter().try_for_each(check_managed_networks)?;
     check_dedicated(&inventory.dedicated)?;
     let Some(platform) = &inventory.platform else { return Ok(()) };
     check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine aliases", platform.machine_aliases.len(), MACHINE_ALIASES_MAX)
+}
+
+fn check_managed_networks(report: &NetworkReport) -> Result<(), FromAgentError> {
+    check_count("managed networks", report.networks.len(), MANAGED_NETWORKS_MAX)?;
+    report.networks.values().try_for_each(|health| match health {
+        NetworkHealth::Ready => Ok(()),
+        NetworkHealth::Failed(it) => check_count("error bytes", it.len(), NETWORK_ERROR_LEN_MAX),
+    })
 }
 
 fn check_dedicated(inventory: &DedicatedInventory) -> Result<(), FromAgentError> {
@@ -293,8 +308,7 @@ mod tests {
             };
             codec::encode(&FromAgent::Inventory(inventory.into())).unwrap()
         };
-        let [volumes, pools, networks] =
-            [VOLUMES_PER_HOST_MAX, POOLS_PER_HOST_MAX, NETWORKS_PER_HOST_MAX];
+        let [volumes, pools, networks] = [VOLUMES_PER_HOST_MAX, POOLS_MAX, NETWORKS_PER_HOST_MAX];
         let largest = frame(volumes, pools, networks);
         assert!(FromAgent::from_frame(&largest).is_ok());
         assert!(largest.len() + 8 * TEXT_LEN_MAX < crate::limits::COMMAND_BYTES_MAX);

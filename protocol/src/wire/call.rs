@@ -252,6 +252,8 @@ pub enum CallResponse {
     BackupProgress(Option<BackupProgress>),
     /// The response to [`CallRequest::Maintenance`].
     Maintenance(StepStatus),
+    /// The work continues in the background. Repeat the request to learn its result.
+    InProgress,
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -231,6 +231,7 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
             defined,
             has_snapshots,
             forced_off: !has_snapshots,
+            disk_move: None,
             restore: None,
             addresses: vec![actions.to_be_bytes().into()],
         },
@@ -287,9 +288,9 @@ fn nic() -> impl Strategy<Value = Nic> {
     let links = (option::of(local_name()), option::of(local_name()));
     let vlan = option::of(any::<u16>());
     (links, vlan, option::of(id(VmId::from_uuid)), one_of(samples::nic_model())).prop_map(
-        |((bridge, network), vlan, vm, model): (_, _, Option<VmId>, NicModel)| Nic {
+        |((bridge, libvirt_network), vlan, vm, model): (_, _, Option<VmId>, NicModel)| Nic {
             bridge,
-            network,
+            libvirt_network,
             vlan,
             mac: vm.map(|vm| MacAddress::for_nic(vm, 0)),
             model: Some(model),
@@ -399,6 +400,8 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             domain_name: None,
             dedicated: None,
             preempted: false,
+            epoch: 0,
+            disk_move: None,
             restore: None,
             pin: Some(samples::pin()),
             revision,
@@ -412,6 +415,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             action,
             origin,
             retention,
+            ports: Vec::new(),
         },
     );
     let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))

@@ -512,6 +512,8 @@ samples!(request: CallRequest {
 
 samples!(volume_request: VolumeRequest {
     "create": VolumeRequest::Create(_) => VolumeRequest::Create(volume()),
+    "move": VolumeRequest::Move { .. } =>
+        VolumeRequest::Move { id: volume().id, from: volume().pool, to: None },
     "grow": VolumeRequest::Grow { id: _, size: _ } =>
         VolumeRequest::Grow { id: volume().id, size: ByteCount::gib(2) },
     "delete": VolumeRequest::Delete { id: _ } => VolumeRequest::Delete { id: volume().id },
@@ -608,6 +610,7 @@ samples!(response: CallResponse {
         os: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }),
+    "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
     "snapshot-offset": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
     "replica": CallResponse::Replica { age: _, point: _ } =>

@@ -60,6 +60,8 @@ pub enum AlertCondition {
     BackupOverdue,
     /// A schedule is blocked, or its latest finished run failed or was missed.
     ScheduleFailed,
+    /// A connected host cannot use one of its storage pools, or a shared pool is full.
+    PoolUnhealthy,
 }
 
 // Conditions come from JSON, which cannot express NaN.

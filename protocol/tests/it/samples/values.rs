@@ -122,6 +122,8 @@ pub(crate) fn inventory() -> HostInventory {
             tpm: true,
         })),
         pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
+        pool_reports: Vec::new(),
+        managed_networks: None,
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
             networks: [local_name("default")].into(),
@@ -183,12 +185,12 @@ pub(super) fn spec() -> VmSpec {
         }],
         networks: vec![Nic {
             bridge: Some(local_name("br0")),
-            network: None,
             vlan: Some(12),
             mac: Some("52:54:00:12:34:56".parse().unwrap()),
             model: Some(NicModel::E1000e),
             slot: Some(3),
             pci_slot: Some(4),
+            ..Nic::default()
         }],
         cloud_init: CloudInit {
             hostname: Some("www.example.org".parse().unwrap()),
@@ -225,6 +227,8 @@ pub(super) fn desired_set() -> DesiredSet {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        epoch: 0,
+        disk_move: None,
         restore: None,
         pin: Some(pin()),
         revision: Generation(5),
@@ -238,6 +242,7 @@ pub(super) fn desired_set() -> DesiredSet {
         action: Some(OneShotAction { number: 3, kind: OneShotKind::Reset }),
         origin: DiskOrigin::Vm(vm()),
         retention: DiskRetention::All,
+        ports: Vec::new(),
     };
     DesiredSet { generation: Generation(7), vms: vec![vm], ..DesiredSet::default() }
 }
@@ -272,6 +277,7 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         migration_outcome: None,
         has_snapshots: true,
         forced_off: true,
+        disk_move: None,
         restore: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }

@@ -1,0 +1,421 @@
+//! Storage pools: their settings, what hosts are told and report about them, and their API types.
+//!
+//! One host of a shared pool is its *manager*. Only that host initialises the pool, measures it,
+//! lists its volumes and removes the disks of deleted VMs, so the work and the number of reports do
+//! not grow with the fleet. Guests do not depend on the manager.
+
+use std::fmt;
+use std::net::Ipv6Addr;
+use std::num::NonZeroU16;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::host::HostRef;
+use crate::api::resource::ResourceMeta;
+use crate::identity::secret::Sealed;
+use crate::vm::LocalName;
+use crate::{ByteCount, Labels, Name, ObjectId, VmId};
+
+/// Where a pool stores disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum PoolBackend {
+    /// A separate directory on each host.
+    LocalDirectory {
+        /// An absolute path, or one relative to the agent's data directory.
+        #[cfg_attr(feature = "openapi", schema(max_length = 256))]
+        path: String,
+    },
+    /// A directory on NFS or a cluster file system that the hosts have mounted.
+    SharedDirectory {
+        /// An absolute path that leads to the same directory on every host.
+        #[cfg_attr(feature = "openapi", schema(max_length = 256))]
+        path: String,
+    },
+    /// Images in a Ceph pool.
+    Rbd {
+        /// Ceph monitors, each as `HOST` or `HOST:PORT`. An IPv6 address is in brackets.
+        #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 7))]
+        monitors: Vec<String>,
+        /// Name of the Ceph pool.
+        pool: LocalName,
+        /// The Ceph user, without `client.`.
+        user: LocalName,
+    },
+}
+
+impl PoolBackend {
+    /// Whether all hosts of the pool see the same disks.
+    pub const fn is_shared(&self) -> bool {
+        !matches!(self, Self::LocalDirectory { .. })
+    }
+
+    /// The backend's name in the API, such as `shared-directory`.
+    pub fn kind(&self) -> &'static str {
+        self.into()
+    }
+
+    /// The pool's directory; `None` for Ceph.
+    pub fn path(&self) -> Option<&str> {
+        match self {
+            Self::LocalDirectory { path } | Self::SharedDirectory { path } => Some(path),
+            Self::Rbd { .. } => None,
+        }
+    }
+}
+
+impl fmt::Display for PoolBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LocalDirectory { path } | Self::SharedDirectory { path } => f.write_str(path),
+            Self::Rbd { monitors, pool, user } => write!(f, "{user}@{}/{pool}", monitors.join(",")),
+        }
+    }
+}
+
+/// A Ceph user's key in base64, as `ceph auth get-key` prints it. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct CephKey(pub String);
+
+impl fmt::Debug for CephKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CephKey(..)")
+    }
+}
+
+/// A pool's spec, as API clients send and read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PoolSettings {
+    pub backend: PoolBackend,
+    /// The pool is on the hosts that have all of these labels.
+    #[serde(default)]
+    pub host_labels: Labels,
+    /// The projects that may put disks in the pool; all if empty.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    pub projects: Vec<Name>,
+    /// Total size of the disks that a shared pool accepts, in percent of its capacity. The default
+    /// is 100.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
+    pub overcommit_percent: Option<u32>,
+    /// The Ceph user's key. Write-only; an update that omits it keeps the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, max_length = 128))]
+    pub key: Option<CephKey>,
+}
+
+impl PoolSettings {
+    /// Returns the settings of a pool for all hosts and projects.
+    pub fn new(backend: PoolBackend) -> Self {
+        let (host_labels, projects) = Default::default();
+        Self { backend, host_labels, projects, overcommit_percent: None, key: None }
+    }
+
+    /// Returns the path of the first invalid field, and what is wrong with it.
+    ///
+    /// Hosts write these values into Ceph configuration files and QEMU's file names, so the
+    /// separators of those formats are invalid.
+    pub fn first_error(&self) -> Option<(&'static str, &'static str)> {
+        let (path, monitors) = match &self.backend {
+            PoolBackend::Rbd { monitors, .. } => (None, Some(monitors)),
+            directory => (directory.path(), None),
+        };
+        let is_path = |path: &str| {
+            let parts = path.strip_prefix('/').unwrap_or(path).trim_end_matches('/');
+            is_plain(path, 256, "/._-+@")
+                && parts.split('/').all(|it| !matches!(it, "" | "." | ".."))
+        };
+        let are_monitors =
+            |all: &Vec<String>| (1..=7).contains(&all.len()) && all.iter().all(|it| is_monitor(it));
+        let checks = [
+            (
+                path.is_none_or(is_path),
+                "backend/path",
+                "must be a directory of at most 256 letters, digits and `/._-+@`, without `..`",
+            ),
+            (
+                path.is_none_or(|path| path.starts_with('/') || !self.backend.is_shared()),
+                "backend/path",
+                "must be an absolute path",
+            ),
+            (
+                monitors.is_none_or(are_monitors),
+                "backend/monitors",
+                "must have 1 to 7 entries of the form HOST or HOST:PORT, each of at most 64 bytes",
+            ),
+            (self.key.is_none() || monitors.is_some(), "key", "applies only to Ceph"),
+            (
+                self.key.as_ref().is_none_or(|key| is_plain(&key.0, 128, "+/=")),
+                "key",
+                "must be base64, as `ceph auth get-key` prints it",
+            ),
+            (self.host_labels.to_string().len() <= 256, "host_labels", "must be at most 256 bytes"),
+            (self.projects.len() <= 256, "projects", "must have at most 256 entries"),
+            (
+                self.overcommit_percent.is_none_or(|percent| (1..=10_000).contains(&percent)),
+                "overcommit_percent",
+                "must be 1 to 10000",
+            ),
+            (
+                self.overcommit_percent.is_none() || self.backend.is_shared(),
+                "overcommit_percent",
+                "applies only to shared pools",
+            ),
+        ];
+        checks.into_iter().find(|(is_valid, ..)| !is_valid).map(|(_, field, cause)| (field, cause))
+    }
+
+    pub fn allows(&self, project: &Name) -> bool {
+        self.projects.is_empty() || self.projects.contains(project)
+    }
+
+    /// Whether a host with `labels` has the pool.
+    pub fn selects(&self, labels: &Labels) -> bool {
+        self.host_labels.first_missing_in(labels).is_none()
+    }
+}
+
+/// Whether `text` has 1 to `len_max` ASCII letters, digits and characters of `others`.
+fn is_plain(text: &str, len_max: usize, others: &str) -> bool {
+    (1..=len_max).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+fn is_monitor(text: &str) -> bool {
+    let with_port = text.rsplit_once(':').filter(|(_, port)| port.parse::<NonZeroU16>().is_ok());
+    let host = with_port.map_or(text, |(host, _)| host);
+    let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => host.parse::<LocalName>().is_ok(),
+    };
+    is_host && is_plain(text, 64, ".-_:[]")
+}
+
+/// A pool in a host's desired state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredPool {
+    pub id: ObjectId,
+    pub name: Name,
+    pub backend: PoolBackend,
+    /// The control plane reads this back after it was restored from a backup.
+    pub host_labels: Labels,
+    /// `None` until a member has decrypted `sealed`, and for a pool without a key.
+    pub key: Option<CephKey>,
+    /// The encrypted key. It is never sent to a host.
+    pub sealed: Option<Sealed>,
+    /// The random value that is stored in a shared pool and identifies its storage. While it is
+    /// `None`, the manager reads or creates the value, and other hosts do not use the pool.
+    pub token: Option<ObjectId>,
+    /// Whether this host is the manager of the shared pool.
+    pub is_manager: bool,
+    /// Whether the storage keeps a second host from writing to a disk. It never becomes false
+    /// again: a host whose locks fail is excluded instead.
+    pub fences: bool,
+    /// Deleted VMs whose disks the manager must remove.
+    pub removals: Vec<DiskRemoval>,
+}
+
+impl DesiredPool {
+    /// Returns a pool that is not initialised and that another host manages.
+    pub fn new(id: ObjectId, name: Name, backend: PoolBackend) -> Self {
+        let (host_labels, key, sealed, token, is_manager, fences, removals) = Default::default();
+        Self { id, name, backend, host_labels, key, sealed, token, is_manager, fences, removals }
+    }
+}
+
+/// An idempotent request to remove everything of a deleted VM from a shared pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskRemoval {
+    pub vm: VmId,
+    /// The VM's last epoch. Disks of a later epoch belong to a restored VM, and are left alone.
+    pub epoch: u64,
+    /// The VM's name, after which volumes are named.
+    pub name: Name,
+    /// The project of the volumes; `None` for the default project.
+    pub project: Option<Name>,
+    /// Whether to delete the root disk and firmware state. Otherwise they are kept.
+    pub deletes_root: bool,
+    /// The data disks to delete. Every other disk of the VM becomes a volume.
+    pub deleted_disks: Vec<Name>,
+}
+
+/// Whether a host can use a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum PoolHealth {
+    Ready,
+    /// The pool has not been checked or initialised yet.
+    Pending,
+    /// The storage is unmounted, unreachable or hung, or it rejects the credentials.
+    Unavailable,
+    /// The host sees different storage than the pool's other hosts.
+    Mismatched,
+}
+
+/// Whether a host sees the locks that other hosts take in a shared directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum LockSupport {
+    /// There was no other host to test with.
+    #[default]
+    Unknown,
+    Working,
+    Broken,
+}
+
+/// The space of a shared pool.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSpace {
+    /// Free space plus the space that the pool's disks occupy.
+    pub capacity: ByteCount,
+    pub free: ByteCount,
+}
+
+/// A host's report on one pool. Each change costs a Raft entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolReport {
+    pub id: ObjectId,
+    pub health: PoolHealth,
+    /// Why the pool is not ready. At most `POOL_MESSAGE_LEN_MAX` bytes.
+    pub message: String,
+    /// The [`DesiredPool::token`] that the host found in the storage.
+    pub token: Option<ObjectId>,
+    pub locks: LockSupport,
+    /// Set only by the manager, and only if its inventory lists all volumes of the pool.
+    pub space: Option<PoolSpace>,
+    /// The VMs of [`DesiredPool::removals`] whose disks are removed.
+    pub removed: Vec<VmId>,
+}
+
+impl PoolReport {
+    /// Returns a report with only the health set.
+    pub fn new(id: ObjectId, health: PoolHealth) -> Self {
+        let (message, token, locks, space, removed) = Default::default();
+        Self { id, health, message, token, locks, space, removed }
+    }
+}
+
+/// A storage pool, without its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StoragePoolView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: PoolSettings,
+    pub state: PoolState,
+    /// Whether the storage keeps a second host from writing to a disk.
+    pub fences: bool,
+    /// Space for disks. For a local directory, this is the sum over its hosts.
+    pub capacity: ByteCount,
+    /// Total virtual size of the pool's disks and volumes.
+    pub allocated: ByteCount,
+    /// Unused space in the storage of a shared pool.
+    pub free: Option<ByteCount>,
+    /// Number of VMs with a disk in the pool.
+    pub vms: usize,
+    /// Number of deleted VMs whose disks are yet to be removed.
+    pub pending_removals: usize,
+    /// The host that measures a shared pool and manages its volumes.
+    pub manager: Option<HostRef>,
+    /// Number of connected hosts that have the pool.
+    pub hosts: usize,
+    /// Number of those that can use it.
+    pub hosts_ready: usize,
+    /// The first 100 connected hosts that cannot use the pool.
+    pub problems: Vec<PoolProblem>,
+}
+
+/// The health of a pool over all of its connected hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum PoolState {
+    /// Hosts are still checking the pool.
+    Pending,
+    Ready,
+    /// Some hosts cannot use the pool.
+    Degraded,
+    /// The storage has no space for new disks.
+    Full,
+    /// No host can use the pool.
+    Unavailable,
+}
+
+/// Why one host cannot use a pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PoolProblem {
+    pub host: HostRef,
+    pub health: PoolHealth,
+    pub message: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::encoding::codec;
+    use crate::limits::{DESIRED_POOLS_BYTES_MAX, DISK_REMOVALS_MAX, DISKS_MAX, POOLS_MAX};
+    use crate::vm::DesiredSet;
+
+    fn rbd(monitor: &str) -> PoolBackend {
+        let name: LocalName = "x".repeat(63).parse().unwrap();
+        PoolBackend::Rbd { monitors: vec![monitor.to_owned(); 7], pool: name.clone(), user: name }
+    }
+
+    #[test]
+    fn locations_cannot_escape_or_inject_options() {
+        let is_valid = |backend| PoolSettings::new(backend).first_error().is_none();
+        assert!(
+            ["mon-1.example", "10.0.0.1:3300", "[::1]", "[::1]:6789"]
+                .map(rbd)
+                .into_iter()
+                .all(is_valid)
+        );
+        for monitor in ["", "a:0", "a:b", "::1", "-a", "a,b", "a\nkey = b"] {
+            assert!(!is_valid(rbd(monitor)), "{monitor}");
+        }
+        let shared = |path: &str| PoolBackend::SharedDirectory { path: path.to_owned() };
+        assert!(is_valid(shared("/mnt/nfs-1/")));
+        for path in ["", "/", "mnt", "/mnt/../etc", "/mnt//a", "/mnt/a,b"] {
+            assert!(!is_valid(shared(path)), "{path}");
+        }
+    }
+
+    #[test]
+    fn largest_pools_fit_in_their_part_of_a_desired_set() {
+        let (name, id): (Name, _) = ("x".repeat(63).parse().unwrap(), Uuid::max());
+        let labels = ["a", "b"].map(|key| format!("{}={name}", key.repeat(63)));
+        let pool = DesiredPool {
+            host_labels: Labels::from_pairs(labels.iter().map(String::as_str)).unwrap(),
+            key: Some(CephKey("x".repeat(128))),
+            token: Some(ObjectId::from_uuid(id)),
+            ..DesiredPool::new(ObjectId::from_uuid(id), name.clone(), rbd(&"x".repeat(64)))
+        };
+        let removal = DiskRemoval {
+            vm: VmId::from_uuid(id),
+            epoch: u64::MAX,
+            name: name.clone(),
+            project: Some(name.clone()),
+            deletes_root: true,
+            deleted_disks: vec![name; DISKS_MAX],
+        };
+        let mut set = DesiredSet { pools: vec![pool; POOLS_MAX], ..DesiredSet::default() };
+        set.pools[0].removals = vec![removal; DISK_REMOVALS_MAX];
+        assert!(codec::encode(&set).unwrap().len() as u64 <= DESIRED_POOLS_BYTES_MAX);
+    }
+}
