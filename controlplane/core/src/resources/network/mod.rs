@@ -1,0 +1,4 @@
+//! Managed networks and security groups.
+
+pub mod managed;
+pub mod security_group;

@@ -1,0 +1,169 @@
+//! Queries on managed networks: their hosts, their status, and their part of a desired set.
+
+use novacron_protocol::network::view::{NetworkFailure, NetworkStatus, PortView};
+use novacron_protocol::network::{
+    DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
+};
+use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
+use uuid::Uuid;
+
+use crate::resources::host::Host;
+use crate::resources::network::managed::Network;
+use crate::resources::vm::migration::Phase;
+use crate::resources::vm::{Vm, VmKey};
+use crate::state::State;
+
+/// Number of failed hosts that the status of a network names.
+const FAILURES_SHOWN: usize = 20;
+const ID_BOUNDS: [Uuid; 2] = [Uuid::nil(), Uuid::max()];
+
+impl State {
+    pub fn networks(&self) -> impl Iterator<Item = &Network> {
+        self.resources.networks.iter()
+    }
+
+    pub fn network(&self, id: ObjectId) -> Option<&Network> {
+        self.resources.networks.get(id)
+    }
+
+    /// The VMs with a port on `network` and an id above `after`, in id order.
+    pub fn vms_on_network(
+        &self,
+        network: ObjectId,
+        after: Option<VmId>,
+    ) -> impl Iterator<Item = &Vm> {
+        let vms = &self.resources.vms;
+        vms.select(vms.ids_with_key(&VmKey::Network(network)), after)
+    }
+
+    /// The hosts that have or are receiving a VM with a port on `network`, in id order.
+    pub(crate) fn hosts_using(&self, network: ObjectId) -> impl Iterator<Item = HostId> {
+        let [first, last] = ID_BOUNDS.map(|id| VmKey::NetworkHost(network, HostId::from_uuid(id)));
+        self.resources.vms.keys_in(first..=last).filter_map(|key| match key {
+            VmKey::NetworkHost(_, host) => Some(*host),
+            _ => None,
+        })
+    }
+
+    /// The networks on which the VMs of `host` have ports, in id order.
+    pub(crate) fn networks_used_on(&self, host: HostId) -> impl Iterator<Item = &Network> {
+        let [first, last] = ID_BOUNDS.map(|id| VmKey::HostNetwork(host, ObjectId::from_uuid(id)));
+        self.resources.vms.keys_in(first..=last).filter_map(|key| match key {
+            VmKey::HostNetwork(_, network) => self.network(*network),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn has_ports_on(&self, host: HostId, network: ObjectId) -> bool {
+        self.resources.vms.with_key(&VmKey::NetworkHost(network, host)).next().is_some()
+    }
+
+    /// Returns the part of the desired set of `host` that is reserved for the networks of its VMs.
+    pub(crate) fn network_bytes(&self, host: HostId) -> ByteCount {
+        ByteCount(self.networks_used_on(host).map(|network| network.reserved_bytes().0).sum())
+    }
+
+    /// Whether `host` must set up `network`. It keeps a network for as long as its VMs use it.
+    pub(crate) fn gets_network(&self, host: &Host, network: &Network) -> bool {
+        (host.network_report().is_some() && network.selects(host))
+            || self.has_ports_on(host.meta.id, network.meta.id)
+    }
+
+    /// Finds a network whose settings name `project`.
+    pub(crate) fn network_naming(&self, project: &Name) -> Option<&Network> {
+        self.networks().find(|network| {
+            let mut reservations = network.spec.subnets.iter().flat_map(|it| &it.reservations);
+            network.spec.projects.contains(project)
+                || network.spec.forwards.iter().any(|it| it.project == *project)
+                || reservations.any(|it| it.project == *project)
+        })
+    }
+
+    pub(crate) fn desired_networks(&self, host: &Host) -> Vec<DesiredNetwork> {
+        let networks = self.networks().filter(|network| self.gets_network(host, network));
+        networks.map(|network| self.desired_network(host, network)).collect()
+    }
+
+    fn desired_network(&self, host: &Host, network: &Network) -> DesiredNetwork {
+        let (id, spec) = (network.meta.id, &network.spec);
+        // The host that cleans up after a migration no longer has the VM's ports.
+        let is_local = |vm: &&Vm| {
+            let migration = vm.status.migration.as_ref().filter(|it| it.phase != Phase::Cleanup);
+            [vm.status.host, migration.map(|it| it.peer)].contains(&Some(host.meta.id))
+        };
+        let (mut remote_ports, mut peers, mut forwards) = (Vec::new(), Vec::new(), Vec::new());
+        if spec.link.spans_hosts() && self.has_ports_on(host.meta.id, id) {
+            for vm in self.vms_on_network(id, None).filter(|vm| !is_local(vm)) {
+                remote_ports.extend(vm.ports_on(id).map(|port| RemotePort {
+                    vm: vm.meta.name.clone(),
+                    project: vm.meta.project.clone(),
+                    mac: port.mac,
+                    addresses: port.addresses.clone(),
+                }));
+            }
+            peers = self.network_ledger.peers.get(&id).cloned().unwrap_or_default();
+            peers.retain(|peer| Some(*peer) != host.vxlan_endpoint());
+        }
+        for forward in &spec.forwards {
+            let PortForward { protocol, host_port, port, .. } = *forward;
+            let vm = self.resources.vms.by_name(forward.project.as_str(), &forward.vm);
+            let target = vm.filter(is_local).and_then(|vm| vm.ports_on(id).next());
+            for &address in target.iter().flat_map(|it| &it.addresses) {
+                forwards.push(DesiredForward { protocol, host_port, address, port });
+            }
+        }
+        DesiredNetwork {
+            id,
+            number: network.status.number,
+            name: network.meta.name.clone(),
+            link: spec.link.clone(),
+            mtu: spec.effective_mtu(),
+            subnets: network.desired_subnets(),
+            dhcp: spec.serves_dhcp(),
+            dns_servers: spec.dns_servers.clone(),
+            domain: spec.effective_domain(),
+            remote_ports,
+            peers,
+            forwards,
+        }
+    }
+
+    /// Summarises the use and health of `network`. Visits every host.
+    pub fn network_status(&self, network: &Network) -> NetworkStatus {
+        let id = network.meta.id;
+        let mut status = NetworkStatus {
+            number: network.status.number,
+            vms: self.resources.vms.ids_with_key(&VmKey::Network(id)).len() as u64,
+            subnets: network.spec.subnets.iter().map(|it| self.subnet_usage(network, it)).collect(),
+            ..NetworkStatus::default()
+        };
+        for host in self.hosts().filter(|it| it.is_connected() && self.gets_network(it, network)) {
+            match host.network_health(id) {
+                None => status.hosts_pending += 1,
+                Some(NetworkHealth::Ready) => status.hosts_ready += 1,
+                Some(NetworkHealth::Failed(error)) => {
+                    status.hosts_failed += 1;
+                    if status.failures.len() < FAILURES_SHOWN {
+                        let (host, error) = (host.meta.name.clone(), error.clone());
+                        status.failures.push(NetworkFailure { host, error });
+                    }
+                }
+            }
+        }
+        status
+    }
+
+    /// Describes the ports of `vm` for the API.
+    pub fn port_views(&self, vm: &Vm) -> Vec<PortView> {
+        let (name, project) = (&vm.meta.name, &vm.meta.project);
+        let view = |port: &NetworkPort| PortView {
+            slot: port.slot,
+            network: port.network_name.clone(),
+            mac: port.mac,
+            addresses: port.addresses.clone(),
+            dns_name: (self.network(port.network).filter(|it| it.spec.serves_dhcp()))
+                .map(|it| format!("{name}.{project}.{}", it.spec.effective_domain())),
+        };
+        vm.status.ports.iter().map(view).collect()
+    }
+}

@@ -1,0 +1,4 @@
+//! Managed networks and security groups.
+
+pub(super) mod managed;
+pub(super) mod security_group;

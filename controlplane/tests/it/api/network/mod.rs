@@ -1,0 +1,3 @@
+//! Tests of managed networks and security groups.
+
+mod managed;
