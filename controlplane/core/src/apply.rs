@@ -11,7 +11,9 @@ mod identity;
 mod image;
 mod lifecycle;
 mod member;
+mod network;
 mod operation;
+mod pool;
 mod scheduling;
 mod token;
 mod transaction;
@@ -65,9 +67,13 @@ impl State {
         let mut tx = Transaction::new(self, &envelope.actor)
             .in_project(envelope.project.clone())
             .in_trace(envelope.trace);
+        let earlier_vms = tx.watch_security_peers();
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {
+            tx.update_pools();
+            tx.publish_ports();
             tx.update_schedule_targets();
+            tx.update_security_peers(earlier_vms);
             tx.update_accounts(&envelope.command);
         }
         if let Some(key) = &envelope.request {
@@ -162,6 +168,7 @@ impl Transaction<'_> {
             C::RemoveLost { host } => self.remove_lost_host(*host),
             C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
+            C::ResyncPools { host, held } => self.resync_pools(*host, held),
             C::ResyncReplicas { host, vms } => self.resync_replicas(*host, vms),
             C::FinishResync { host, generation, vms } => {
                 self.finish_resync(*host, *generation, vms)
@@ -194,6 +201,9 @@ impl Transaction<'_> {
                 self.restore_as_new(*backup, vm, *host, *live)
             }
             C::TestBackup(request) => self.test_backup(request),
+            C::MoveDisks { vm, request, operation, expected } => {
+                self.move_disks(*vm, request, *operation, *expected)
+            }
             C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),
             C::Place { vm, host } => self.place(*vm, *host),

@@ -147,7 +147,7 @@ impl Command {
                 | ScheduleCommand::Review { .. }
                 | ScheduleCommand::Step { .. }
                 | ScheduleCommand::Report { .. }
-                | ScheduleCommand::CloseDeparture { .. },
+                | ScheduleCommand::CloseTarget { .. },
             ) => Version::FIRST,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),

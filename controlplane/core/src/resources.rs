@@ -9,7 +9,9 @@ pub mod host;
 pub mod identity;
 pub mod image;
 pub mod member;
+pub mod network;
 pub mod operation;
+pub mod pool;
 pub mod restore;
 pub mod scheduling;
 pub mod token;
@@ -57,6 +59,9 @@ macro_rules! registry {
             Backup(backups: backup::catalog::BackupSpec),
             Repository(repositories: backup::repository::RepositorySpec),
             Schedule(schedules: backup::schedule::ScheduleSpec),
+            SecurityGroup(security_groups: novacron_protocol::network::security::SecurityGroupSpec),
+            Network(networks: novacron_protocol::network::NetworkSpec),
+            Pool(pools: pool::StoragePoolSpec),
         }
     };
 }
@@ -153,6 +158,8 @@ impl ResourceKind {
             Self::Member => AccessKind::Members,
             Self::Backup => AccessKind::Backups,
             Self::Repository => AccessKind::Repositories,
+            Self::Pool => AccessKind::Pools,
+            Self::Network => AccessKind::Networks,
             Self::Host => AccessKind::Hosts,
             Self::Image => AccessKind::Images,
             Self::Vm | Self::InstanceGroup => AccessKind::Vms,
@@ -164,6 +171,7 @@ impl ResourceKind {
             Self::AlertRule | Self::Silence => AccessKind::Alerts,
             Self::HostGroup | Self::SchedulingPolicy => AccessKind::Scheduling,
             Self::Schedule => AccessKind::Schedules,
+            Self::SecurityGroup => AccessKind::SecurityGroups,
             Self::Receiver => AccessKind::Receivers,
             Self::Token => AccessKind::JoinTokens,
             Self::User | Self::Login | Self::ApiToken => AccessKind::Users,

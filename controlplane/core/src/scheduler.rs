@@ -11,6 +11,7 @@ pub mod failover;
 pub mod filter;
 mod fit;
 mod index;
+pub mod network;
 pub mod platform;
 pub(crate) mod preemption;
 pub mod rebalance;

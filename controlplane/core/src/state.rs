@@ -9,7 +9,9 @@ mod cost;
 pub mod credentials;
 pub mod group;
 mod idempotency;
+mod network;
 mod policy;
+mod pool;
 mod project;
 mod repository;
 mod schedule;
@@ -49,6 +51,7 @@ use crate::resources::identity::pki::PkiState;
 use crate::resources::identity::secret::DataKey;
 use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
+use crate::resources::network::managed::NetworkLedger;
 use crate::resources::operation::{Operation, OperationKey, OperationSubject};
 use crate::resources::restore::RestoreInfo;
 use crate::resources::scheduling::rebalance::RebalancerState;
@@ -89,6 +92,7 @@ pub struct State {
     pub(crate) rebalancer: Arc<RebalancerState>,
     pub(crate) failover_reserve: FailoverReserve,
     pub(crate) usage_ledger: UsageLedger,
+    pub(crate) network_ledger: NetworkLedger,
     pub(crate) schedule_activities: OrdMap<ObjectId, Arc<ScheduleActivity>>,
 }
 
@@ -259,25 +263,25 @@ impl State {
         self.resources.vms.with_key(&VmKey::Unplaced)
     }
 
-    /// All detached volumes, each with its host.
+    /// All detached volumes, each with its host. That is the pool's manager for a shared volume.
     pub fn volumes(&self) -> BTreeMap<VolumeId, (&Host, &Volume)> {
-        let mut all = BTreeMap::new();
-        for host in self.hosts() {
-            let volumes = host.status.inventory.iter().flat_map(|inventory| &inventory.volumes);
-            all.extend(volumes.map(|volume| (volume.id, (host, volume))));
-        }
-        all
+        self.hosted_volumes().map(|(host, volume)| (volume.id, (host, volume))).collect()
     }
 
-    /// Finds a detached volume and its host.
+    /// Finds a detached volume and its host, or the manager of its shared pool.
     pub fn volume(&self, id: VolumeId) -> Option<(&Host, &Volume)> {
-        self.hosts().find_map(|host| Some((host, host.volume(id)?)))
+        self.hosted_volumes().find(|(_, volume)| volume.id == id)
+    }
+
+    fn hosted_volumes(&self) -> impl Iterator<Item = (&Host, &Volume)> {
+        let local = self.hosts().flat_map(|host| host.volumes().map(move |volume| (host, volume)));
+        self.shared_volumes().chain(local)
     }
 
     /// The VM whose spec claims a volume.
     pub fn volume_user(&self, id: VolumeId) -> Option<&Vm> {
-        let mut live = self.vms().filter(|vm| vm.status.target != TargetState::Absent);
-        live.find(|vm| vm.volumes().any(|volume| volume == id))
+        let mut claiming = self.resources.vms.with_key(&VmKey::Volume(id));
+        claiming.find(|vm| vm.status.target != TargetState::Absent)
     }
 
     /// The host to which `vm` is assigned.
@@ -400,18 +404,21 @@ impl State {
         // `vms_on` and `replicas_on`.
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
-        Some(DesiredSet {
+        Some(Self::fit_firewall(DesiredSet {
             generation,
             disarmed,
             vms,
             replicas,
+            pools: self.desired_pools(host),
             schedules: self.desired_schedules(host.meta.id),
+            networks: self.desired_networks(host),
+            firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
             repositories: self
                 .repositories_on(host.meta.id)
                 .map(|it| it.access().for_site(host.site()))
                 .collect(),
-        })
+        }))
     }
 
     /// Whether a disk replica status reported by `host` changes the cluster state.
@@ -438,7 +445,7 @@ impl State {
         holding > all / 2
     }
 
-    /// Whether `vm` is assigned to `host` and has no migration that prevents a failover.
+    /// Whether `vm` is assigned to `host` and has no migration or disk move that prevents a failover.
     ///
     /// A migrating VM must not fail over, because it may be running on the migration's other host.
     /// In the last phase, `Cleanup`, the other host only deletes its copy of the VM. That takes
@@ -446,7 +453,9 @@ impl State {
     /// cannot finish, and failover is allowed.
     pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
         let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
-        vm.status.host == Some(host) && vm.status.migration.as_ref().is_none_or(is_over)
+        vm.status.host == Some(host)
+            && vm.status.migration.as_ref().is_none_or(is_over)
+            && vm.status.disk_move.is_none()
     }
 
     pub(crate) fn is_connected(&self, host: HostId) -> bool {

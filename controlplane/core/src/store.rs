@@ -151,6 +151,14 @@ impl<S: Spec> Store<S> {
         self.keys.range(keys).filter_map(|id| self.get(*id))
     }
 
+    /// The keys in use within a range, in ascending order.
+    pub(crate) fn keys_in(
+        &self,
+        keys: RangeInclusive<S::Key>,
+    ) -> impl DoubleEndedIterator<Item = &S::Key> {
+        self.keys.keys_in(keys)
+    }
+
     /// The keys in use, in ascending order, each with its number of objects.
     pub(crate) fn key_counts(&self) -> impl Iterator<Item = (&S::Key, usize)> {
         self.keys.counts()

@@ -145,7 +145,7 @@ mod tests {
         labels/tier: - -> web, Now
         memory: 1073741824 -> 2147483648, NextStart
         networks/0/bridge: - -> br0, NextStart
-        networks/1: - -> {"bridge":null,"mac":null,"model":null,"network":null,"pci_slot":null,"slot":null,"vlan":null}, NextStart
+        networks/1: - -> {"bridge":null,"mac":null,"model":null,"network":null,"pci_slot":null,"slot":null,"vlan":null}, Live
         on_disconnect: keep -> fence, Now
         "#);
     }

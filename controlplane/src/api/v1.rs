@@ -10,12 +10,13 @@ mod identity;
 mod image;
 mod member;
 mod metrics;
+mod network;
 mod operation;
 mod scheduling;
+mod storage;
 mod token;
 mod view;
 mod vm;
-mod volume;
 
 use super::routes::RouteTable;
 
@@ -48,11 +49,15 @@ pub(super) fn routes() -> RouteTable {
         host::group(),
         scheduling::policy::host_groups(),
         scheduling::policy::policies(),
+        network::managed::group(),
+        network::managed::project_group(),
         identity::key::group(),
         identity::secret::group(),
+        network::security_group::group(),
         image::group(),
         image::import::group(),
-        volume::group(),
+        storage::pool::group(),
+        storage::volume::group(),
         vm::group(),
         scheduling::group::group(),
         scheduling::capacity::group(),

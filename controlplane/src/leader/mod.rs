@@ -503,6 +503,13 @@ fn send_desired_set(
             }
         }
     }
+    for pool in &mut set.pools {
+        match keyring.open_pool(pool) {
+            Ok(()) => {}
+            Err(KeyringError::Locked(_)) => return false,
+            Err(error) => tracing::error!(pool = %pool.name, %error, "cannot read the key"),
+        }
+    }
     for access in &mut set.repositories {
         match keyring.open_repository(access) {
             Ok(()) => {}

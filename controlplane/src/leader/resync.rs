@@ -140,6 +140,13 @@ impl HostResyncer {
         if self.cluster.state().host(host).is_none() {
             self.propose(HostCommand::Adopt { host, inventory }.into()).await?;
         }
+        let mut held = std::mem::take(&mut desired.pools);
+        for pool in &mut held {
+            self.keyring.seal_pool(pool).await?;
+        }
+        if !held.is_empty() {
+            self.propose(HostCommand::ResyncPools { host, held }.into()).await?;
+        }
         let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
         let (count, generation) = (vms.len(), desired.generation);
         let replicas = desired

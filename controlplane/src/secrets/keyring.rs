@@ -14,6 +14,7 @@ use novacron_daemon::Clock;
 use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
+use novacron_protocol::storage::pool::{CephKey, DesiredPool};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::{Digest, MemberId};
@@ -146,6 +147,23 @@ impl Keyring {
             let plain = self.open_cached(SealPurpose::of_vm(vm), &sealed)?;
             vm.spec.cloud_init.user_data = Some(into_text(plain)?);
         }
+        Ok(())
+    }
+
+    /// Decrypts the key of a storage pool for a host.
+    pub(crate) fn open_pool(&self, pool: &mut DesiredPool) -> Result<(), KeyringError> {
+        if let Some(sealed) = pool.sealed.take() {
+            pool.key = Some(CephKey(into_text(self.open_cached(SealPurpose::Pool, &sealed)?)?));
+        }
+        Ok(())
+    }
+
+    /// Encrypts the key of a pool that a host reported. Discards any ciphertext from the host.
+    pub(crate) async fn seal_pool(&self, pool: &mut DesiredPool) -> Result<(), KeyringError> {
+        pool.sealed = match pool.key.take() {
+            Some(key) => Some(self.seal(SealPurpose::Pool, key.0.as_bytes()).await?),
+            None => None,
+        };
         Ok(())
     }
 

@@ -12,6 +12,7 @@ mod identity;
 mod images;
 mod input;
 mod metrics;
+mod network;
 mod openapi;
 mod reading;
 mod scheduling;

@@ -10,10 +10,19 @@ import schemathesis
 # Rules that JSON Schema cannot express, as patterns for "POINTER: MESSAGE".
 RULES = {
     "depends on the state of the cluster": [
-        r"there is no (image|role|secret|user|volume) |no host has a pool",
+        r"there is no (image|pool|role|secret|user|volume) |is not among the projects of",
+        r"unless the pool is shared|cannot change the location|/key: is required for Ceph",
         r"cannot be changed|are read-only for hosts",
         r"the image has no disk|replicate requires a VM with at least one disk",
         r"/role: role \S+ grants nothing",
+    ],
+    "depends on a pool's backend": [
+        r"/backend/(path|monitors): must|applies only to (Ceph|shared pools)|/key: must be base64",
+        r"/host_labels: must be at most 256 bytes",
+    ],
+    "parses an IP address or prefix, or depends on a network's type": [
+        r"/(subnets|dns_servers|addresses)(/\S+)?: |/forwards: must be empty|forwards port \d+ twice",
+        r"/link(/\w+)?: |has no network |/projects: there is no project",
     ],
     "compares two values": [
         r"/(cpus_max|memory_max): must be \d",

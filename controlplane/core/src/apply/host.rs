@@ -41,14 +41,16 @@ impl Transaction<'_> {
     pub(crate) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         let host = self.require_host(id)?;
         if host.status.inventory.as_ref() != Some(inventory) {
-            let mut host = host.clone();
+            let (before, mut host) = (host.clone(), host.clone());
             let is_relabelled = host.meta.labels != inventory.labels;
             host.meta.labels = inventory.labels.clone();
             host.status.location = HostLocation::of(&inventory.labels);
             host.status.group = self.resources.host_groups.grouping_for(&inventory.labels);
-            host.status.inventory = Some(inventory.clone());
+            let previous = host.status.inventory.replace(inventory.clone());
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
+            self.observe_networks(&before);
+            self.observe_pools(id, inventory, &previous.map(|it| it.volumes).unwrap_or_default());
             self.observe_volumes(&inventory.volumes);
             // The desired set says which repositories are in the host's site.
             if is_relabelled && self.repositories_on(id).next().is_some() {

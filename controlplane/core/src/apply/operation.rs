@@ -136,6 +136,11 @@ impl Transaction<'_> {
             self.end_operation(id, OperationStatus::Cancelled { reason });
             return Ok(Outcome::Done);
         }
+        if let (OperationKind::MoveDisks, OperationSubject::Vm(vm)) = (kind, subject) {
+            self.cancel_disk_move(vm);
+            self.end_operation(id, OperationStatus::Cancelled { reason });
+            return Ok(Outcome::Done);
+        }
         if let (OperationKind::CreateBackup, OperationSubject::Backup(backup)) = (kind, subject) {
             self.cancel_backup(backup, reason);
             return Ok(Outcome::Done);
@@ -182,6 +187,9 @@ impl Transaction<'_> {
                     (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
                         self.stop_drain_for(vm, "did not migrate in time");
                         self.cancel_migration(vm);
+                    }
+                    (OperationKind::MoveDisks, OperationSubject::Vm(vm)) => {
+                        self.cancel_disk_move(vm);
                     }
                     (_, OperationSubject::Backup(backup)) => self.expire_backup(backup, &reason),
                     (OperationKind::TestBackup, OperationSubject::Vm(vm)) => {
@@ -279,6 +287,9 @@ impl State {
         if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
             let to = self.host_name(Some(migration.peer));
             return format!("the VM is migrating from {host} to host {to}");
+        }
+        if let Some(queue) = vm.status.disk_move.as_ref().filter(|_| host.is_connected()) {
+            return format!("{host} is moving {}", queue.describe());
         }
         if let Some(progress) = self.restore_progress(vm)
             && self.is_connected(host.meta.id)

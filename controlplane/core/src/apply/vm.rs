@@ -2,6 +2,7 @@
 
 mod adopt;
 mod clone;
+mod disk_move;
 mod migration;
 mod network;
 mod pin;
@@ -74,6 +75,13 @@ impl Transaction<'_> {
         let manifest = vm_manifest(new.id, self.target_project(), &new.name, &spec);
         self.require_project(&manifest.project)?;
         self.resources.vms.check_new(&manifest)?;
+        if let Some(pool) = self.pools().find(|pool| pool.status.removals.contains_key(&new.id)) {
+            return Err(conflict!(
+                "cannot create VM {}: a deleted VM with its id is still being removed from {pool}; \
+                 try again later",
+                new.name
+            ));
+        }
         let target = match new.start {
             StartPolicy::Start => TargetState::Running,
             StartPolicy::LeaveStopped => TargetState::Stopped,
@@ -81,8 +89,11 @@ impl Transaction<'_> {
         let domain_name = self.substitute_domain_name(new.id, &new.name);
         let status =
             StoredVmStatus { domain_name, boot, media, target, ..StoredVmStatus::default() };
-        let vm = Vm { status, ..self.new_object(manifest) }.measured();
+        let mut vm = Vm { status, ..self.new_object(manifest) };
+        vm.status.ports = self.plan_ports(&vm, None)?;
+        let vm = vm.measured();
         self.check_rules(&vm)?;
+        self.check_pools(&vm)?;
         self.check_vm_quota(&vm, ByteCount::ZERO)?;
         Ok(vm)
     }
@@ -91,6 +102,8 @@ impl Transaction<'_> {
     pub(crate) fn insert_vm(&mut self, vm: Vm) {
         let (id, message) = (vm.meta.id, format!("{vm} accepted"));
         self.put(vm);
+        // The same command may create further VMs.
+        self.charge_pools(id);
         self.emit(EventKind::Created(ResourceKind::Vm), ResourceId::Vm(id), message);
     }
 
@@ -146,6 +159,7 @@ impl Transaction<'_> {
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
         // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
+        self.cancel_disk_move(id);
         let keeps_replica = |vm: &&Vm| {
             target == TargetState::Absent
                 && vm.status.keeps_disks
@@ -191,8 +205,11 @@ impl Transaction<'_> {
     pub(crate) fn assign_host(&mut self, id: VmId, host_id: HostId) -> Option<String> {
         let copied_at = self.promote_replica(id, host_id);
         self.pin_for_start(id, host_id);
+        // Unlike a counter, the clock does not go back when a control-plane backup is restored.
+        let now_ms = self.clock.0;
         self.update_vm(id, |status| {
             status.host = Some(host_id);
+            status.epoch = now_ms.max(status.epoch + 1);
             (status.lease_generation, status.hardware_revision) = (Generation(0), Generation(0));
             status.arrival_revision = Generation(0);
         });
@@ -277,6 +294,7 @@ impl Transaction<'_> {
         self.release_leftovers(id);
         let Some(vm) = self.resources.vms.remove(id) else { return };
         self.changed.push(ResourceId::Vm(id));
+        self.remove_shared_disks(&vm);
         if let Some(host_id) = vm.status.host {
             self.leave_host(host_id, vm.usage());
         }

@@ -1,6 +1,7 @@
 //! Commands on hosts.
 
 use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::storage::pool::DesiredPool;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
@@ -60,6 +61,8 @@ pub enum HostCommand {
     },
     /// Records that a host replaced its expired certificate.
     RecordReenrolment { host: HostId },
+    /// After a restore, imports the pools in a host's desired state. Their keys are encrypted.
+    ResyncPools { host: HostId, held: Vec<DesiredPool> },
 }
 
 impl HostCommand {
@@ -80,6 +83,7 @@ impl HostCommand {
             | Self::ConfirmDown { .. }
             | Self::RemoveLost { .. }
             | Self::Adopt { .. }
+            | Self::ResyncPools { .. }
             | Self::ResyncReplicas { .. }
             | Self::FinishResync { .. }
             | Self::RecordReenrolment { .. }

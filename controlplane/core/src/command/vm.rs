@@ -1,6 +1,7 @@
 //! Commands on VMs.
 
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
+use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ConsoleKind, LocalOverride, VmSpec};
 use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, VmId};
@@ -63,6 +64,8 @@ pub enum VmCommand {
     RestoreAsNew { backup: ObjectId, vm: NewVm, host: Option<HostId>, live: bool },
     /// Boots a backup in a temporary VM. The operation's result is that of the test.
     TestBackup(BootTestRequest),
+    /// Moves a VM's disks to another pool on its host.
+    MoveDisks { vm: VmId, request: MoveDisks, operation: OperationId, expected: Option<LogIndex> },
 }
 
 impl VmCommand {
@@ -93,6 +96,7 @@ impl VmCommand {
             | Self::FinishPreemption { .. }
             | Self::RestartPreempted { .. }
             | Self::Migrate { .. }
+            | Self::MoveDisks { .. }
             | Self::Place { .. }
             | Self::PlaceReplica { .. }
             | Self::AdoptOverride { .. }

@@ -6,6 +6,7 @@
 
 mod backup;
 mod condition;
+mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -115,6 +116,7 @@ impl AlertEvaluator {
             AlertCondition::BackupFailed => (backup::failed(state), Duration::ZERO),
             AlertCondition::BackupOverdue => (backup::overdue(state, at), Duration::ZERO),
             AlertCondition::ScheduleFailed => (backup::failed_schedules(state), Duration::ZERO),
+            AlertCondition::PoolUnhealthy => (pool::unhealthy(state), Duration::ZERO),
             AlertCondition::RuleFailure => (self.failures(), Duration::ZERO),
             other => {
                 let mut findings = condition::check(other, results, firing, state, at);

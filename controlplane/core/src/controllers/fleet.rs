@@ -365,7 +365,7 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
         return host.confirms_leftover_removed(report);
     }
     let Some(vm) = state.vm(report.id) else { return false };
-    if vm.migration_event(host, report).is_some() {
+    if vm.migration_event(host, report).is_some() || vm.disk_move_outcome(host, report).is_some() {
         return true;
     }
     // The state machine ignores a report from a host that does not own the VM. It also ignores a

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeSet;
 
-use novacron_protocol::HostId;
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{HostId, Name};
 
 use crate::resources::host::Host;
 use crate::state::State;
@@ -31,9 +31,14 @@ impl LockedKeys {
         if self.0.is_empty() {
             return BTreeSet::new();
         }
+        let is_locked = |pool: &Name| {
+            let key = state.pool(pool).and_then(|pool| pool.spec.key.as_ref());
+            key.is_some_and(|sealed| self.0.contains(&sealed.key))
+        };
         let is_withheld = |host: &&Host| {
             state.vms_on(host.meta.id).any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
+                || host.status.pools.keys().any(is_locked)
                 || state
                     .repositories_on(host.meta.id)
                     .any(|it| self.0.contains(&it.spec.secrets.key))

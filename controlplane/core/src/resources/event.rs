@@ -179,6 +179,15 @@ pub enum EventKind {
     /// An instance group cannot create or remove an instance, for example because of a quota.
     #[strum(to_string = "instance-group.blocked")]
     GroupBlocked,
+    /// A host could not set up a managed network.
+    #[strum(to_string = "network.failed")]
+    NetworkFailed,
+    /// A host set up a managed network after a failure.
+    #[strum(to_string = "network.recovered")]
+    NetworkRecovered,
+    /// After a control-plane restore, a host reported a VM with the address of another VM.
+    #[strum(to_string = "vm.address-conflict")]
+    VmAddressConflict,
     /// A user received the key of a backup repository.
     #[strum(to_string = "repository.key-exported")]
     RepositoryKeyExported,
@@ -215,6 +224,12 @@ pub enum EventKind {
     /// A run of a schedule failed, and has no retries left.
     #[strum(to_string = "schedule.failed")]
     ScheduleFailed,
+    /// A host cannot use one of its storage pools.
+    #[strum(to_string = "pool.unavailable")]
+    PoolUnavailable,
+    /// A host can use a storage pool again.
+    #[strum(to_string = "pool.recovered")]
+    PoolRecovered,
     /// Runs of a schedule could not start in time.
     #[strum(to_string = "schedule.missed")]
     ScheduleMissed,

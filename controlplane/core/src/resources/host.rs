@@ -8,6 +8,7 @@ use novacron_protocol::host::{
 };
 use novacron_protocol::limits::HOSTS_MAX;
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
+use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmSpec, VmState};
@@ -56,7 +57,13 @@ impl Spec for HostSpec {
                 .map(HostKey::Platform),
         ];
         let leftovers = host.status.leftovers.iter().map(|vm| HostKey::Leftover(vm.id));
-        keys.into_iter().flatten().chain(leftovers).collect()
+        let pools = host.status.pools.values().flat_map(|pool| {
+            let health = host.is_connected().then_some(HostKey::Pool(pool.id, pool.health));
+            health
+                .into_iter()
+                .chain((pool.locks == LockSupport::Broken).then_some(HostKey::BrokenLocks(pool.id)))
+        });
+        keys.into_iter().flatten().chain(leftovers).chain(pools).collect()
     }
 }
 
@@ -74,6 +81,10 @@ pub enum HostKey {
     /// Indexes hosts by rack and by site.
     Domain(FailureDomain, DomainId),
     Group(ObjectId),
+    /// Indexes connected hosts by each of their storage pools and its health.
+    Pool(ObjectId, PoolHealth),
+    /// Indexes hosts by the shared pools in which they do not see the locks of other hosts.
+    BrokenLocks(ObjectId),
 }
 
 /// Identifies one host, rack or site among the failure domains of its kind.
@@ -118,6 +129,18 @@ pub struct HostGrouping {
     pub memory_percent: Option<u32>,
 }
 
+/// The state of a storage pool on one host, derived from the pool and the host's inventory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPool {
+    pub id: ObjectId,
+    pub is_shared: bool,
+    /// `false` if the host's labels no longer match, and it keeps the pool only for existing disks.
+    pub is_selected: bool,
+    pub health: PoolHealth,
+    /// The latest conclusive test of locks. A manager passes when another host sees its lock.
+    pub locks: LockSupport,
+}
+
 /// The control plane's record of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -158,6 +181,8 @@ pub struct HostStatus {
     /// Volumes that were deleted but still appear in the agent's last report. VMs cannot attach
     /// them.
     pub deleted: Vec<VolumeId>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pools: BTreeMap<Name, HostPool>,
 }
 
 impl Default for HostStatus {
@@ -179,6 +204,7 @@ impl Default for HostStatus {
             needs_resync: false,
             drain: None,
             deleted: Vec::new(),
+            pools: BTreeMap::new(),
         }
     }
 }
@@ -258,21 +284,50 @@ impl Host {
     }
 
     /// Capacity of the file system of `pool`, or of the default disk directory. `None` if the host
-    /// has no such pool.
+    /// has no such local pool.
     pub fn disk_capacity(&self, pool: Option<&Name>) -> Option<PoolCapacity> {
-        self.status.inventory.as_ref().and_then(|inventory| inventory.pool_capacity(pool))
+        self.status.inventory.as_ref().filter(|_| !self.shares_pool(pool))?.pool_capacity(pool)
+    }
+
+    /// The health of `pool` on this host, or `None` if the host does not have it.
+    pub fn pool_health(&self, pool: &Name) -> Option<PoolHealth> {
+        Some(self.status.pools.get(pool)?.health)
+    }
+
+    /// Whether this host can take VMs with disks in `pool`.
+    pub fn can_use_pool(&self, pool: &Name) -> bool {
+        self.status
+            .pools
+            .get(pool)
+            .is_some_and(|it| it.is_selected && it.health == PoolHealth::Ready)
+    }
+
+    /// Whether `pool` is a shared pool of this host.
+    pub fn shares_pool(&self, pool: Option<&Name>) -> bool {
+        pool.and_then(|name| self.status.pools.get(name)).is_some_and(|it| it.is_shared)
+    }
+
+    pub(crate) fn pool_report(&self, pool: ObjectId) -> Option<&PoolReport> {
+        self.status.inventory.as_ref()?.pool_reports.iter().find(|report| report.id == pool)
+    }
+
+    /// The detached volumes on this host's own storage.
+    pub fn volumes(&self) -> impl Iterator<Item = &Volume> {
+        let is_local = |pool: &Name| self.status.pools.get(pool).is_some_and(|it| !it.is_shared);
+        let listed = self.status.inventory.iter().flat_map(|inventory| &inventory.volumes);
+        listed.filter(move |volume| volume.pool.as_ref().is_none_or(is_local))
     }
 
     /// Finds a detached volume on this host.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
-        self.status.inventory.as_ref().and_then(|inventory| inventory.volume(id))
+        self.volumes().find(|volume| volume.id == id)
     }
 
     /// Formats the host's detached volumes for a message, such as `2 volume(s): web-data, db-data`.
     /// Returns `None` if there are none.
     pub(crate) fn describe_volumes(&self) -> Option<String> {
         const NAMED_MAX: usize = 5;
-        let volumes = &self.status.inventory.as_ref()?.volumes;
+        let volumes: Vec<&Volume> = self.volumes().collect();
         let named = volumes.iter().take(NAMED_MAX).map(|volume| volume.name.as_str());
         let more = (volumes.len() > NAMED_MAX).then_some("...");
         let names: Vec<&str> = named.chain(more).collect();

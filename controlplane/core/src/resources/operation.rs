@@ -140,6 +140,7 @@ pub enum OperationKind {
     VerifyRepository,
     SyncRepository,
     BackUpControlPlane,
+    MoveDisks,
 }
 
 /// Status of an operation, in lifecycle order.
@@ -167,7 +168,7 @@ impl OperationKind {
     /// Returns the time after which an unfinished operation of this kind fails.
     pub const fn timeout(self) -> Millis {
         match self {
-            Self::MigrateVm | Self::CloneVm => MIGRATION_TIMEOUT,
+            Self::MigrateVm | Self::CloneVm | Self::MoveDisks => MIGRATION_TIMEOUT,
             Self::TestBackup => Millis(BOOT_TEST_TIMEOUT_MAX.0 + OPERATION_TIMEOUT.0),
             Self::DrainHost | Self::RestoreVm => DRAIN_TIMEOUT,
             Self::CreateBackup => BACKUP_TIMEOUT,

@@ -1,18 +1,22 @@
 //! VMs: their spec, placement and last reported state.
 
 pub mod action;
+pub mod disk_move;
 pub mod migration;
 pub mod preemption;
 pub mod replica;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
+use novacron_protocol::encoding::tagged;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::network::NetworkPort;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
@@ -25,12 +29,16 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use self::disk_move::DiskMoveQueue;
 use self::migration::Migration;
 use self::preemption::Preemption;
 use self::replica::ReplicaSet;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
 use crate::store::{Manifest, Object, Spec};
+
+/// Encoded size of the name and list header of [`DesiredVm::ports`].
+const PORTS_KEY_BYTES: usize = 8;
 
 /// A virtual machine.
 pub type Vm = Object<VmSpec>;
@@ -68,8 +76,10 @@ impl Spec for VmSpec {
         .chain(vm.spec.placement.preemptible.then(|| VmKey::Preemptible(vm.meta.project.clone())))
         .chain(vm.status.preemption.as_ref().map(|_| VmKey::Preempted))
         .chain(vm.status.restore.as_ref().map(|restore| VmKey::Restoring(restore.manifest)))
+        .chain(vm.volumes().map(VmKey::Volume))
         .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
+        .chain(vm.status.ports.iter().flat_map(|port| VmKey::of_port(vm, port)))
         .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
         .collect()
     }
@@ -109,9 +119,27 @@ pub enum VmKey {
     Group(ObjectId),
     /// Indexes VMs by the manifest of the backup from which they are being restored.
     Restoring(ObjectId),
+    /// Indexes VMs by managed network.
+    Network(ObjectId),
+    /// Indexes VMs by managed network and assigned address.
+    Address(ObjectId, IpAddr),
+    /// Ranges of these keys list the hosts with VMs on a network.
+    NetworkHost(ObjectId, HostId),
+    /// Ranges of these keys list the networks of the VMs on a host.
+    HostNetwork(HostId, ObjectId),
+    /// Indexes VMs by the volumes that their specs claim.
+    Volume(VolumeId),
 }
 
 impl VmKey {
+    fn of_port(vm: &Vm, port: &NetworkPort) -> impl Iterator<Item = Self> {
+        let id = port.network;
+        (vm.hosts())
+            .flat_map(move |host| [Self::NetworkHost(id, host), Self::HostNetwork(host, id)])
+            .chain(port.addresses.iter().map(move |address| Self::Address(id, *address)))
+            .chain([Self::Network(id)])
+    }
+
     pub(crate) fn selecting(project: &Name, (key, value): (&str, &str)) -> Self {
         Self::Selecting([key, value, project.as_str()].join(" ").into())
     }
@@ -183,13 +211,18 @@ pub struct StoredVmStatus {
     /// has used UEFI.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_secure_boot_keys: Option<bool>,
-    /// Number of migrations started, including aborted ones.
+    /// Number of migrations and disk moves started, including aborted ones.
     pub attempts: u32,
     /// When the latest migration started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub migrated_at: Option<Timestamp>,
     /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
+    /// The disks that are moving to another pool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_move: Option<Box<DiskMoveQueue>>,
+    /// See [`DesiredVm::epoch`].
+    pub epoch: u64,
     /// Where the host gets the data for creating the VM's disks: from an image, from another VM (a
     /// clone) or from a disk replica (a failover). Once the disks exist, this field returns to its
     /// default, `Image`.
@@ -199,6 +232,10 @@ pub struct StoredVmStatus {
     pub restore: Option<Box<DesiredRestore>>,
     /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
+    /// Whether this record was imported, after a restore of the control plane, from a host that was
+    /// only removing its copy. The VM may be alive elsewhere, so its shared disks must stay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stale_copy: bool,
     /// Disks that were removed from the spec but that the host has not detached yet. Each is paired
     /// with the VM's `revision` at the removal.
     pub detached: Vec<(Name, Generation)>,
@@ -217,6 +254,9 @@ pub struct StoredVmStatus {
     pub dedicated: Vec<(HostId, DedicatedAssignment)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preemption: Option<Box<Preemption>>,
+    /// The NICs on managed networks, with their addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<NetworkPort>,
 }
 
 impl StoredVmStatus {
@@ -264,9 +304,12 @@ impl Default for StoredVmStatus {
             attempts: 0,
             migrated_at: None,
             migration: None,
+            disk_move: None,
+            epoch: 0,
             origin: DiskOrigin::Image,
             restore: None,
             keeps_disks: false,
+            is_stale_copy: false,
             detached: Vec::new(),
             detached_size: ByteCount::ZERO,
             held_vcpus: 0,
@@ -274,6 +317,7 @@ impl Default for StoredVmStatus {
             group: None,
             dedicated: Vec::new(),
             preemption: None,
+            ports: Vec::new(),
         }
     }
 }
@@ -291,7 +335,7 @@ pub struct VmReport {
     pub defined: Generation,
     pub has_snapshots: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<std::net::IpAddr>,
+    pub addresses: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<ObservedRestore>>,
 }
@@ -506,15 +550,18 @@ impl Vm {
         let images: usize = images.map(ImageBoot::encoded_len_max).sum();
         let assignment = self.spec.dedicated.assignment_len_max(self.spec.cpus);
         let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images + assignment;
-        self.status.entry_bytes = ByteCount(bytes as u64);
+        let ports =
+            self.status.ports.iter().map(|port| tagged::encoded_len(port) + PORTS_KEY_BYTES);
+        self.status.entry_bytes = ByteCount((bytes + ports.sum::<usize>()) as u64);
         self
     }
 
     /// The disk space reserved for the VM.
     pub(crate) fn disk_usage(&self) -> ResourceUsage {
         let mut usage = ResourceUsage::default();
-        let data = self.spec.disks.iter().map(|disk| (&disk.pool, disk.size));
-        let all = data.chain([(&self.spec.root.pool, self.root_disk())]);
+        let data = self.spec.disks.iter().map(|disk| (disk.pool.as_ref(), disk.size));
+        let root = (self.spec.root.pool.as_ref(), self.root_disk());
+        let all = data.chain([root]).chain(self.moving_disks());
         for (pool, size) in all.filter(|(_, size)| *size > ByteCount::ZERO) {
             let sum = match pool {
                 Some(pool) => usage.pools.entry(pool.clone()).or_default(),
@@ -576,6 +623,8 @@ impl Vm {
                 .cloned()
                 .map(Box::new),
             preempted: self.is_released(),
+            epoch: self.status.epoch,
+            disk_move: self.status.disk_move.as_ref().map(|it| Box::new(it.current.clone())),
             boot: self.status.boot.clone(),
             media: self.status.media.clone(),
             migration_role: MigrationRole::Resident,
@@ -586,6 +635,7 @@ impl Vm {
                 .map(|kind| OneShotAction { number: self.status.actions, kind }),
             origin: self.status.origin,
             restore: self.status.restore.clone(),
+            ports: self.status.ports.clone(),
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

@@ -114,9 +114,14 @@ fn joint_moves(
 /// Whether `vm` is to restart elsewhere. Stopped, paused and non-HA VMs are not. A paused VM cannot
 /// resume elsewhere, because its memory was lost with the `host`.
 fn restarts(state: &State, vm: &Vm, host: &Host) -> bool {
+    // A host that returns starts a VM without a lease from its journal. Only the storage can then
+    // keep it from writing to the same disks.
+    let mut pools = vm.disk_pools().filter_map(|(pool, _)| state.pool(pool?));
+    let may_have_two_writers =
+        !vm.spec.needs_lease() && pools.any(|pool| pool.is_shared() && !pool.status.fences);
     vm.status.target == TargetState::Running
         && !state.has_only_copy(host, vm)
-        && (vm.spec.ha.fails_over() || host.status.given_up)
+        && (vm.spec.ha.fails_over() || (host.status.given_up && !may_have_two_writers))
 }
 
 /// Whether `vm` has certainly stopped running on the failed `host`.
@@ -124,6 +129,8 @@ fn restarts(state: &State, vm: &Vm, host: &Host) -> bool {
 /// This is true if an operator confirmed that the host is off. It is also true if the host had
 /// acknowledged that it must stop the VM when its HA lease expires. The caller must already have
 /// waited for that expiry.
+///
+/// If the VM's pools fence, it may still run there. The storage then admits only one of the hosts.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
     host.status.connectivity == Connectivity::Down
         || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)

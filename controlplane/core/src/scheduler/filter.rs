@@ -6,10 +6,12 @@ use novacron_protocol::host::{Connectivity, HostNetworks, PoolCapacity};
 use novacron_protocol::limits::{
     DESIRED_BYTES_MAX, DESIRED_VM_OVERHEAD_BYTES, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX,
 };
+use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, Name, VcpuCount, VolumeId};
 
 use super::dedicated::{self, DedicatedShortage};
+use super::network::{self, NetworkMismatch};
 use super::platform::{self, PlatformMismatch};
 use super::reserve::{self, ReserveConflict};
 use super::rules::{self, RuleConflict, RuleSet};
@@ -45,6 +47,8 @@ pub enum FilterReason {
     DesiredSetFull { wanted: ByteCount, free: ByteCount },
     #[error("it has no pool {0}")]
     PoolMissing(Name),
+    #[error("its pool {0} is {1}")]
+    PoolUnusable(Name, PoolHealth),
     /// The host lacks a bridge that one of the VM's NICs needs.
     #[error("it has no bridge {0}")]
     BridgeMissing(LocalName),
@@ -90,6 +94,8 @@ pub enum FilterReason {
     Rule(RuleConflict),
     #[error(transparent)]
     Dedicated(DedicatedShortage),
+    #[error(transparent)]
+    Network(NetworkMismatch),
 }
 
 impl FilterReason {
@@ -103,6 +109,9 @@ impl FilterReason {
             Self::Disk { pool, .. } => format!("it has too little free disk{}", in_pool(pool)),
             Self::VmLimit | Self::ReplicaLimit | Self::DesiredSetFull { .. } => {
                 "it is full".to_owned()
+            }
+            Self::Network(NetworkMismatch::Failed { network, .. }) => {
+                format!("it cannot set up network {network}")
             }
             other => other.to_string(),
         }
@@ -134,6 +143,8 @@ pub fn reasons_against_with(
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
+    let used = host.status.allocated.desired_set_bytes;
+    reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
     if state.may_run_already(vm) {
         reasons.push(FilterReason::MayRunAlready);
     }
@@ -153,9 +164,14 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
         // A VM that is already on the host may stay, despite a taint or an unusable CPU model.
         FilterReason::Platform(_) | FilterReason::Rule(_) => false,
+        // The same holds for a network that has failed. `reasons_against_growth` checks new ones.
+        FilterReason::Network(_) => false,
         // A full file system blocks a spec edit only if the edit increases the VM's disk space on
         // that file system.
         FilterReason::Disk { pool, .. } => has_grown(pool),
+        FilterReason::PoolMissing(pool) | FilterReason::PoolUnusable(pool, _) => {
+            vm.usage().pools.get(pool) > before.pools.get(pool)
+        }
         _ => true,
     });
     reasons
@@ -179,6 +195,8 @@ pub fn reasons_against_move_with(
     let mut reasons = common_reasons(vm, host, &host.status.allocated);
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
+    let used = host.status.allocated.desired_set_bytes;
+    reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
     if !reasons.iter().any(|reason| matches!(reason, FilterReason::Platform(_))) {
         reasons.extend(platform::migration_mismatch(state, vm, host).map(FilterReason::Platform));
     }
@@ -224,7 +242,12 @@ pub(crate) fn reasons_against_growth(
     host: &Host,
     before: &ResourceUsage,
 ) -> Vec<FilterReason> {
-    let reasons = reasons_against_resize(vm, host, before);
+    let mut reasons = reasons_against_resize(vm, host, before);
+    if vm.status.ports.iter().any(|port| !state.has_ports_on(host.meta.id, port.network)) {
+        reasons.extend(network::unready(vm, host).map(FilterReason::Network));
+    }
+    let used = host.status.allocated.desired_set_bytes.saturating_sub(before.desired_set_bytes);
+    reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
     or_reserve_conflict(reasons, || reserve::conflict(state, vm, host, before, can_restart))
 }
 
@@ -271,7 +294,9 @@ pub fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
         Some(_) => reasons.push(FilterReason::ReplicaElsewhere),
         None if vm.status.origin == DiskOrigin::Replica => reasons.push(FilterReason::ReplicaLost),
         None => {
-            let missing = vm.volumes().filter(|id| host.volume(*id).is_none());
+            let local = vm.spec.disks.iter().filter(|disk| !host.shares_pool(disk.pool.as_ref()));
+            let missing =
+                local.filter_map(|disk| disk.volume).filter(|id| host.volume(*id).is_none());
             reasons.extend(missing.map(FilterReason::VolumeMissing));
         }
     }
@@ -300,6 +325,7 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
     }
     reasons
         .extend(platform::spec_mismatches(&vm.spec, host).into_iter().map(FilterReason::Platform));
+    reasons.extend(network::unready(vm, host).map(FilterReason::Network));
     let nics = vm.spec.networks.iter();
     reasons.extend(nics.filter_map(|nic| missing_for(nic, inventory.networks.as_ref()?)));
     let (capacity, wanted) = (host.capacity(), vm.usage());
@@ -341,8 +367,15 @@ fn disk_reasons(
     let pools = wanted.pools.keys().map(Some).chain([None]);
     let mut reasons = Vec::new();
     for pool in pools {
+        if let Some(name) = pool.filter(|name| !host.can_use_pool(name)) {
+            reasons.push(match host.pool_health(name) {
+                None | Some(PoolHealth::Ready) => FilterReason::PoolMissing(name.clone()),
+                Some(health) => FilterReason::PoolUnusable(name.clone(), health),
+            });
+            continue;
+        }
+        // A shared pool has no capacity per host. It was charged when the VM was accepted.
         let Some(PoolCapacity { file_system, .. }) = host.disk_capacity(pool) else {
-            reasons.extend(pool.cloned().map(FilterReason::PoolMissing));
             continue;
         };
         let (wanted, free) =
@@ -358,7 +391,7 @@ fn disk_reasons(
 /// Reports the bridge or libvirt network that a NIC needs and the host lacks.
 fn missing_for(nic: &Nic, available: &HostNetworks) -> Option<FilterReason> {
     let bridge = nic.bridge.as_ref().filter(|name| !available.bridges.contains(name));
-    let network = nic.network.as_ref().filter(|name| !available.networks.contains(name));
+    let network = nic.libvirt_network.as_ref().filter(|name| !available.networks.contains(name));
     let reason = bridge.cloned().map(FilterReason::BridgeMissing);
     reason.or_else(|| network.cloned().map(FilterReason::NetworkMissing))
 }

@@ -216,12 +216,13 @@ fn required_host(state: &State, vm: &Vm, source: HostId) -> Option<HostId> {
 pub fn report(state: &State) -> FailoverCapacity {
     let reserve = &state.failover_reserve;
     let standby = |(id, peak): (HostId, &ResourceUsage)| {
+        let local = peak.pools.iter().filter(|(pool, _)| !state.is_shared_pool(Some(*pool)));
         Some(StandbyHost {
             host: state.host(id)?.meta.name.clone(),
             vms: reserve.count_on(id),
             cpus: peak.cpus.0,
             memory: peak.memory,
-            disk: peak.disk + peak.pools.values().copied().sum(),
+            disk: peak.disk + local.map(|(_, size)| *size).sum(),
         })
     };
     let unreserved = |id: &VmId| {

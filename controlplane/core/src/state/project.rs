@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::project::{Quota, QuotaUsage};
+use novacron_protocol::identity::project::{Quota, QuotaUsage, unless_default};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Name, VolumeId};
 
@@ -17,6 +17,7 @@ use crate::resources::event::{Event, EventKind};
 use crate::resources::host::Host;
 use crate::resources::identity::access::Principal;
 use crate::resources::identity::project::{DEFAULT_PROJECT_ID, Project};
+use crate::resources::pool::StoragePool;
 use crate::resources::vm::{Vm, VmKey};
 use crate::store::DEFAULT_PROJECT;
 
@@ -138,10 +139,17 @@ impl State {
 
     /// Returns the larger of the reported and the reserved size of each volume of `project`.
     pub(crate) fn volume_sizes(&self, project: &Project) -> BTreeMap<VolumeId, ByteCount> {
-        let inventories = self.hosts().filter_map(|host| host.status.inventory.as_ref());
-        let volumes = inventories.flat_map(|inventory| &inventory.volumes);
+        let shared = self.pools().flat_map(StoragePool::volumes);
+        let volumes = self.hosts().flat_map(Host::volumes).chain(shared);
         let own = volumes.filter(|volume| volume.is_in(&project.meta.name));
         let mut sizes: BTreeMap<VolumeId, ByteCount> = own.map(|it| (it.id, it.size)).collect();
+        // The kept disks of a deleted VM count as one volume until they are listed.
+        let owner = unless_default(&project.meta.name);
+        for (vm, removal) in self.pools().flat_map(|pool| &pool.status.removals) {
+            if removal.request.project == owner && removal.kept > ByteCount::ZERO {
+                *sizes.entry(VolumeId::from_uuid(vm.as_uuid())).or_default() += removal.kept;
+            }
+        }
         for (id, reservation) in &project.status.reservations {
             if reservation.expires_at > self.clock {
                 let size = sizes.entry(*id).or_default();

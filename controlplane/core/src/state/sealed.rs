@@ -33,6 +33,8 @@ pub enum SealPurpose<'a> {
     Cookie,
     /// The key and credentials of a backup repository.
     Repository,
+    /// The Ceph key of a storage pool.
+    Pool,
 }
 
 impl<'a> SealPurpose<'a> {
@@ -49,6 +51,7 @@ impl<'a> SealPurpose<'a> {
             Self::User(user) => format!("user/{user}"),
             Self::SigningKey => "signing-key".to_owned(),
             Self::Authority => "authority".to_owned(),
+            Self::Pool => "pool".to_owned(),
             Self::Cookie => "cookie".to_owned(),
             Self::Repository => "repository".to_owned(),
         }
@@ -127,6 +130,9 @@ impl State {
             let holder = Some(ResourceId::Repository(repository.meta.id));
             add(holder, SealPurpose::Repository, Some(&repository.spec.secrets));
         }
+        for pool in self.pools() {
+            add(Some(ResourceId::Pool(pool.meta.id)), SealPurpose::Pool, pool.spec.key.as_ref());
+        }
         for (slot, value) in self.sealed_credentials() {
             match slot {
                 CredentialSlot::Password(user) | CredentialSlot::Totp(user) => {
@@ -166,6 +172,9 @@ impl State {
             }
             Some(ResourceId::Repository(id)) => {
                 rewrite(&mut all.repositories, id, |spec, _| swap(Some(&mut spec.secrets)));
+            }
+            Some(ResourceId::Pool(id)) => {
+                rewrite(&mut all.pools, id, |spec, _| swap(spec.key.as_mut()));
             }
             Some(ResourceId::User(id)) => rewrite(&mut all.users, id, |_, status| {
                 swap(status.password.as_mut());

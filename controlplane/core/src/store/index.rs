@@ -48,6 +48,10 @@ impl<K: Ord + Clone, Id: Ord + Copy> Index<K, Id> {
         self.0.iter().map(|(key, ids)| (key, ids.to_tree().len()))
     }
 
+    pub(super) fn keys_in(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &K> {
+        self.0.range(keys).map(|(key, _)| key)
+    }
+
     pub(super) fn range(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &Id> {
         self.0.range(keys).flat_map(|(_, ids)| ids.iter())
     }

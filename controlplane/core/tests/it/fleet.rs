@@ -259,7 +259,7 @@ fn placement_requires_the_bridges_and_networks_of_all_nics() {
     }
     let on = |bridge: Option<&str>, network: Option<&str>| Nic {
         bridge: bridge.map(|name| name.parse().unwrap()),
-        network: network.map(|name| name.parse().unwrap()),
+        libvirt_network: network.map(|name| name.parse().unwrap()),
         ..Nic::default()
     };
     let mut new = fixture::new_vm(1, "web");

@@ -39,6 +39,7 @@ use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::scheduling::group::InstanceHealth;
 use novacron_protocol::scheduling::rebalance::RebalancerSettings;
+use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
@@ -240,6 +241,7 @@ samples!(commands: Command {
     "restore-in-place": Command::Vm(VmCommand::RestoreInPlace { .. }) => restores::in_place(&["root"]),
     "restore-as-new": Command::Vm(VmCommand::RestoreAsNew { .. }) => restores::as_new(false),
     "test-backup": Command::Vm(VmCommand::TestBackup(_)) => restores::boot_test(),
+    "move-disks": Command::Vm(VmCommand::MoveDisks { .. }) => Command::Vm(VmCommand::MoveDisks { vm: vm(1), request: MoveDisks { pool: None, disk: None }, operation: operation(1), expected: None }),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
         vm: vm(1),
@@ -274,6 +276,8 @@ samples!(commands: Command {
         vm: vm(1),
         host: host(2),
     }),
+    "resync-pools": Command::Host(HostCommand::ResyncPools { .. }) =>
+        Command::Host(HostCommand::ResyncPools { host: host(2), held: Vec::new() }),
     "resync-replicas": Command::Host(HostCommand::ResyncReplicas { .. }) => Command::Host(HostCommand::ResyncReplicas {
         host: host(2),
         vms: vec![vm(1)],
@@ -298,10 +302,10 @@ samples!(commands: Command {
         }),
     "schedule-report": Command::Schedule(ScheduleCommand::Report { .. }) =>
         Command::Schedule(ScheduleCommand::Report { host: host(1), reports: Vec::new() }),
-    "schedule-close-departure": Command::Schedule(ScheduleCommand::CloseDeparture { .. }) =>
-        Command::Schedule(ScheduleCommand::CloseDeparture {
+    "schedule-close-target": Command::Schedule(ScheduleCommand::CloseTarget { .. }) =>
+        Command::Schedule(ScheduleCommand::CloseTarget {
             schedule: ObjectId::from_uuid(id(3)),
-            departure: (Timestamp(2), vm(1)),
+            ended: (Timestamp(2), vm(1)),
             through: Timestamp(1),
             missed: None,
         }),
@@ -429,6 +433,7 @@ samples!(operation_kinds: OperationKind {
     "delete-vm": OperationKind::DeleteVm => OperationKind::DeleteVm,
     "import-image": OperationKind::ImportImage => OperationKind::ImportImage,
     "edit-vm": OperationKind::EditVm => OperationKind::EditVm,
+    "move-disks": OperationKind::MoveDisks => OperationKind::MoveDisks,
     "migrate-vm": OperationKind::MigrateVm => OperationKind::MigrateVm,
     "pause-vm": OperationKind::PauseVm => OperationKind::PauseVm,
     "resume-vm": OperationKind::ResumeVm => OperationKind::ResumeVm,
@@ -529,6 +534,9 @@ samples!(event_kinds: EventKind {
     "vm.overridden": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
+    "network.failed": EventKind::NetworkFailed => EventKind::NetworkFailed,
+    "network.recovered": EventKind::NetworkRecovered => EventKind::NetworkRecovered,
+    "vm.address-conflict": EventKind::VmAddressConflict => EventKind::VmAddressConflict,
     "repository.key-exported": EventKind::RepositoryKeyExported => EventKind::RepositoryKeyExported,
     "repository.maintenance-requested": EventKind::MaintenanceRequested => EventKind::MaintenanceRequested,
     "repository.maintenance-done": EventKind::MaintenanceDone => EventKind::MaintenanceDone,
@@ -537,6 +545,8 @@ samples!(event_kinds: EventKind {
     "instance-group.health-changed": EventKind::GroupHealthChanged => EventKind::GroupHealthChanged,
     "instance-group.blocked": EventKind::GroupBlocked => EventKind::GroupBlocked,
     "schedule.requested": EventKind::ScheduleRequested => EventKind::ScheduleRequested,
+    "pool.unavailable": EventKind::PoolUnavailable => EventKind::PoolUnavailable,
+    "pool.recovered": EventKind::PoolRecovered => EventKind::PoolRecovered,
     "schedule.failed": EventKind::ScheduleFailed => EventKind::ScheduleFailed,
     "schedule.missed": EventKind::ScheduleMissed => EventKind::ScheduleMissed,
     "schedule.blocked": EventKind::ScheduleBlocked => EventKind::ScheduleBlocked,

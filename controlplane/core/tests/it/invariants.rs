@@ -182,6 +182,8 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
         assert!(set.vms.iter().all(|vm| vm.revision <= set.generation));
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
+        // Pools have a budget of their own.
+        let set = DesiredSet { pools: Vec::new(), ..set };
         let set = codec::encode(&SignedDesiredSet::unsigned(&set)).unwrap().len() as u64;
         // Check that the encoded desired state fits in its size estimate, `desired_set_bytes`. The
         // estimate omits VMs that failed over from this host and still need cleanup, so skip hosts

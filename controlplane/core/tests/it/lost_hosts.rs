@@ -90,6 +90,7 @@ fn vm_returns_to_the_source_when_the_destination_is_lost_during_switchover() {
         (entry.migration_role, entry.target),
         (MigrationRole::Resident, TargetState::Stopped)
     );
+    assert!(entry.epoch > desired.vms[0].epoch, "the source must fence the lost host");
     assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 1);
     assert!(!lab.state.operation(operation(50)).unwrap().is_open());
     lab.act(1, VmAction::Start, 51).unwrap();

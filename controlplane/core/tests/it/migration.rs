@@ -312,7 +312,7 @@ impl World {
                 (copy.domain, copy.frozen) = (Some(DomainState::Off), false);
             }
             (VmTask::Action(..), _) => unreachable!("this test requests no such task"),
-            (VmTask::Migrate(_) | VmTask::Confirm(_), _) => {
+            (VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_), _) => {
                 unreachable!("migration tasks are handled in `work`")
             }
         }

@@ -101,9 +101,11 @@ impl Caller {
         old: Option<&VmSpec>,
         new: &VmSpec,
     ) -> Result<(), ApiError> {
-        let hint = "a named bridge, network or VLAN needs host-bridges, a storage pool needs \
-                    host-paths, and CPU passthrough and dedicated resources need host-devices";
+        let hint = "a named bridge, libvirt network or VLAN, spoofing, and a chosen MAC address on \
+                    a physical network need host-bridges; CPU passthrough \
+                    and dedicated resources need host-devices";
         added_host_powers(old, new)
+            .chain(state.adds_external_mac(old, new).then_some(AccessKind::HostBridges))
             .try_for_each(|kind| self.require(state, Verb::Write, kind, Some(&self.project)))
             .map_err(|error| error.hint(hint))
     }

@@ -35,6 +35,7 @@ pub(super) fn bound_schemas(schemas: &mut Value) {
         .chain(other_bounds())
         .chain(alert_bounds())
         .chain(group_bounds())
+        .chain(network_bounds())
         .chain(schedule_bounds())
     {
         for target in targets.split(' ') {
@@ -99,6 +100,22 @@ fn group_bounds() -> Vec<(&'static str, Value)> {
         ("AutoscalePolicy.warmup_s HealthCheck.ready_after_s", range(0, delay_max)),
         ("HealthCheck.unhealthy_after_s HealthCheck.startup_timeout_s", range(1, delay_max)),
         ("HealthCheck.command", command),
+    ]
+}
+
+fn network_bounds() -> Vec<(&'static str, Value)> {
+    let list = json!({ "maxItems": limits::NETWORK_LIST_MAX });
+    vec![
+        ("NetworkSpec.mtu", range(limits::MTU_MIN, limits::MTU_MAX)),
+        ("NetworkSpec.subnets Nic.addresses", json!({ "maxItems": 2 })),
+        ("NetworkSpec.dns_servers", json!({ "maxItems": limits::DNS_SERVERS_MAX })),
+        (
+            "NetworkSpec.domain",
+            text(&format!(r"{DNS_LABEL}(\.{DNS_LABEL})*\.?"), limits::NAME_LEN_MAX),
+        ),
+        ("NetworkSpec.projects NetworkSpec.forwards Subnet.excluded Subnet.reservations", list),
+        ("NetworkLink/oneOf/1.vlan", range(1, limits::VLAN_MAX)),
+        ("PortForward.host_port PortForward.port", range(1, u16::MAX)),
     ]
 }
 

@@ -117,10 +117,18 @@ fn placement_rule() -> Conflicts {
 }
 
 fn nic() -> Conflicts {
-    let only_vlan = without("bridge", without("network", has([("vlan", set())])));
+    let only_vlan = without("bridge", without("libvirt_network", has([("vlan", set())])));
     vec![
         ("Both a bridge and a network", has([("bridge", set()), ("network", set())])),
-        ("A VLAN without a bridge or a network", only_vlan),
+        (
+            "Both a bridge and a libvirt network",
+            has([("bridge", set()), ("libvirt_network", set())]),
+        ),
+        (
+            "Both a managed and a libvirt network",
+            has([("network", set()), ("libvirt_network", set())]),
+        ),
+        ("A VLAN without a bridge or a libvirt network", only_vlan),
     ]
 }
 

@@ -40,6 +40,13 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
     // A VM on a host that is down counts as stopped, whatever the host last reported.
     let is_stopped = matches!(observed, ObservedState::Known { state: VmState::Stopped, .. });
     let seen = vm.status.seen.as_ref().filter(|_| !is_stopped);
+    let mut addresses =
+        Vec::from_iter(vm.status.ports.iter().flat_map(|it| &it.addresses).copied());
+    for address in seen.iter().flat_map(|seen| &seen.addresses) {
+        if !addresses.contains(address) {
+            addresses.push(*address);
+        }
+    }
     VmView {
         meta: meta(&vm.meta),
         spec: vm.spec.redacted(),
@@ -57,7 +64,8 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
             .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
         migration: migration(state, vm),
         replica: replica(state, vm),
-        addresses: seen.map(|seen| seen.addresses.clone()).unwrap_or_default(),
+        ports: state.port_views(vm),
+        addresses,
     }
 }
 

@@ -41,8 +41,16 @@ use crate::api::{crud, diff, find};
 use action::accepted_with;
 
 pub(super) fn group() -> RouteGroup {
-    let changes =
-        routes![update, set_spec, rename, platform::repin, action::delete, clone, migration::start];
+    let changes = routes![
+        update,
+        set_spec,
+        rename,
+        platform::repin,
+        action::delete,
+        clone,
+        migration::start,
+        migration::move_disks
+    ];
     let power = routes![action::start, action::stop, action::restart, action::reset];
     let pauses = routes![action::pause, action::resume];
     let snapshots = routes![snapshot::take, snapshot::revert, snapshot::delete];

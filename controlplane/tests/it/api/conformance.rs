@@ -71,6 +71,11 @@ impl KindCheck<'_> {
                     let image = member.image(&format!("boot-{name}"));
                     self.create(name, &member.vm_body(name, image)["spec"]);
                 }
+                "pool" => {
+                    let mut spec = example.clone();
+                    spec["backend"]["path"] = json!(format!("/mnt/{name}"));
+                    self.create(name, &spec);
+                }
                 "instance-group" => {
                     let vm = member.vm_body(name, member.image(&format!("template-{name}")));
                     self.create(name, &json!({ "size": 0, "template": vm["spec"] }));
@@ -127,6 +132,7 @@ impl KindCheck<'_> {
             "operation",
             "schedule",
             "instance-group",
+            "security-group",
         ];
         let status = if project_kinds.contains(&self.kind.name.as_str()) { 404 } else { 200 };
         self.member.get(&format!("{}?project=other", self.path)).expect(status);

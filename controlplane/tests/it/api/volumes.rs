@@ -123,3 +123,24 @@ fn manifest_can_only_grow_a_uniquely_named_volume() {
     let duplicate = member.volume("data", h2).to_string();
     assert!(plan(3, "h1").expect(409).problem().detail.contains(&duplicate));
 }
+
+#[test]
+fn ceph_key_is_encrypted_hidden_and_kept_by_updates() {
+    let member = TestMember::start();
+    let backend = json!({ "kind": "rbd", "monitors": ["mon1"], "pool": "vms", "user": "nova" });
+    let mut body = json!({ "name": "ceph", "spec": { "backend": backend } });
+    member.post("/pools", body.clone()).expect(422);
+    body["spec"]["key"] = json!("AQmarker==");
+    let created = member.post("/pools", body).expect(201).json;
+    let mut update = json!({ "name": "ceph", "labels": { "a": "b" }, "spec": created["spec"] });
+    member.call("PUT", "/pools/ceph", Some(update.clone())).expect(200);
+    update["spec"]["backend"]["pool"] = json!("other");
+    member.call("PUT", "/pools/ceph", Some(update)).expect(422);
+
+    let (state, audit) = (member.state(), member.get("/audit?all_projects=true").json);
+    let spec = &state.pools().next().unwrap().spec;
+    let key = spec.key.as_ref().unwrap();
+    let all = format!("{created} {audit} {} {}", json!(spec), String::from_utf8_lossy(&key.bytes));
+    assert!(all.contains("pool ceph created") && !all.contains("marker"), "{all}");
+    assert!(state.sealed_fields().iter().any(|field| field.value == key));
+}

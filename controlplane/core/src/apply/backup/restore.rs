@@ -44,7 +44,9 @@ impl State {
     pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
         let has_image =
             |id| self.image(id).is_some_and(|it| it.meta.project == backup.meta.project);
-        let has_pool = |pool: &Name| self.hosts().any(|it| it.disk_capacity(Some(pool)).is_some());
+        let has_pool = |pool: &Name| {
+            self.pool(pool).is_some_and(|it| it.spec.settings.allows(&backup.meta.project))
+        };
         adapted_spec(metadata_of(backup)?, has_image, has_pool)
             .map_err(|error| conflict!("cannot restore {backup}: {error}"))
     }
@@ -61,10 +63,15 @@ impl State {
         })
     }
 
-    /// Whether `vm` must not fail over, because the `lost` host has the only copy of its data.
+    /// Whether `vm` must not fail over, because the `lost` host has the only copy of its data or may
+    /// still be restoring its shared disks.
     pub(crate) fn has_only_copy(&self, lost: &Host, vm: &Vm) -> bool {
         let needs_backup = vm.spec.ha == HaPolicy::Restore && !lost.status.given_up;
-        vm.is_only_on(lost) || (needs_backup && self.restore_for_failover(vm).is_none())
+        let is_restoring =
+            vm.status.restore.is_some() && self.has_shared_disks(vm) && !lost.status.given_up;
+        vm.is_only_on(lost)
+            || is_restoring
+            || (needs_backup && self.restore_for_failover(vm).is_none())
     }
 
     /// Returns the restore that gives `vm` its disks on another host, if any.

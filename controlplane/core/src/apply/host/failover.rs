@@ -92,6 +92,9 @@ impl Transaction<'_> {
             self.evict(vm.meta.id, from);
             let disks = match self.assign_host(vm.meta.id, to) {
                 Some(at) => format!("from its replica of {at}"),
+                None if self.are_disks_shared(&vm) && vm.status.restore.is_none() => {
+                    "with its shared disks".to_owned()
+                }
                 None => {
                     match self.vm(vm.meta.id).and_then(|vm| self.restore_progress(vm)?.backup) {
                         Some(backup) => format!("from backup {backup}"),
@@ -140,7 +143,7 @@ impl Transaction<'_> {
         if restore.is_some() {
             (vm.status.origin, vm.status.restore) = (DiskOrigin::Backup, restore);
         }
-        if vm.status.origin == DiskOrigin::Image {
+        if vm.status.origin == DiskOrigin::Image && !self.are_disks_shared(&vm) {
             vm.status.has_secure_boot_keys = None;
         }
         let target = match vm.status.origin {
@@ -198,6 +201,7 @@ impl Transaction<'_> {
         // The VM may now be running on another host. If an operator starts this host's outdated
         // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
+        leftover.disk_move = None;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);
         }

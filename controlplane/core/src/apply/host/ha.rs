@@ -94,6 +94,8 @@ impl Transaction<'_> {
         if vm.status.target != TargetState::Absent {
             vm.status.target = TargetState::Stopped;
         }
+        // The guest may still run on the lost host, so the source must fence it.
+        vm.status.epoch = self.clock.0.max(vm.status.epoch + 1);
         vm.status.seen = None;
         vm.status.action = None;
         vm.status.hardware_revision = Generation(0);
@@ -117,6 +119,7 @@ impl Transaction<'_> {
 
     fn lose_disks(&mut self, id: VmId, (host, name): (HostId, &Name)) {
         let receiver = self.vm(id).and_then(Vm::receiver).map(|it| self.host_name(Some(it)));
+        let may_lack_writes = self.abandon_disk_move(id);
         self.evict(id, host);
         let Some(vm) = self.vm(id) else { return };
         if vm.status.target == TargetState::Absent {
@@ -128,8 +131,11 @@ impl Transaction<'_> {
         let has_lost_all = (vm.spec.replicate.is_some() || vm.spec.ha == HaPolicy::Restore)
             && copied_at.is_none()
             && vm.status.restore.is_none();
-        let mut message = format!("{vm} lost its disk with host {name}");
-        if !vm.spec.ha.fails_over() || has_lost_all {
+        let mut message = match self.are_disks_shared(vm) {
+            true => format!("{vm} lost host {name} and keeps its shared disks"),
+            false => format!("{vm} lost its disk with host {name}"),
+        };
+        if !vm.spec.ha.fails_over() || has_lost_all || may_lack_writes {
             self.update_vm(id, |status| status.target = TargetState::Stopped);
         }
         if let Some(at) = copied_at {

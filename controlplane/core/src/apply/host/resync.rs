@@ -19,6 +19,7 @@ use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{HostSpec, HostStatus};
+use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
 use crate::resources::vm::replica::Replica;
@@ -151,6 +152,7 @@ impl Transaction<'_> {
             self.purge_vm(*id);
         }
         self.update_host(host_id, |status| status.needs_resync = false);
+        self.refresh_host_pools(host_id);
         self.touch_host(host_id);
         let host = self.require_host(host_id)?;
         let message = format!(
@@ -166,7 +168,7 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host_id))
     }
 
-    fn check_needs_resync(&self, host: HostId) -> Result<(), Rejection> {
+    pub(crate) fn check_needs_resync(&self, host: HostId) -> Result<(), Rejection> {
         match self.require_host(host)?.status.needs_resync {
             true => Ok(()),
             false => Err(conflict!("host {host} has already resynced")),
@@ -254,9 +256,17 @@ impl Transaction<'_> {
             host: Some(host_id),
             revision: held.revision,
             attempts: unused,
+            epoch: held.epoch,
+            disk_move: held
+                .disk_move
+                .clone()
+                .map(|current| Box::new(DiskMoveQueue { current: *current, waiting: Vec::new() })),
             migration,
             origin: held.origin,
             restore: held.restore.clone(),
+            ports: held.ports.clone(),
+            is_stale_copy: held.target == TargetState::Absent
+                && held.retention != DiskRetention::Volumes,
             keeps_disks: held.retention == DiskRetention::All,
             ..StoredVmStatus::default()
         };
@@ -300,6 +310,7 @@ impl Transaction<'_> {
         });
         self.touch_replica_hosts(held.id);
         self.emit(EventKind::VmResynced, ResourceId::Vm(held.id), message);
+        self.report_address_conflicts(held.id);
     }
 
     /// Returns a unique name for a VM that a host reports after the control plane was restored from

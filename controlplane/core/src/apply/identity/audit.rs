@@ -157,6 +157,7 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | V::Migrate { vm, .. }
             | V::Rename { vm, .. }
             | V::Repin { vm, .. }
+            | V::MoveDisks { vm, .. }
             | V::RecordConsole { vm, .. }
             | V::RecordGuestAccess { vm, .. },
         ) => Some(ResourceId::Vm(*vm)),

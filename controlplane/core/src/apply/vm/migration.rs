@@ -54,9 +54,12 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Rejects a command while `vm` is in any phase of a migration.
+    /// Rejects a command while `vm` is in any phase of a migration or disk move.
     pub(crate) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
         let name = &vm.meta.name;
+        if let Some(queue) = &vm.status.disk_move {
+            return Err(conflict!("VM {name} is moving {}", queue.describe()));
+        }
         if let Some(migration) = &vm.status.migration {
             let other = self.host_name(Some(migration.peer));
             let message = match migration.phase {

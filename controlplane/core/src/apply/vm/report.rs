@@ -35,6 +35,9 @@ impl Transaction<'_> {
     }
 
     fn observe_vm(&mut self, host: HostId, report: &ObservedVm) {
+        if let Some(end) = self.vm(report.id).and_then(|vm| vm.disk_move_outcome(host, report)) {
+            self.handle_disk_move_outcome(report.id, end);
+        }
         let event = self.vm(report.id).and_then(|vm| vm.migration_event(host, report));
         if let Some(event) = event {
             self.handle_migration_event(report.id, event);
@@ -91,7 +94,8 @@ impl Transaction<'_> {
     /// Uses an agent's `report` to advance or finish work in progress on a VM, such as a migration,
     /// cloning or deletion. The report must reflect the VM's latest desired state.
     fn finish_reported_work(&mut self, report: &ObservedVm) {
-        let Some(vm) = self.vm(report.id).filter(|vm| !vm.is_transferring()) else { return };
+        let is_at_rest = |vm: &&Vm| !vm.is_transferring() && vm.status.disk_move.is_none();
+        let Some(vm) = self.vm(report.id).filter(is_at_rest) else { return };
         let (target, result) = (vm.status.target, operation_result(vm, report));
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived = report.state == VmState::Running || target.is_met_by(report.state);

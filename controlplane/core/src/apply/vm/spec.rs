@@ -2,7 +2,7 @@
 
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::storage::image::{FileRole, ImageBoot};
-use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, OneShotKind, VmSpec};
+use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, HaPolicy, OneShotKind, VmSpec};
 use novacron_protocol::{ByteCount, HostId, ImageId, LogIndex, Name, OperationId, VmId};
 
 use super::{BootMedia, check_feasible, normalize};
@@ -52,6 +52,7 @@ impl Transaction<'_> {
             let message = "replicate requires a VM with at least one disk".to_owned();
             return Err(Rejection::invalid("replicate", message));
         }
+        self.check_ha_storage(spec, boot_disk.is_some())?;
         let mut media = Vec::new();
         for (at, drive) in spec.cdroms.iter().enumerate() {
             let Some(id) = drive.image else { continue };
@@ -70,11 +71,33 @@ impl Transaction<'_> {
             .map(|(at, disk)| (format!("disks/{at}/pool"), disk.pool.as_ref()));
         for (field, pool) in pools.chain([("root/pool".to_owned(), spec.root.pool.as_ref())]) {
             let Some(pool) = pool else { continue };
-            if !self.hosts().any(|host| host.disk_capacity(Some(pool)).is_some()) {
-                return Err(Rejection::invalid(&field, format!("no host has a pool {pool}")));
+            if self.pool(pool).is_none() {
+                return Err(Rejection::invalid(&field, format!("there is no pool {pool}")));
             }
         }
         Ok((boot.cloned(), media))
+    }
+
+    /// Checks that a failover under the `ha` policy neither loses nor overwrites a disk by surprise.
+    fn check_ha_storage(&self, spec: &VmSpec, has_root: bool) -> Result<(), Rejection> {
+        let pools = spec.disks.iter().map(|it| &it.pool).chain(has_root.then_some(&spec.root.pool));
+        let shared: Vec<bool> = pools.map(|pool| self.is_shared_pool(pool.as_ref())).collect();
+        if spec.replicate.is_some() && shared.contains(&true) {
+            let message = "disks in a shared pool cannot be replicated; remove `replicate`";
+            return Err(Rejection::invalid("replicate", message));
+        }
+        let are_all_shared = !shared.is_empty() && !shared.contains(&false);
+        let message = match spec.ha {
+            HaPolicy::Restart if spec.replicate.is_none() && !are_all_shared => {
+                "requires a disk replica or all disks in shared pools; set `replicate`, move the \
+                 disks, or use `recreate` to start again from the image without the VM's data"
+            }
+            HaPolicy::Recreate | HaPolicy::Restore if shared.contains(&true) => {
+                "would replace disks that survive in a shared pool; use `restart`"
+            }
+            _ => return Ok(()),
+        };
+        Err(Rejection::invalid("ha", format!("ha `{}` {message}", spec.ha)))
     }
 
     pub(crate) fn set_spec(
@@ -106,17 +129,23 @@ impl Transaction<'_> {
         let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
         changed.meta.labels = spec.labels.clone();
         (changed.status.boot, changed.status.media) = (boot, media);
+        changed.status.ports = self.plan_ports(&changed, Some(vm))?;
+        self.check_released_addresses(vm, &changed)?;
         changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
         changed.status.has_secure_boot_keys = check_secure_boot(vm, spec)?;
         changed.status.action = self.live_update(vm, spec, effect);
         changed.status.actions += u32::from(changed.status.action.is_some());
         check_no_data_loss(vm, &changed)?;
+        self.check_pools(&changed)?;
         self.check_rule_changes(vm, &changed)?;
         self.pin_for_edit(vm, &mut changed)?;
         let reassign_on = self.check_dedicated_edit(vm, &changed)?;
         let before = vm.usage();
-        let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
+        // A guest that runs without a lease is fenced only through the disks that it has open.
+        let loses_fencing = self.are_disks_fenced(vm) && !detached.is_empty();
+        let starts_needing_lease =
+            changed.spec.needs_lease() && (!vm.spec.needs_lease() || loses_fencing);
         if let Some(host) = self.host_of(vm) {
             let reasons = scheduler::filter::reasons_against_growth(self, &changed, host, &before);
             check_feasible(vm, host, &reasons)?;
@@ -292,7 +321,7 @@ fn check_no_data_loss(before: &Vm, after: &Vm) -> Result<(), Rejection> {
     }
     match pools.iter().find(|(_, was, is)| is != was) {
         Some((field, ..)) => {
-            Err(Rejection::invalid(field, "a disk cannot move to another pool".to_owned()))
+            Err(Rejection::invalid(field, "an edit cannot move a disk; use `vm migrate --pool`"))
         }
         None => Ok(()),
     }

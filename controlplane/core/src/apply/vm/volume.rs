@@ -3,7 +3,7 @@
 //! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
 //! its spec.
 
-use novacron_protocol::limits::VOLUMES_PER_HOST_MAX;
+use novacron_protocol::limits::{DISKS_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::vm::{DataDisk, VmSpec};
 use novacron_protocol::{ByteCount, HostId, Name, VolumeId};
 
@@ -14,8 +14,8 @@ use crate::resources::event::EventKind;
 use crate::resources::vm::Vm;
 
 impl Transaction<'_> {
-    /// Checks that each volume that `spec` newly attaches exists, is on the VM's `host` and is not
-    /// claimed by another VM.
+    /// Checks that each volume that `spec` newly attaches exists, is shared or on the VM's `host`,
+    /// and is not claimed by another VM.
     pub(crate) fn check_volumes(
         &self,
         vm: &Vm,
@@ -38,7 +38,8 @@ impl Transaction<'_> {
             if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != vm.meta.id) {
                 return reject("volume", format!("{user} has claimed volume {name}"));
             }
-            if host.is_some_and(|host| host != volume_host.meta.id) {
+            let is_local = !self.is_shared_pool(volume.pool.as_ref());
+            if is_local && host.is_some_and(|host| host != volume_host.meta.id) {
                 let (there, here) = (&volume_host.meta.name, self.host_name(host));
                 let message =
                     format!("volume {name} is on host {there}, but the VM is on host {here}");
@@ -67,7 +68,8 @@ impl Transaction<'_> {
     pub(crate) fn detached_sizes(&self, vm: &Vm, names: &[Name]) -> (ByteCount, ByteCount) {
         let Some(host) = self.host_of(vm) else { return (ByteCount::ZERO, ByteCount::ZERO) };
         let disks = || vm.spec.disks.iter().filter(|disk| names.contains(&disk.name));
-        let listed = disks().filter_map(|disk| host.volume(disk.volume?)).map(|it| it.size).sum();
+        let listed =
+            disks().filter_map(|disk| self.volume_from(host, disk.volume?)).map(|it| it.size).sum();
         (disks().map(|disk| disk.size).sum(), listed)
     }
 
@@ -77,7 +79,17 @@ impl Transaction<'_> {
         let project = self.project(vm.meta.project.as_str());
         let applies = added > 0 && project.is_some_and(|it| it.spec.quota.disk.is_some());
         let Some(host) = self.host_of(vm).filter(|_| applies) else { return Ok(()) };
-        let listed = host.status.inventory.as_ref().map_or(0, |it| it.volumes.len());
+        // The volumes of a shared pool must fit in the inventory of its manager.
+        let pools = vm.disk_pools().filter_map(|(pool, _)| self.pool(pool?));
+        let shared = pools.filter_map(|pool| {
+            let removals = pool.status.removals.values().filter(|it| it.kept > ByteCount::ZERO);
+            let unlisted = pool.status.announced.len() + removals.count() * (DISKS_MAX + 1);
+            Some((self.pool_manager(pool)?, unlisted))
+        });
+        let counts = shared.chain([(host, 0)]).map(|(host, unlisted)| {
+            host.status.inventory.as_ref().map_or(0, |it| it.volumes.len()) + unlisted
+        });
+        let listed = counts.max().unwrap_or(0);
         let pending = self.vms_on(host.meta.id).map(|other| {
             let kept = if other.status.keeps_disks { other.spec.disks.len() + 1 } else { 0 };
             kept + other.status.detached.len()
@@ -109,9 +121,10 @@ impl Transaction<'_> {
                 return Err(conflict!("{message}; detach it first"));
             }
             let host = self.require_host(id)?;
-            if host.volume(volume).is_some() && !host.status.deleted.contains(&volume) {
+            if self.volume_from(host, volume).is_some() && !host.status.deleted.contains(&volume) {
                 self.update_host(id, |status| status.deleted.push(volume));
             }
+            self.forget_announced(volume);
         }
         self.emit_in(Some(project), EventKind::VolumeChanged, ResourceId::Host(id), description);
         Ok(Outcome::Done)

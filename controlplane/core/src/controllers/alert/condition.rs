@@ -71,6 +71,7 @@ pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, Q
         | AlertCondition::RuleFailure
         | AlertCondition::BackupFailed
         | AlertCondition::BackupOverdue
+        | AlertCondition::PoolUnhealthy
         | AlertCondition::ScheduleFailed => Vec::new(),
     }
 }
@@ -157,6 +158,7 @@ pub(super) fn check(
             | AlertCondition::RuleFailure
             | AlertCondition::BackupFailed
             | AlertCondition::BackupOverdue
+            | AlertCondition::PoolUnhealthy
             | AlertCondition::ScheduleFailed => None,
         })
     };

@@ -57,6 +57,13 @@ fn storage_rules() -> Vec<Row> {
         ("disk-filling", Warning, 60, "The file system is filling up", forecast("filesystem")),
         ("pool-filling", Warning, 60, "The storage pool is filling up", forecast("pool")),
         ("pool-full", Critical, 5, "The storage pool is almost full", low),
+        (
+            "pool-unhealthy",
+            Critical,
+            1,
+            "The storage pool is failing",
+            AlertCondition::PoolUnhealthy,
+        ),
         ("backup-failed", Warning, 0, "The VM's backup failed", AlertCondition::BackupFailed),
         ("backup-overdue", Critical, 0, "The VM is past its RPO", AlertCondition::BackupOverdue),
         ("schedule-failed", Warning, 0, "The schedule is failing", AlertCondition::ScheduleFailed),

@@ -169,6 +169,9 @@ impl Vm {
             if self.status.restore.is_some() {
                 return MigrationReadiness::NotYet("it is being restored from a backup".to_owned());
             }
+            if self.status.disk_move.is_some() {
+                return MigrationReadiness::NotYet("its disks are moving".to_owned());
+            }
             if self.preemptor().is_some() {
                 return MigrationReadiness::NotYet("it is being preempted".to_owned());
             }

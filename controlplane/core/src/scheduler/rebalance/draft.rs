@@ -177,7 +177,7 @@ impl<'a> DraftPlan<'a> {
         let bandwidth = predicted.unwrap_or(assumed);
         let forecast = self.inputs.forecasts.vm(vm.meta.id);
         let cpu_milli = forecast.map_or(vm.spec.cpus.0 * 1_000, |it| it.recent.cpu_milli);
-        let (memory, disk) = transfer_sizes(vm);
+        let (memory, disk) = transfer_sizes(&self.state, vm);
         let progress = MigrationProgress {
             disk_left: disk,
             memory_total: memory,
@@ -206,9 +206,9 @@ fn resolve(state: &State, id: VmId, to: HostId) -> Option<(&Vm, &Host, &Host)> {
 }
 
 /// Upper bounds of the memory and the disk data that a migration of `vm` copies.
-pub(super) fn transfer_sizes(vm: &Vm) -> (ByteCount, ByteCount) {
+pub(super) fn transfer_sizes(state: &State, vm: &Vm) -> (ByteCount, ByteCount) {
     let is_off = vm.status.target == TargetState::Stopped;
-    let disk = vm.root_disk() + vm.spec.disks.iter().map(|disk| disk.size).sum();
+    let disk = state.local_disk_size(vm);
     (if is_off { ByteCount::ZERO } else { vm.spec.memory }, disk)
 }
 

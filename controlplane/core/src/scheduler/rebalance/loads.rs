@@ -107,7 +107,7 @@ impl ClusterLoads {
             let is_active = vm.status.target == TargetState::Running;
             let forecast = forecasts.vm(vm.meta.id).filter(|_| is_active);
             let demand = demand(vm, forecast, forecasts, goal);
-            let (memory, disk) = transfer_sizes(vm);
+            let (memory, disk) = transfer_sizes(&draft.state, vm);
             let transfer_gib = gib(memory + disk);
             host.load = from_fn(|at| host.load[at] + demand[at]);
             host.vms += 1;

@@ -3,10 +3,13 @@
 mod alerts;
 mod backups;
 pub(crate) mod ca_rotation;
+mod disk_moves;
 mod keys;
 mod logins;
 mod mixed_hosts;
 mod names;
+mod networks;
+mod pools;
 mod projects;
 pub(crate) mod restores;
 mod schedules;
@@ -129,7 +132,7 @@ fn spec_references_must_exist() {
         field(lab.apply(VmCommand::Create(new)))
     };
     let pool = create(&|spec| spec.root.pool = Some(name("fast")));
-    assert_eq!(pool, ("root/pool".to_owned(), "no host has a pool fast".to_owned()));
+    assert_eq!(pool, ("root/pool".to_owned(), "there is no pool fast".to_owned()));
     let cd = |image| vec![CdDrive { image: Some(image), slot: None }];
     assert_eq!(create(&|spec| spec.cdroms = cd(ImageId(Digest([9; 32])))).0, "cdroms/0/image");
     let kernel = create(&|spec| spec.cdroms = cd(fixture::image()));

@@ -1,7 +1,7 @@
 //! Tests of project namespaces and quotas.
 
 use novacron_controlplane_core::command::{
-    HostCommand, ImageCommand, NewClone, NewVm, StartPolicy, VmCommand,
+    HostCommand, ImageCommand, NewClone, NewVm, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::identity::project::RESERVATION_TIMEOUT;
@@ -58,6 +58,25 @@ fn report_volume(lab: &mut Fixture, n: u128, project: &str) {
     let (id, size, project) = (VolumeId::from_uuid(id(n)), ByteCount::gib(1), Some(name(project)));
     inventory.volumes.push(Volume { id, name: name("spare"), size, pool: None, project });
     lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+}
+
+#[test]
+fn pool_admits_only_its_projects_and_kept_disks_stay_in_the_quota() {
+    let mut lab = lab_with(disk_quota(10));
+    lab.add_shared_pool("nfs");
+    let mut new = shop_vm(2, "db");
+    new.spec.disks[0].pool = Some(name("nfs"));
+    for (project, is_admitted) in [("default", false), ("shop", true)] {
+        let mut pool = Manifest::from(lab.state.pool(&name("nfs")).unwrap());
+        pool.spec.settings.projects = vec![name(project)];
+        lab.apply(Command::update(pool, None)).unwrap();
+        assert_eq!(in_shop(&mut lab, VmCommand::Create(new.clone())).is_ok(), is_admitted);
+    }
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: true }, 900).unwrap();
+    lab.report(2, VmState::Absent, "").unwrap();
+    let usage = lab.state.quota_usage(lab.state.project("shop").unwrap());
+    assert_eq!((usage.vms, usage.disk), (1, ByteCount::gib(2)));
 }
 
 #[test]

@@ -5,11 +5,15 @@ use novacron_controlplane_core::command::{
     BackupCommand, BootTestRequest, HostCommand, OperationCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::resources::vm::StoredVmStatus;
+use novacron_protocol::ByteCount;
 use novacron_protocol::backup::restore::{BootTest, ObservedRestore, RestorePurpose, RestoreStart};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::vm::{
+    DataDisk, HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState,
+};
 
 use super::backups::{cluster, jobs, object, report, start};
+use super::disk_moves::can_fail_over;
 use crate::fixture::{Fixture, field, host, name, new_vm, operation, vm};
 
 /// The operation of every restore and boot test.
@@ -139,4 +143,23 @@ fn ha_restore_fails_over_only_with_a_backup() {
             (TargetState::Running, purpose)
         );
     }
+}
+
+#[test]
+fn vm_does_not_fail_over_while_its_shared_disks_are_restored() {
+    let mut lab = cluster();
+    lab.add_shared_pool("nfs");
+    let disk =
+        DataDisk { pool: Some(name("nfs")), ..DataDisk::new(name("data"), ByteCount::gib(1)) };
+    let spec = VmSpec { disks: vec![disk], ha: HaPolicy::Restart, ..*new_vm(1, "db").spec };
+    lab.edit(1, spec, 2).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    let mut lab = backed_up(lab);
+    assert!(can_fail_over(&lab));
+    lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
+    lab.report(1, VmState::Stopped, "").unwrap();
+    lab.apply(in_place(&[])).unwrap();
+    assert!(!can_fail_over(&lab));
+    end(&mut lab, 1, None);
+    assert!(can_fail_over(&lab));
 }

@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::event::EventKind;
+use novacron_controlplane_core::resources::pool::StoragePool;
 use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::scheduler::rules::violations;
 use novacron_protocol::Name;
@@ -16,7 +17,9 @@ use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::backup::view::CoverageStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::scheduling::group::{InstanceGroupSpec, InstanceHealth};
+use novacron_protocol::storage::pool::PoolHealth;
 use novacron_transport::SessionStats;
 use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
@@ -62,14 +65,17 @@ impl Collector for MemberCollector {
         cluster_metrics(&mut out, &self.0)?;
         event_metrics(&mut out, &self.0)?;
         group_metrics(&mut out, &self.0)?;
+        network_metrics(&mut out, &self.0)?;
         backup_metrics(&mut out, &self.0)?;
         repository_metrics(&mut out, &self.0)?;
         schedule_metrics(&mut out, &self.0)?;
+        security_group_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
+        pool_metrics(&mut out, &self.0)?;
         telemetry_metrics(&mut out, &self.0)?;
         export_metrics(&mut out, &self.0)?;
         process_metrics(&mut out)?;
@@ -158,6 +164,30 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.single("novacron_api_throttled", help, &ConstCounter::new(api.limits.refusals()))?;
     let help = "Requests denied by authentication or authorization";
     out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
+}
+
+fn network_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let (mut hosts, mut assigned, mut sizes) = (Vec::new(), Vec::new(), Vec::new());
+    for network in state.networks() {
+        let status = state.network_status(network);
+        let sample = |key: &'static str, value: String, count: u64| {
+            ([("network", network.meta.name.to_string()), (key, value)], ConstGauge::new(count))
+        };
+        hosts.push(sample("state", "ready".to_owned(), status.hosts_ready.into()));
+        hosts.push(sample("state", "pending".to_owned(), status.hosts_pending.into()));
+        hosts.push(sample("state", "failed".to_owned(), status.hosts_failed.into()));
+        for subnet in status.subnets {
+            assigned.push(sample("subnet", subnet.cidr.to_string(), subnet.assigned));
+            sizes.push(sample("subnet", subnet.cidr.to_string(), subnet.size.into()));
+        }
+    }
+    let help = "Connected hosts of each managed `network`, by `state`";
+    out.family("novacron_network_hosts", help, hosts)?;
+    let help = "Addresses that VMs have, by `network` and `subnet`";
+    out.family("novacron_network_addresses_assigned", help, assigned)?;
+    let help = "Addresses that VMs can have, by `network` and `subnet`";
+    out.family("novacron_network_addresses", help, sizes)
 }
 
 fn rebalance_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
@@ -268,6 +298,15 @@ fn schedule_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result 
     out.family("novacron_schedule_runs", help, runs)
 }
 
+fn security_group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let groups = state.store::<SecurityGroupSpec>();
+    out.gauge("novacron_security_groups", "Number of security groups", groups.len())?;
+    let incomplete = groups.iter().filter(|it| !state.security_group_warnings(it).is_empty());
+    let help = "Security groups that select an unfiltered NIC or match too many addresses";
+    out.gauge("novacron_security_groups_incomplete", help, incomplete.count())
+}
+
 fn login_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let (state, now) = (api.cluster.state(), api.clock.timestamp());
     let logins = state.users().flat_map(|user| state.logins_of(user.meta.id));
@@ -309,6 +348,30 @@ fn storage_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "1 for each host (`peer`) in a `site`; join it with the `bulk` class of \
                 `dwcp_sent_bytes_total` for the image bytes sent to a site";
     out.family("novacron_host_site", help, sites)
+}
+
+fn pool_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let gauges = |value: &dyn Fn(&StoragePool) -> Option<u64>| -> Vec<_> {
+        let gauge = |pool: &StoragePool| {
+            Some(([("pool", pool.meta.name.to_string())], ConstGauge::new(value(pool)? as f64)))
+        };
+        state.pools().filter_map(gauge).collect()
+    };
+    let capacity = gauges(&|pool| Some(state.pool_capacity(pool).0));
+    out.family("novacron_pool_capacity_bytes", "Space for disks in a storage `pool`", capacity)?;
+    let allocated = gauges(&|pool| Some(state.pool_allocated(pool).0));
+    let help = "Virtual size of the disks and volumes in a `pool`";
+    out.family("novacron_pool_allocated_bytes", help, allocated)?;
+    let free = gauges(&|pool| Some(pool.status.space?.free.0));
+    out.family("novacron_pool_free_bytes", "Unused space in a shared `pool`", free)?;
+    let ready = gauges(&|pool| Some(state.pool_hosts(pool, PoolHealth::Ready).count() as u64));
+    out.family("novacron_pool_hosts_ready", "Connected hosts that can use a `pool`", ready)?;
+    let failing = gauges(&|pool| Some(state.failing_hosts(pool).count() as u64));
+    out.family("novacron_pool_hosts_failing", "Connected hosts that cannot use a `pool`", failing)?;
+    let removals = gauges(&|pool| Some(pool.status.removals.len() as u64));
+    let help = "Deleted VMs whose disks are still in a `pool`";
+    out.family("novacron_pool_pending_removals", help, removals)
 }
 
 fn telemetry_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

@@ -93,7 +93,6 @@ fn plan(state: &State, host: &Host) -> DrainPlan {
         };
         PlannedVm { vm: view::vm_ref(vm), action, to, reason }
     });
-    let volumes = host.status.inventory.iter().flat_map(|inventory| &inventory.volumes);
-    let volumes = volumes.map(|volume| volume.name.clone()).collect();
+    let volumes = host.volumes().map(|volume| volume.name.clone()).collect();
     DrainPlan { vms: planned.collect(), volumes }
 }

@@ -1,4 +1,4 @@
-//! Handlers for `/vms/{vm}/migrate` and `/vms/{vm}/migration`.
+//! Handlers for `/vms/{vm}/migrate`, `/vms/{vm}/migration` and `/vms/{vm}/move-disks`.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::vm::{PlacementExplanation, VmAccepted};
 use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
+use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -17,7 +18,7 @@ use novacron_protocol::wire::hello::Peer;
 use crate::api::context::SharedApi;
 use crate::api::find;
 use crate::api::http::problem::unexpected_response;
-use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 use crate::api::v1::vm::action::accepted;
@@ -63,6 +64,20 @@ pub(crate) async fn start(
     }
     let vm = change.state.store().require(vm)?;
     Ok(ApiResponse::ok(&plan(&ctx, &change.state, vm).await?).read_from(&read))
+}
+
+/// Move a VM's disks to another pool, live if it is running.
+///
+/// The VM stays on its host. Disks move one after the other, and those that have moved stay in the
+/// new pool if the operation fails or is cancelled.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/move-disks", operation_id = "move_disks",
+    request_body = MoveDisks,
+    responses((status = 202, description = "The move has started", body = VmAccepted)))]
+pub(crate) async fn move_disks(ctx: RequestContext, Json(request): Json<MoveDisks>) -> ApiResult {
+    let read = ctx.read_latest().await?;
+    let vm = find::vm(&read.state, ctx.project(), &ctx.target)?.meta.id;
+    let (operation, expected) = (ctx.new_operation(), ctx.expected);
+    accepted(&ctx.submit(VmCommand::MoveDisks { vm, request, operation, expected }, false).await?)
 }
 
 /// Asks the VM's host for an estimate of the migration.

@@ -1,8 +1,5 @@
 //! Tests of roles, bindings, token scopes and host powers.
 
-use novacron_controlplane_core::command::HostCommand;
-use novacron_protocol::ByteCount;
-use novacron_protocol::host::PoolCapacity;
 use serde_json::{Value, json};
 
 use crate::api::fixture::{TestMember, TestResponse};
@@ -160,17 +157,13 @@ fn bindings_are_deleted_with_their_user_or_project() {
 #[test]
 fn host_powers_are_needed_only_for_what_a_spec_adds() {
     let member = TestMember::start();
-    let (image, host) = (member.image("tiny"), member.host("h1"));
-    let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
-    let pool = PoolCapacity { file_system: 1, disk: ByteCount::gib(10) };
-    inventory.pools.insert("ssd".parse().unwrap(), pool);
-    member.propose(HostCommand::SetInventory { host, inventory }.into());
+    let image = member.image("tiny");
     let ann = member.project_user("ann", "default", "admin");
     let call = |line: &str, body: &Value| send(&member, &ann, line, Some(body.clone()));
     for (name, power, field, value) in [
         ("bridge", "host-bridges", "networks", json!([{ "bridge": "br0" }])),
-        ("network", "host-bridges", "networks", json!([{ "network": "lab" }])),
-        ("pool", "host-paths", "disks", json!([{ "name": "a", "size": 1 << 30, "pool": "ssd" }])),
+        ("network", "host-bridges", "networks", json!([{ "libvirt_network": "lab" }])),
+        ("spoofing", "host-bridges", "networks", json!([{ "allow_spoofing": true }])),
         ("cpu", "host-devices", "cpu_model", json!("host-passthrough")),
         ("gpu", "host-devices", "dedicated", json!({ "devices": { "a100": 1 } })),
     ] {
@@ -188,8 +181,6 @@ fn host_powers_are_needed_only_for_what_a_spec_adds() {
         call(&update, &vm).expect(202);
         call(&format!("POST /vms/{name}/clone"), &json!({ "name": "copy" })).expect(403);
     }
-    let volume = json!({ "name": "a", "spec": { "size": 1 << 30, "host": "h1", "pool": "ssd" } });
-    call("POST /volumes", &volume).expect(403);
 }
 
 #[test]

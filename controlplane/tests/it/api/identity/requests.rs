@@ -107,6 +107,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/volumes" | "/volumes/{volume}" => {
             manifest(json!({ "size": 1 << 30, "host": (targets.object)("host") }))
         }
+        "/volumes/{volume}/move" | "/vms/{vm}/move-disks" => json!({ "pool": null }),
         "/volumes/{volume}/resize" => json!({ "size": 4_u64 << 30 }),
         "/secrets" | "/secrets/{secret}" => manifest(json!({ "value": "sample" })),
         "/projects" | "/projects/{project}" | "/hosts/{host}" => manifest(json!({})),
@@ -134,6 +135,11 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "location": { "kind": "directory", "path": "/mnt/nas/sample" } }))
         }
         "/repositories/{repository}/maintenance" => json!({ "kind": "scan" }),
+        "/networks/{network}" => manifest(json!({ "link": { "type": "vxlan" } })),
+        "/security-groups/{security-group}" => manifest(json!({ "selector": {} })),
+        "/pools/{pool}" => {
+            manifest(json!({ "backend": { "kind": "shared-directory", "path": "/mnt/vms" } }))
+        }
         "/what-if" => json!({ "host": (targets.object)("host") }),
         "/host-groups/{host-group}" | "/scheduling-policies/{scheduling-policy}" => {
             manifest(json!({}))

@@ -132,7 +132,9 @@ fn built_in_rules_fire_beyond_their_limits_and_resolve_within_them() {
     let rules = lab.member.state().alert_rules();
     let mut names: Vec<String> = rules.iter().map(|rule| rule.meta.name.to_string()).collect();
     names.retain(|name| name != "host-unreachable" && name != "rule-failure");
-    names.retain(|name| !name.starts_with("backup-") && name != "schedule-failed");
+    names.retain(|name| {
+        !name.starts_with("backup-") && name != "schedule-failed" && name != "pool-unhealthy"
+    });
     names.sort_unstable();
     lab.store_period(DAY, false);
     assert_eq!(lab.firing_at(DAY), names);

@@ -1,33 +1,31 @@
 //! Finds the settings of a VM spec that use host resources and so need their own permission.
 
-use novacron_protocol::Name;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::vm::{Nic, VmSpec};
 
 /// Lists the host powers needed to change a VM's spec from `old` to `new`. `old` is `None` for a
-/// new VM. A network, pool or CPU mode that the VM already uses needs no permission.
+/// new VM. A network or CPU mode that the VM already uses needs no permission.
 pub fn added_host_powers(old: Option<&VmSpec>, new: &VmSpec) -> impl Iterator<Item = AccessKind> {
-    let network = |nic: &Nic| (nic.bridge.clone(), nic.network.clone(), nic.vlan);
+    let network = |nic: &Nic| (nic.bridge.clone(), nic.libvirt_network.clone(), nic.vlan);
     let adds_network = new.networks.iter().map(network).any(|wanted| {
         wanted != (None, None, None)
             && old.is_none_or(|old| old.networks.iter().all(|nic| network(nic) != wanted))
     });
-    let adds_pool = pools(new).any(|pool| old.is_none_or(|old| pools(old).all(|it| it != pool)));
+    let spoofs = |spec: &VmSpec, like: &Nic| {
+        spec.networks.iter().any(|nic| nic.allow_spoofing && nic.has_same_network(like))
+    };
+    let adds_spoofing = (new.networks.iter())
+        .any(|nic| nic.allow_spoofing && !old.is_some_and(|old| spoofs(old, nic)));
     let adds_dedicated =
         !new.dedicated.is_empty() && old.is_none_or(|old| new.needs_reassignment(old));
     let adds_device =
         adds_dedicated || (passes_cpu_through(new) && !old.is_some_and(passes_cpu_through));
     [
-        adds_network.then_some(AccessKind::HostBridges),
-        adds_pool.then_some(AccessKind::HostPaths),
+        (adds_network || adds_spoofing).then_some(AccessKind::HostBridges),
         adds_device.then_some(AccessKind::HostDevices),
     ]
     .into_iter()
     .flatten()
-}
-
-fn pools(spec: &VmSpec) -> impl Iterator<Item = &Name> {
-    spec.root.pool.iter().chain(spec.disks.iter().filter_map(|disk| disk.pool.as_ref()))
 }
 
 /// `host` and `max` are QEMU's names for libvirt's modes `host-passthrough` and `maximum`.

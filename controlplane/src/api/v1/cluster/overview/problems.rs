@@ -32,6 +32,13 @@ pub(super) fn list(
     if sees_hosts {
         all.extend(state.hosts().filter_map(of_host));
     }
+    for network in state.networks().filter(|_| sees_hosts && may_read(AccessKind::Networks)) {
+        for failure in state.network_status(network).failures {
+            let message =
+                format!("host {} cannot set up {network}: {}", failure.host, failure.error);
+            all.push(problem(Warning, ProblemSubject::Host, &failure.host, message));
+        }
+    }
     if may_read(AccessKind::Members) {
         for member in state.members().filter(|it| it.status.unreachable_since.is_some()) {
             let message = format!("{member} is unreachable");

@@ -48,6 +48,7 @@ pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
         | AlertCondition::RuleFailure
         | AlertCondition::BackupFailed
         | AlertCondition::BackupOverdue
+        | AlertCondition::PoolUnhealthy
         | AlertCondition::ScheduleFailed => {}
     }
     Ok(spec)

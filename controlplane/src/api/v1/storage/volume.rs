@@ -1,10 +1,12 @@
 //! Handlers for `/volumes`: disks that are not attached to a VM.
 //!
-//! Hosts own volumes and report them in their inventory. A change is sent to the host, and the
+//! Hosts own volumes and report them in their inventory. The volumes of a shared pool belong to the
+//! pool's manager.
+//!
+//! A change is sent to the host, and the
 //! response waits until the replicated inventory reflects it, so that clients read their own
 //! writes. Volumes are not stored objects, so they have no labels and no ETag.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,22 +22,31 @@ use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::DISK_MAX;
+use novacron_protocol::storage::disk_move::MoveVolume;
+use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{ByteCount, HostId, Labels, Name, VolumeId};
 use tokio::time::timeout;
 
-use super::view;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
 use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::api::v1::view;
 use crate::api::{diff, find};
 
-pub(super) fn group() -> RouteGroup {
-    RouteGroup::kind("volume", "volumes", AccessKind::Volumes)
-        .with(routes![list, get, create, update, delete, resize])
+pub(crate) fn group() -> RouteGroup {
+    RouteGroup::kind("volume", "volumes", AccessKind::Volumes).with(routes![
+        list,
+        get,
+        create,
+        update,
+        delete,
+        resize,
+        move_to_pool
+    ])
 }
 
 /// Time to wait for a volume change to appear in the host's replicated inventory. Hosts report
@@ -55,15 +66,13 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     let host = find::host_id(state, host.as_deref())?;
     let all = state.volumes();
     let wanted = all.values().filter(|(on, volume)| {
-        host.is_none_or(|host| host == on.meta.id)
+        host.is_none_or(|host| host == on.meta.id && on.volume(volume.id).is_some())
             && query.matches(&volume.name, &Labels::default())
             && query.page.after.is_none_or(|after| volume.id > after)
             && (query.all_projects || volume.is_in(ctx.project()))
             && ctx.caller.may(state, Verb::Read, AccessKind::Volumes, Some(&project_of(volume)))
     });
-    let named = |vm| Vm::volumes(vm).map(move |id| (id, vm));
-    let users: BTreeMap<VolumeId, &Vm> = state.vms().flat_map(named).collect();
-    let view = |(on, volume): &(&Host, &Volume)| view(on, volume, users.get(&volume.id).copied());
+    let view = |(on, volume): &(&Host, &Volume)| view(on, volume, state.volume_user(volume.id));
     let page = query.page.collect(wanted, |(_, volume)| volume.id, view);
     Ok(ApiResponse::ok(&page).read_from(&read))
 }
@@ -93,10 +102,7 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
     check_unlabelled(&labels)?;
     let size = check_size("/spec/size", size, ByteCount::mib(1))?;
     let state = ctx.read_latest().await?.state;
-    if pool.is_some() {
-        ctx.caller.require(&state, Verb::Write, AccessKind::HostPaths, Some(ctx.project()))?;
-    }
-    let host = find::host(&state, &host)?;
+    let host = host_for(&state, host.as_deref(), pool.as_ref())?;
     ctx.previous_outcome(&state)?;
     // Derive the id from the idempotency key, so that a retry refers to the same volume.
     let id = ctx.caller.request.map(|key| VolumeId::from_uuid(key.id.as_uuid()));
@@ -143,8 +149,9 @@ async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiR
         (by_id_or_name(&state, ctx.project(), &ctx.target)?, body.spec.size);
     check_unlabelled(&body.labels)?;
     check_unchanged("/name", &known.name, &body.name)?;
-    check_unchanged("/spec/host", &host.meta.id, &find::host(&state, &body.spec.host)?.meta.id)?;
     check_unchanged("/spec/pool", &known.pool, &body.spec.pool)?;
+    let wanted = host_for(&state, body.spec.host.as_deref(), known.pool.as_ref())?;
+    check_unchanged("/spec/host", &host.meta.id, &wanted.meta.id)?;
     let size = check_size("/spec/size", size, known.size)?;
     let growth = size.saturating_sub(known.size);
     check_capacity(&ctx, host, known.pool.as_ref(), growth).map_err(|e| e.with_spec_at("/spec"))?;
@@ -177,6 +184,50 @@ async fn grow(ctx: &RequestContext, host: &Host, known: &Volume, size: ByteCount
     respond(&state, known.id, StatusCode::OK)
 }
 
+/// Move a detached volume to another pool.
+///
+/// The copy continues in the background. Repeat the request, with the same idempotency key, until
+/// the response shows the volume in the new pool.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/move", operation_id = "move",
+    params(("volume" = String, Path, description = "Id")),
+    request_body = MoveVolume,
+    responses(
+        (status = 200, description = "The volume has moved", body = VolumeView),
+        (status = 202, description = "The volume is being copied", body = VolumeView),
+    ))]
+async fn move_to_pool(ctx: RequestContext, Json(body): Json<MoveVolume>) -> ApiResult {
+    let state = ctx.read_latest().await?.state;
+    let (owner, known) = by_id(&state, ctx.project(), &ctx.target)?;
+    let (id, from, to) = (known.id, known.pool.clone(), body.pool);
+    let host = body.host.map_or(Ok(owner), |host| find::host(&state, &host))?;
+    let refuse = |cause: String| {
+        let detail = format!("cannot move volume {}: {cause}", known.name);
+        Err(ApiError::new(ProblemCode::Conflict, detail))
+    };
+    if host.meta.id != owner.meta.id && !state.is_shared_pool(from.as_ref()) {
+        return refuse(format!("it is on {owner}; move it to a shared pool first"));
+    }
+    if from == to {
+        return respond(&state, id, StatusCode::OK);
+    }
+    if let Some(vm) = state.volume_user(id) {
+        return refuse(format!("{vm} has claimed it"));
+    }
+    if let Some(pool) = from.iter().chain(&to).find(|pool| !host.can_use_pool(pool)) {
+        return refuse(format!("{host} cannot use pool {pool}"));
+    }
+    if ctx.previous_outcome(&state)?.is_none() {
+        check_capacity(&ctx, host, to.as_ref(), known.size)?;
+    }
+    let place = to.as_ref().map_or_else(|| host.to_string(), |pool| format!("pool {pool}"));
+    let description = format!("move of volume {} to {place} requested", known.name);
+    let request = VolumeRequest::Move { id, from, to: to.clone() };
+    let has_moved = |found: Option<&Volume>| found.is_some_and(|volume| volume.pool == to);
+    let state = change_volume(&ctx, host.meta.id, description, request, has_moved).await?;
+    let is_done = has_moved(state.volume(id).map(|(_, volume)| volume));
+    respond(&state, id, if is_done { StatusCode::OK } else { StatusCode::ACCEPTED })
+}
+
 /// Delete a detached volume and its data.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}",
     params(("volume" = String, Path, description = "Id")),
@@ -197,6 +248,25 @@ async fn delete(ctx: RequestContext) -> ApiResult {
     Ok(ApiResponse::empty().after(&state))
 }
 
+/// Finds the host that manages a volume in `pool`. That is `host`, unless the pool is shared.
+fn host_for<'a>(
+    state: &'a State,
+    host: Option<&str>,
+    pool: Option<&Name>,
+) -> Result<&'a Host, ApiError> {
+    let missing = |name| ApiError::invalid("/spec/pool", format!("there is no pool {name}"));
+    let pool = pool.map(|name| state.pool(name).ok_or_else(|| missing(name))).transpose()?;
+    match (pool.filter(|pool| pool.is_shared()), host) {
+        (Some(pool), _) => state.pool_manager(pool).ok_or_else(|| {
+            ApiError::new(ProblemCode::Infeasible, format!("no host can use {pool}"))
+        }),
+        (None, Some(host)) => find::host(state, host),
+        (None, None) => {
+            Err(ApiError::invalid("/spec/host", "is required unless the pool is shared"))
+        }
+    }
+}
+
 /// Checks that the pool on `host` has `additional` bytes free.
 fn check_capacity(
     ctx: &RequestContext,
@@ -207,6 +277,15 @@ fn check_capacity(
     let (name, infeasible) =
         (&host.meta.name, |detail| ApiError::new(ProblemCode::Infeasible, detail));
     let location = pool.map(|pool| format!(" in pool {pool}")).unwrap_or_default();
+    if let Some(pool) = pool {
+        let state = ctx.api.cluster.state();
+        state.check_pool_space(ctx.project(), pool, additional)?;
+        if state.is_shared_pool(Some(pool)) {
+            let is_ready = host.pool_health(pool) == Some(PoolHealth::Ready);
+            let error = || infeasible(format!("no host can use pool {pool}"));
+            return is_ready.then_some(()).ok_or_else(error);
+        }
+    }
     if let Some(pool) = pool.filter(|pool| host.disk_capacity(Some(pool)).is_none()) {
         return Err(
             infeasible(format!("host {name} has no pool {pool}")).on("/pool", "no such pool")
@@ -235,7 +314,7 @@ async fn check_quota(
     ctx.submit(command, true).await.map(drop)
 }
 
-/// Asks `host` to create, grow or delete a volume. Then waits up to `INVENTORY_TIMEOUT` for the
+/// Asks `host` to change or create a volume. Then waits up to `INVENTORY_TIMEOUT` for the
 /// change to appear in the cluster state. The `is_applied` callback checks whether the recorded
 /// volume reflects the change.
 async fn change_volume(
@@ -248,6 +327,7 @@ async fn change_volume(
     let (id, deleted, size) = match &request {
         VolumeRequest::Create(volume) => (volume.id, None, Some(volume.size)),
         VolumeRequest::Grow { id, size } => (*id, None, Some(*size)),
+        VolumeRequest::Move { id, .. } => (*id, None, None),
         VolumeRequest::Delete { id } => (*id, Some(*id), None),
     };
     // Record the volume change in the cluster state before asking the host to make it. If the
@@ -261,14 +341,16 @@ async fn change_volume(
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {
         CallResponse::Done => {}
+        CallResponse::InProgress => return Ok(ctx.api.cluster.state()),
         CallResponse::Rejected(CallRejection::Rejected(reason)) => {
             return Err(ApiError::new(ProblemCode::Conflict, reason));
         }
         other => return Err(unexpected_response(&other)),
     }
     let mut states = ctx.api.cluster.watch();
-    let applied =
-        states.wait_for(|state| state.host(host).is_none_or(|host| is_applied(host.volume(id))));
+    let applied = states.wait_for(|state| {
+        state.host(host).is_none_or(|host| is_applied(state.volume_from(host, id)))
+    });
     let state =
         timeout(INVENTORY_TIMEOUT, applied).await.ok().and_then(Result::ok).map(|it| it.clone());
     Ok(state.unwrap_or_else(|| ctx.api.cluster.state()))
@@ -329,6 +411,8 @@ fn project_of(volume: &Volume) -> Name {
 }
 
 fn view(host: &Host, volume: &Volume, user: Option<&Vm>) -> VolumeView {
+    let is_local = |pool: &Name| host.status.pools.get(pool).is_some_and(|it| !it.is_shared);
+    let host = volume.pool.as_ref().is_none_or(is_local).then_some(host);
     VolumeView {
         id: volume.id,
         name: volume.name.clone(),
@@ -336,10 +420,10 @@ fn view(host: &Host, volume: &Volume, user: Option<&Vm>) -> VolumeView {
         labels: Labels::default(),
         spec: VolumeSpec {
             size: volume.size,
-            host: host.meta.name.to_string(),
+            host: host.map(|host| host.meta.name.to_string()),
             pool: volume.pool.clone(),
         },
-        host: view::host_ref(host),
+        host: host.map(view::host_ref),
         vm: user.map(view::vm_ref),
     }
 }

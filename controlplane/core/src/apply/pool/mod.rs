@@ -1,0 +1,230 @@
+//! Rules for storage pools, and the accounting and removal of VMs' disks in them.
+
+mod hosts;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::storage::pool::{
+    DesiredPool, DiskRemoval, PoolBackend, PoolHealth, PoolSettings,
+};
+use novacron_protocol::vm::{DataDisk, DiskRetention, TargetState, VmSpec};
+use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::pool::{PendingRemoval, StoragePool, StoragePoolSpec, StoragePoolStatus};
+use crate::resources::vm::Vm;
+use crate::store::{Manifest, default_project};
+
+impl Lifecycle for StoragePoolSpec {
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        tx.store().check_new(new)?;
+        tx.check_pool(new)?;
+        let outcome = tx.create(new, format!("pool {} created", new.name))?;
+        tx.publish_pool(&new.name);
+        Ok(outcome)
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &StoragePool, new: &Manifest<Self>) -> ApplyResult {
+        tx.check_pool(new)?;
+        // The token proves that new monitors lead to the same storage.
+        let location = |backend: &PoolBackend| match backend {
+            PoolBackend::Rbd { pool, .. } => (backend.kind(), pool.to_string()),
+            directory => (directory.kind(), directory.to_string()),
+        };
+        if location(&old.spec.settings.backend) != location(&new.spec.settings.backend) {
+            let message = format!("cannot change the location of {old}; create another pool");
+            return Err(Rejection::invalid("backend", message));
+        }
+        let outcome = tx.replace(old, new, format!("{old} updated"));
+        if old.spec != new.spec {
+            tx.update_pool(new.id, |status| status.failed_managers.clear());
+            tx.publish_pool(&new.name);
+        }
+        Ok(outcome)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, pool: &StoragePool) -> ApplyResult {
+        if let Some(user) = tx.describe_pool_use(pool) {
+            return Err(conflict!("cannot delete {pool}: {user}"));
+        }
+        let outcome = tx.delete(pool);
+        tx.publish_pool(&pool.meta.name);
+        Ok(outcome)
+    }
+}
+
+impl Transaction<'_> {
+    /// Changes the status of a pool. It keeps the generation, so that reports and new VMs do not make
+    /// an edit of the pool fail.
+    fn update_pool(&mut self, id: ObjectId, change: impl FnOnce(&mut StoragePoolStatus)) {
+        if let Some(generation) = self.resources.pools.get(id).map(|pool| pool.meta.generation) {
+            self.resources.pools.modify(id, generation, |_, status| change(status));
+        }
+    }
+
+    fn check_pool(&self, new: &Manifest<StoragePoolSpec>) -> Result<(), Rejection> {
+        let settings = &new.spec.settings;
+        new.spec.key.iter().try_for_each(|key| self.check_sealed(key))?;
+        settings.projects.iter().try_for_each(|name| self.require_project(name).map(drop))?;
+        let mut others = self.pools().filter(|other| other.meta.id != new.id);
+        match others.find(|other| directories_overlap(settings, &other.spec.settings)) {
+            Some(other) => Err(conflict!(
+                "cannot use {} for pool {}: {other} is in {}",
+                settings.backend,
+                new.name,
+                other.spec.settings.backend
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Names something that still needs `pool`.
+    fn describe_pool_use(&self, pool: &StoragePool) -> Option<String> {
+        let (name, status) = (Some(&pool.meta.name), &pool.status);
+        if let Some(vm) = status.vms.keys().find_map(|id| self.vm(*id)) {
+            return Some(format!("{} VM(s) have disks in it, such as {vm}", status.vms.len()));
+        }
+        let uses = |spec: &VmSpec| {
+            spec.root.pool.as_ref() == name || spec.disks.iter().any(|it| it.pool.as_ref() == name)
+        };
+        if let Some(group) =
+            self.resources.instance_groups.iter().find(|it| uses(&it.spec.template))
+        {
+            return Some(format!("the template of {group} uses it"));
+        }
+        let mut hosts = self.hosts().filter(|_| !pool.is_shared());
+        if let Some(host) = hosts.find(|it| it.status.leftovers.iter().any(|vm| uses(&vm.spec))) {
+            return Some(format!("{host} has yet to release the disks of its former VMs"));
+        }
+        // Storage that is lost for good cannot be emptied. Deleting its pool deletes no data.
+        self.pool_hosts(pool, PoolHealth::Ready).next()?;
+        match (self.pool_volumes(pool).len(), status.removals.len()) {
+            (0, 0) => None,
+            (0, vms) => Some(format!("the disks of {vms} deleted VM(s) are still being removed")),
+            (volumes, _) => Some(format!("it has {volumes} volume(s); delete or move them first")),
+        }
+    }
+
+    /// Re-registers the pools of `host` that were created after the restored backup was taken.
+    pub(crate) fn resync_pools(&mut self, host: HostId, held: &[DesiredPool]) -> ApplyResult {
+        self.check_needs_resync(host)?;
+        held.iter()
+            .filter_map(|it| it.sealed.as_ref())
+            .try_for_each(|key| self.check_sealed(key))?;
+        for pool in held {
+            let settings = PoolSettings {
+                host_labels: pool.host_labels.clone(),
+                // Hosts do not know the pool's projects. Existing disks stay usable regardless.
+                projects: vec![default_project()],
+                ..PoolSettings::new(pool.backend.clone())
+            };
+            if settings.first_error().is_some() {
+                continue;
+            }
+            let spec = StoragePoolSpec { settings, key: pool.sealed.clone() };
+            let message = format!("pool {} re-registered for the default project only", pool.name);
+            let is_new =
+                self.create(&Manifest::new(pool.id, pool.name.clone(), spec), message).is_ok();
+            let known = self.resources.pools.get(pool.id);
+            if is_new || known.is_some_and(|known| pool.fences && !known.status.fences) {
+                self.update_pool(pool.id, |status| {
+                    (status.token, status.fences) = (status.token.or(pool.token), pool.fences);
+                });
+                self.publish_pool(&pool.name);
+            }
+        }
+        Ok(Outcome::Host(host))
+    }
+
+    /// Runs after each accepted command.
+    pub(crate) fn update_pools(&mut self) {
+        if self.resources.pools.is_empty() {
+            return;
+        }
+        let vms = self.changed.iter().filter_map(|id| match id {
+            ResourceId::Vm(id) => Some(*id),
+            _ => None,
+        });
+        for id in vms.collect::<BTreeSet<_>>() {
+            self.charge_pools(id);
+        }
+        for host in self.vacated.clone() {
+            self.refresh_host_pools(host);
+        }
+        for id in self.resources.pools.ids_where(StoragePool::is_shared) {
+            self.elect_manager(id);
+        }
+    }
+
+    /// Records the space that a new, changed or removed VM takes in each pool.
+    pub(crate) fn charge_pools(&mut self, id: VmId) {
+        let vm = self.vm(id);
+        let charges = vm.map(Vm::pool_charges).unwrap_or_default();
+        let is_detaching = vm.is_some_and(|vm| !vm.status.detached.is_empty());
+        let changes = self.pools().filter_map(|pool| {
+            let (old, new) = (pool.status.vms.get(&id), charges.get(&pool.meta.name));
+            // A disk that has left the spec is the VM's until the host has made it a volume.
+            let new = if is_detaching { new.max(old) } else { new };
+            (old != new).then_some((pool.meta.id, new.copied()))
+        });
+        for (pool, size) in changes.collect::<Vec<_>>() {
+            self.update_pool(pool, |status| {
+                let old = status.vms.remove(&id).unwrap_or_default();
+                status.vms.extend(size.map(|size| (id, size)));
+                status.vm_bytes = status.vm_bytes.saturating_sub(old) + size.unwrap_or_default();
+            });
+        }
+    }
+
+    /// Asks the managers to remove the shared disks of a deleted VM. This is the only way in which
+    /// a VM's deletion reaches a shared pool, so it works without the VM's host.
+    pub(crate) fn remove_shared_disks(&mut self, vm: &Vm) {
+        let was_placed = vm.status.host.is_some() || !vm.status.former_hosts.is_empty();
+        if vm.status.target != TargetState::Absent || vm.status.is_stale_copy || !was_placed {
+            return;
+        }
+        let id = vm.meta.id;
+        let pools = self.pools().filter(|pool| pool.is_shared()).filter_map(|pool| {
+            let removal = removal_from(vm, &pool.meta.name, *pool.status.vms.get(&id)?);
+            Some((pool.meta.id, pool.status.manager, removal))
+        });
+        for (pool, manager, removal) in pools.collect::<Vec<_>>() {
+            self.update_pool(pool, |status| drop(status.removals.insert(id, removal)));
+            if let Some(manager) = manager {
+                self.touch_host(manager);
+            }
+        }
+    }
+}
+
+/// Selects the disks of the deleted `vm` to delete from `pool`, in which it takes `size`.
+fn removal_from(vm: &Vm, pool: &Name, size: ByteCount) -> PendingRemoval {
+    let deletes = vm.desired().retention != DiskRetention::All;
+    let deleted = || vm.spec.disks.iter().filter(|disk| deletes && disk.volume.is_none());
+    let is_here = |disk: &&DataDisk| disk.pool.as_ref() == Some(pool);
+    let root = (deletes && vm.spec.root.pool.as_ref() == Some(pool)).then(|| vm.root_disk());
+    let freed = deleted().filter(is_here).map(|disk| disk.size).chain(root).sum();
+    let request = DiskRemoval {
+        vm: vm.meta.id,
+        epoch: vm.status.epoch,
+        name: vm.meta.name.clone(),
+        project: unless_default(&vm.meta.project),
+        deletes_root: deletes,
+        deleted_disks: deleted().map(|disk| disk.name.clone()).collect(),
+    };
+    PendingRemoval { request, kept: size.saturating_sub(freed) }
+}
+
+/// Whether one host could have both pools, with one's directory inside the other's.
+fn directories_overlap(a: &PoolSettings, b: &PoolSettings) -> bool {
+    let excludes =
+        |(key, value): (&str, &str)| b.host_labels.value(key).is_some_and(|it| it != value);
+    let paths = a.backend.path().map(Path::new).zip(b.backend.path().map(Path::new));
+    paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a))
+        && !a.host_labels.iter().any(excludes)
+}
