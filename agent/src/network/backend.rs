@@ -1,0 +1,37 @@
+//! The interface between the network reconciler and the operating system.
+
+use std::collections::BTreeMap;
+
+use novacron_protocol::ObjectId;
+use novacron_protocol::network::DesiredNetwork;
+
+use super::command::NetworkError;
+use super::config::NetworkConfig;
+
+/// Something that is wrong with one network on this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NetworkFault {
+    /// VMs must not start on the network.
+    Unusable(String),
+    /// The network works in part, for example without one of its port forwards.
+    Degraded(String),
+}
+
+/// The faults of the networks that have one.
+pub type NetworkFaults = BTreeMap<ObjectId, NetworkFault>;
+
+/// Sets up managed networks. All methods block.
+pub trait NetworkBackend {
+    /// Checks that `network` fits this host, without changing anything.
+    ///
+    /// # Errors
+    /// For example, if the uplink is missing or a subnet overlaps a route of the host.
+    fn check(&self, network: &DesiredNetwork) -> Result<(), NetworkError>;
+
+    /// Sets up the networks of `config` and removes all other managed networks. Idempotent. It may
+    /// assume that nothing else has changed the host since the last call.
+    fn apply(&mut self, config: &NetworkConfig) -> NetworkFaults;
+
+    /// Like [`Self::apply`], but also undoes what other programs did to the managed networks.
+    fn repair(&mut self, config: &NetworkConfig) -> NetworkFaults;
+}

@@ -1,0 +1,78 @@
+//! Runs the programs that configure the kernel's networking, and writes sysctls.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, thread};
+
+/// Error checking or changing the host's network configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    #[error("`{command}` failed: {detail}")]
+    Command { command: String, detail: String },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The configuration does not fit this host.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+/// Runs `program` and returns its output.
+///
+/// # Errors
+/// If the program is not installed or exits unsuccessfully.
+pub fn run(program: &str, args: &[&str]) -> Result<String, NetworkError> {
+    run_with_input(program, args, "")
+}
+
+/// Applies an nftables script as one transaction.
+///
+/// # Errors
+/// If `nft` is not installed or the script is rejected. No rule has changed then.
+pub fn nft(script: &str) -> Result<(), NetworkError> {
+    run_with_input("nft", &["-f", "-"], script).map(drop)
+}
+
+/// Sets the sysctl at `key`, a path below `/proc/sys`, unless it already has `value`.
+///
+/// # Errors
+/// If the sysctl does not exist or is not writable.
+pub fn sysctl(key: &str, value: &str) -> Result<(), NetworkError> {
+    if has_sysctl(key, value) {
+        return Ok(());
+    }
+    fs::write(Path::new("/proc/sys").join(key), value).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot set sysctl {key}: {error}")).into()
+    })
+}
+
+/// Returns whether the sysctl at `key` exists and has `value`.
+pub fn has_sysctl(key: &str, value: &str) -> bool {
+    fs::read_to_string(Path::new("/proc/sys").join(key)).is_ok_and(|text| text.trim() == value)
+}
+
+fn run_with_input(program: &str, args: &[&str], input: &str) -> Result<String, NetworkError> {
+    let failed =
+        |detail| NetworkError::Command { command: format!("{program} {}", args.join(" ")), detail };
+    let mut child = Command::new(program)
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| failed(format!("{error}; is {program} installed?")))?;
+    let stdin = child.stdin.take().filter(|_| !input.is_empty());
+    let output = thread::scope(|scope| {
+        // A separate writer avoids a deadlock on full pipes. The exit status reports its errors.
+        if let Some(mut stdin) = stdin {
+            scope.spawn(move || stdin.write_all(input.as_bytes()));
+        }
+        child.wait_with_output()
+    })?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let detail = stderr.trim().lines().take(2).collect::<Vec<_>>().join(": ");
+        return Err(failed(if detail.is_empty() { output.status.to_string() } else { detail }));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

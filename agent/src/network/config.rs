@@ -1,0 +1,75 @@
+//! The part of a host's desired state that the network service needs. It contains no secrets.
+
+use std::net::IpAddr;
+
+use novacron_protocol::network::security::DesiredFirewall;
+use novacron_protocol::network::{DesiredNetwork, NetworkPort};
+use novacron_protocol::vm::{DesiredSet, DesiredVm, TargetState};
+use novacron_protocol::{Name, VmId};
+use serde::{Deserialize, Serialize};
+
+/// The networks, ports and firewall rules of one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkConfig {
+    pub networks: Vec<DesiredNetwork>,
+    /// The ports of the host's VMs, including stopped and incoming ones.
+    pub ports: Vec<LocalPort>,
+    pub firewall: DesiredFirewall,
+}
+
+/// A port of a VM on this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalPort {
+    pub vm: VmId,
+    /// The VM's name.
+    pub name: Name,
+    pub project: Name,
+    pub allow_spoofing: bool,
+    pub port: NetworkPort,
+}
+
+impl NetworkConfig {
+    pub fn of(set: &DesiredSet) -> Self {
+        let vms = set.vms.iter().filter(|vm| vm.target != TargetState::Absent);
+        let ports = vms.flat_map(|vm| vm.ports.iter().map(|port| LocalPort::new(vm, port)));
+        Self {
+            networks: set.networks.clone(),
+            ports: ports.collect(),
+            firewall: set.firewall.clone(),
+        }
+    }
+
+    /// Returns the local ports of `network`.
+    pub fn ports_on(&self, network: &DesiredNetwork) -> impl Iterator<Item = &LocalPort> {
+        self.ports.iter().filter(|local| local.port.network == network.id)
+    }
+}
+
+impl LocalPort {
+    fn new(vm: &DesiredVm, port: &NetworkPort) -> Self {
+        let nic = vm.spec.networks.iter().find(|nic| nic.slot == Some(port.slot));
+        Self {
+            vm: vm.id,
+            name: vm.name.clone(),
+            project: vm.project.clone().unwrap_or_else(|| "default".parse().expect("a valid name")),
+            allow_spoofing: nic.is_some_and(|nic| nic.allow_spoofing),
+            port: port.clone(),
+        }
+    }
+}
+
+/// Returns the name of the bridge of network `number`.
+pub fn bridge_name(number: u32) -> String {
+    format!("ncb{number}")
+}
+
+/// Returns the name of the bridge port that leads out of the host: a VLAN, VXLAN or veth device.
+pub fn uplink_name(number: u32) -> String {
+    format!("ncu{number}")
+}
+
+/// Returns the addresses at which the host serves its guests on `network`.
+pub fn server_addresses(network: &DesiredNetwork) -> impl Iterator<Item = IpAddr> {
+    let is_served = network.dhcp || network.link.has_nat();
+    network.subnets.iter().filter(move |_| is_served).map(|subnet| subnet.server)
+}

@@ -1,0 +1,119 @@
+//! The network backend for Linux bridges, built on iproute2, nftables and dnsmasq.
+
+mod checks;
+mod dnsmasq;
+mod iproute;
+mod links;
+mod nat;
+
+use std::path::Path;
+
+use novacron_protocol::network::DesiredNetwork;
+
+use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
+use super::command::NetworkError;
+use super::config::{LocalPort, NetworkConfig, bridge_name};
+use super::firewall::{Firewall, FirewallError, GuestPort};
+use dnsmasq::DhcpServers;
+use iproute::KernelState;
+
+/// Sets up networks in the network namespace of the calling thread.
+#[derive(Debug)]
+pub struct LinuxBackend {
+    firewall: Firewall,
+    servers: DhcpServers,
+    /// The input and result of the last complete [`Self::set_up`].
+    applied: Option<(Vec<DesiredNetwork>, Vec<LocalPort>, NetworkFaults)>,
+}
+
+impl LinuxBackend {
+    /// Creates a backend that keeps the files of dnsmasq in `dir`.
+    pub fn new(dir: &Path) -> Self {
+        Self { firewall: Firewall::default(), servers: DhcpServers::new(dir), applied: None }
+    }
+
+    fn filter(&mut self, config: &NetworkConfig) -> Result<(), FirewallError> {
+        let ports =
+            config.ports.iter().map(|LocalPort { vm, project, port, allow_spoofing, .. }| {
+                GuestPort { vm: *vm, project, port, allow_spoofing: *allow_spoofing }
+            });
+        self.firewall.apply(&config.networks, &ports.collect::<Vec<_>>(), &config.firewall)
+    }
+
+    /// Applies everything except the firewall, whose result is `filtered`.
+    fn finish(
+        &mut self,
+        config: &NetworkConfig,
+        filtered: Result<(), FirewallError>,
+    ) -> NetworkFaults {
+        self.applied = None;
+        match self.set_up(config, filtered.map_err(|it| NetworkError::Invalid(it.to_string()))) {
+            Ok(faults) => {
+                self.applied =
+                    Some((config.networks.clone(), config.ports.clone(), faults.clone()));
+                faults
+            }
+            Err(error) => {
+                let fault = NetworkFault::Unusable(error.to_string());
+                config.networks.iter().map(|network| (network.id, fault.clone())).collect()
+            }
+        }
+    }
+
+    fn set_up(
+        &self,
+        config: &NetworkConfig,
+        filtered: Result<(), NetworkError>,
+    ) -> Result<NetworkFaults, NetworkError> {
+        let mut kernel = KernelState::read()?;
+        if links::remove_stale(&kernel, config)? {
+            kernel = KernelState::read()?;
+        }
+        let mut faults = NetworkFaults::new();
+        let rules = filtered.and(nat::load(config, &mut faults));
+        for network in &config.networks {
+            let is_new = kernel.link(&bridge_name(network.number)).is_none();
+            // Create no network without its rules, but let existing ones roll back.
+            if is_new && rules.is_err() {
+                continue;
+            }
+            let done = links::set_up_bridge(&kernel, config, network).and_then(|is_changed| {
+                let served = self.servers.ensure(config, network, is_changed);
+                links::set_up_uplink(&kernel, network).and(served)
+            });
+            let fault = match (done, checks::check(&kernel, network)) {
+                (Ok(()), Ok(())) => continue,
+                (Ok(()), Err(error)) => NetworkFault::Degraded(error.to_string()),
+                (Err(_), Err(error)) | (Err(error), Ok(())) => {
+                    NetworkFault::Unusable(error.to_string())
+                }
+            };
+            faults.insert(network.id, fault);
+        }
+        self.servers.remove_stale(config)?;
+        rules.map(|()| faults)
+    }
+}
+
+impl NetworkBackend for LinuxBackend {
+    fn check(&self, network: &DesiredNetwork) -> Result<(), NetworkError> {
+        checks::check(&KernelState::read()?, network)
+    }
+
+    fn apply(&mut self, config: &NetworkConfig) -> NetworkFaults {
+        let filtered = self.filter(config);
+        match &self.applied {
+            Some((networks, ports, faults))
+                if filtered.is_ok() && *networks == config.networks && *ports == config.ports =>
+            {
+                faults.clone()
+            }
+            _ => self.finish(config, filtered),
+        }
+    }
+
+    fn repair(&mut self, config: &NetworkConfig) -> NetworkFaults {
+        let filtered = self.filter(config).and(self.firewall.repair().map(drop));
+        self.finish(config, filtered)
+    }
+}
