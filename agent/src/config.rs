@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
-use novacron_protocol::limits::POOLS_PER_HOST_MAX;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::vm::LocalName;
 use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
@@ -75,9 +74,6 @@ pub struct Config {
     /// back.
     #[serde(default = "default_migration_cache")]
     pub migration_cache: ByteCount,
-    /// Storage pools: additional directories for VM disks, keyed by the name used in VM specs.
-    #[serde(default)]
-    pub pools: BTreeMap<Name, PathBuf>,
     /// Default bridge for NICs that do not name a network.
     pub bridge: Option<LocalName>,
     /// Watchdog device that resets this machine if an HA VM would otherwise keep running after the
@@ -147,9 +143,6 @@ impl Config {
         // directory.
         config.images_dir = Some(absolute(&config.images_dir())?);
         config.vms_dir = Some(absolute(&config.vms_dir())?);
-        for dir in config.pools.values_mut() {
-            *dir = absolute(dir)?;
-        }
         Ok(config)
     }
 
@@ -249,9 +242,6 @@ impl Config {
         if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
             return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
         }
-        if self.pools.len() > POOLS_PER_HOST_MAX {
-            return Err(format!("pools must have at most {POOLS_PER_HOST_MAX} entries"));
-        }
         self.host_name().map(drop)
     }
 }
@@ -317,7 +307,7 @@ mod tests {
     fn reserve_is_subtracted_from_capacity() {
         let config = load(
             "data_dir = '/d'\nname = 'h1'\ncpu_overcommit = 2\nlabels = { zone = 'a' }\n\
-             pools = { fast = '/p' }\n[reserve]\ncpus = 1\nmemory = '1GiB'\ndisk = 1024",
+             [reserve]\ncpus = 1\nmemory = '1GiB'\ndisk = 1024",
         )
         .unwrap();
         let fast = PoolCapacity { file_system: 1, disk: ByteCount(2048) };
@@ -352,7 +342,6 @@ mod tests {
             ("dedicated = { cpus = '7-2' }", "cpus"),
             ("multifd = 5", "multifd"),
             ("no_such_key = 1", "no_such_key"),
-            ("pools = { 'a/b' = '/p' }", "pools"),
             ("bridge = 'a/b'", "bridge"),
             ("reserve = { memory = '1 parsec' }", "memory"),
             ("name = 'Not A Name'", "name"),

@@ -5,8 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | [`check`] | checks that a machine can run VMs |
-//! | [`runtime`] | startup, the event loop, task execution and the admin socket |
+//! | [`runtime`] | host checks, startup, the event loop, task execution and the admin socket |
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |
@@ -16,6 +15,7 @@
 //! | [`fencing`] | the lease file, the fencer and the watchdog |
 //! | [`journal`] | durable desired state |
 //! | [`storage`] | pools, VM files, volumes and the image cache |
+//! | [`network`] | the network service and its client |
 //! | [`hypervisor`] | the libvirt and simulated drivers |
 //! | [`disk`], [`files`] | qcow2 and file helpers |
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
@@ -23,7 +23,6 @@
 pub mod allocator;
 pub mod backup;
 pub mod blocking;
-pub mod check;
 pub mod config;
 pub mod control;
 pub mod disk;
@@ -32,6 +31,7 @@ pub mod files;
 pub mod hypervisor;
 pub mod journal;
 mod migration;
+pub mod network;
 mod replication;
 pub mod runtime;
 pub mod storage;

@@ -5,12 +5,13 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
-use novacron_agent::check::{self, CheckStatus};
 use novacron_agent::config::Config;
 use novacron_agent::control::join::{self, JoinMode};
 use novacron_agent::control::members::MembersFile;
 use novacron_agent::fencing::daemon;
+use novacron_agent::network::service;
 use novacron_agent::runtime;
+use novacron_agent::runtime::check::{self, CheckStatus};
 use novacron_agent::{allocator, blocking};
 use novacron_daemon::{log, systemd};
 use novacron_protocol::wire::join_token::JoinToken;
@@ -27,6 +28,9 @@ struct Arguments {
 enum Command {
     /// Test whether this machine can run VMs, by briefly starting small guests
     Check {
+        /// Also test the directory of a storage pool
+        #[arg(long = "pool", value_name = "DIR")]
+        pools: Vec<PathBuf>,
         #[command(flatten)]
         config: ConfigFile,
     },
@@ -49,6 +53,11 @@ enum Command {
     /// Run the fencer, which kills VMs that need a lease if the host's lease runs out and the agent
     /// fails to stop them
     Fencer {
+        #[command(flatten)]
+        config: ConfigFile,
+    },
+    /// Run the network service, which sets up this host's managed networks and firewall rules
+    Network {
         #[command(flatten)]
         config: ConfigFile,
     },
@@ -91,8 +100,8 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
     match arguments.command {
-        Command::Check { config } => {
-            let findings = check::run(&config.load()?);
+        Command::Check { config, pools } => {
+            let findings = check::run(&config.load()?, &pools);
             for finding in &findings {
                 println!("{finding}");
             }
@@ -120,6 +129,10 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         Command::Fencer { config } => {
             let Config { data_dir, watchdog, .. } = config.load()?;
             Ok(in_runtime(daemon::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
+        }
+        Command::Network { config } => {
+            let data_dir = config.load()?.data_dir;
+            Ok(in_runtime(service::run(&data_dir, systemd::stop_requested()))??)
         }
         Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
         Command::Config(ConfigCommand::Check { config }) => {

@@ -1,19 +1,31 @@
 //! Test fixtures that build a VM's desired state and a host's VM storage.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::storage::pool::{DesiredPool, PoolBackend};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
-use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount};
+use novacron_protocol::{ByteCount, Digest, Generation, ImageId, ObjectId, VcpuCount};
 
 pub(crate) use crate::hypervisor::testing::vm_id;
 use crate::storage::layout::VmFiles;
 
 /// Opens VM storage in `dir`, without pools.
 pub(crate) fn vm_files(dir: &Path) -> VmFiles {
-    VmFiles::open(dir, dir.join("vms"), BTreeMap::new()).unwrap().with_swtpm_dir(&dir.join("swtpm"))
+    VmFiles::open(dir, dir.join("vms")).unwrap().with_swtpm_dir(&dir.join("swtpm"))
+}
+
+/// Opens VM storage in `dir`, with a local pool in the subdirectory of each name.
+pub(crate) fn with_local_pools(dir: &Path, names: &[&str]) -> VmFiles {
+    let pool = |name: &&str| {
+        let backend = PoolBackend::LocalDirectory { path: (*name).to_owned() };
+        DesiredPool::new(ObjectId::from_uuid(uuid::Uuid::new_v4()), name.parse().unwrap(), backend)
+    };
+    let files = vm_files(dir);
+    files.dirs().configure(&names.iter().map(pool).collect::<Vec<_>>());
+    files.volumes().rescan();
+    files
 }
 
 pub(crate) fn desired_vm(id: u64) -> DesiredVm {
@@ -31,6 +43,8 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        epoch: 0,
+        disk_move: None,
         restore: None,
         pin: None,
         revision: Generation(1),
@@ -44,5 +58,6 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         action: None,
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
+        ports: Vec::new(),
     }
 }

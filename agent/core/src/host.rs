@@ -510,7 +510,9 @@ impl HostReconciler {
             let DesiredVm { spec, target, retention, .. } = &**reconciler.desired();
             // The control plane asks a host to keep all disks of a VM that it has taken away.
             *retention == DiskRetention::All
-                || (reconciler.is_held() && spec.ha.fails_over() && *target == TargetState::Running)
+                || (reconciler.is_past_deadline()
+                    && spec.ha.fails_over()
+                    && *target == TargetState::Running)
         })
     }
 
@@ -643,7 +645,8 @@ impl HostReconciler {
             {
                 self.lease_ends = Some(self.lease_ends.map_or(at, |next| next.min(at)));
             }
-            if entry.reconciler.handle_hold(expired.map(|(_, mode)| mode)) {
+            let is_fenced = self.desired.is_fenced_by_storage(entry.reconciler.desired());
+            if entry.reconciler.handle_deadline(expired.map(|(_, mode)| mode), is_fenced) {
                 self.version += 1;
             }
         }
@@ -688,7 +691,7 @@ impl HostReconciler {
 }
 
 fn needs_lease(set: &DesiredSet, vm: &DesiredVm) -> bool {
-    vm.spec.needs_lease() && !set.disarmed
+    vm.spec.needs_lease() && !set.disarmed && !set.is_fenced_by_storage(vm)
 }
 
 #[cfg(test)]

@@ -21,9 +21,11 @@ mod addresses;
 mod domain;
 mod drift;
 mod handover;
+mod report;
 mod retry;
 mod scheduled;
 mod shutdown;
+mod storage;
 mod task;
 pub mod transition;
 
@@ -33,7 +35,7 @@ use std::time::Duration;
 
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{
-    DesiredVm, ObservedVm, OneShotAction, OneShotKind, StopMode, TargetState, VmState,
+    DesiredVm, OneShotAction, OneShotKind, StopMode, TargetState, VmState,
 };
 use novacron_protocol::{Generation, HostId};
 
@@ -48,6 +50,7 @@ use retry::{
     CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
 };
 use shutdown::ShutdownTimer;
+use storage::StorageState;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};
 
@@ -84,6 +87,7 @@ pub struct VmReconciler {
     shutdown: Option<ShutdownTimer>,
     abandon: AbandonState,
     handover: Handover,
+    storage: StorageState,
     drift: DriftTracker,
     /// Whether this host's role in the VM's migration changed while the current task was running.
     /// If so, the known domain state may be stale, and the hypervisor must be polled before the
@@ -112,8 +116,6 @@ enum AbandonState {
     Requested,
 }
 
-/// Reason reported for a guest that the hypervisor has paused.
-const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
 /// Reason reported when the hypervisor connection fails during a step.
 const UNREACHABLE: &str = "the hypervisor did not respond";
 /// Status message for a VM that is kept stopped because the control plane has been unreachable for
@@ -158,6 +160,7 @@ impl VmReconciler {
             shutdown: None,
             abandon: AbandonState::No,
             handover: Handover::new(outcome),
+            storage: StorageState::default(),
             drift: DriftTracker::default(),
             role_changed: false,
             defining: Generation(0),
@@ -190,6 +193,7 @@ impl VmReconciler {
         let should_abandon = match self.state {
             VmPhase::Preparing => obsolete,
             VmPhase::Migrating => cancelled,
+            VmPhase::InAction => self.storage.is_copy_obsolete(&desired),
             _ => false,
         };
         if should_abandon && self.abandon == AbandonState::No {
@@ -388,7 +392,10 @@ impl VmReconciler {
     /// Handles the completion of the task in flight.
     pub fn handle_outcome(&mut self, now: Duration, outcome: TaskOutcome) {
         if self.state == VmPhase::InAction {
-            self.handle_action_ended(outcome);
+            match self.storage.moving.take() {
+                Some(moving) => self.handle_move_ended(now, &moving, outcome),
+                None => self.handle_action_ended(outcome),
+            }
             return;
         }
         let step = self.state.step_in_flight();
@@ -517,6 +524,9 @@ impl VmReconciler {
         if self.unlisted || waits || backing_off || self.state.is_busy() {
             return None;
         }
+        if self.must_move_first() {
+            return self.begin_move();
+        }
         if let Some(action) = self.action.take() {
             self.enter(VmPhase::InAction);
             self.defining = match action.kind {
@@ -531,6 +541,9 @@ impl VmReconciler {
             request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
             _ => self.state.towards(self.goal()),
         };
+        if step.is_some_and(|step| self.storage_forbids(step)) {
+            return None;
+        }
         if matches!(step, Some(VmStep::Shutdown | VmStep::Destroy)) {
             self.forced_off = self.state == VmPhase::Overdue;
         }
@@ -568,7 +581,8 @@ impl VmReconciler {
     pub fn is_settled(&self) -> bool {
         let is_known =
             !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
-        is_known && !self.state.is_busy() && self.state.towards(self.goal()).1.is_none()
+        let is_busy = self.state.is_busy() || self.must_move_first();
+        is_known && !is_busy && self.state.towards(self.goal()).1.is_none()
     }
 
     /// Returns the VM's last known state. Unlike [`Self::observed`], this method does not
@@ -588,37 +602,6 @@ impl VmReconciler {
         self.unlisted && !self.state.is_busy()
     }
 
-    pub fn observed(&self) -> ObservedVm {
-        let (state, reason) = match &self.retry {
-            Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
-            Some(retry) => (self.reported_state, &*retry.reason),
-            _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
-                (VmState::Failed, "the migrated domain no longer exists on the destination host")
-            }
-            _ if self.forced_off && self.state == VmPhase::Off && !self.is_held_off() => {
-                (self.reported_state, ObservedVm::FORCED_OFF)
-            }
-            _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
-            _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
-            _ => (self.reported_state, self.drift_message.as_str()),
-        };
-        ObservedVm {
-            id: self.desired.id,
-            revision: self.desired.revision,
-            state,
-            restarts: self.journaled.restarts,
-            reason: reason.to_owned(),
-            migration_outcome: self.handover.outcome(self.role()).cloned(),
-            actions: self.counts.actions_finished,
-            action_failure: self.action_failure.clone(),
-            defined: self.counts.defined,
-            has_snapshots: self.has_snapshots,
-            forced_off: self.forced_off,
-            addresses: self.addresses.known().to_vec(),
-            restore: None,
-        }
-    }
-
     /// Returns whether a restart or one-time action must still be recorded in the journal before
     /// the VM's next task may start.
     fn is_journaling(&self) -> bool {
@@ -635,7 +618,7 @@ impl VmReconciler {
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
         // One-time actions must wait while the VM is kept stopped because the control plane is
         // unreachable. Reverting to a live snapshot, for example, would start the guest.
-        (is_new && at_rest && self.hold.is_none()).then(|| action.clone())
+        (is_new && at_rest && self.hold.is_none() && self.owns_disks()).then(|| action.clone())
     }
 
     /// Returns whether the domain is known to exist and no task is in flight.

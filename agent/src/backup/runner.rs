@@ -309,6 +309,7 @@ fn is_ready(core: &HostReconciler, id: VmId) -> bool {
         !matches!(phase, Absent | Preparing | Prepared | Removed)
             && vm.origin == DiskOrigin::Image
             && vm.migration_role.is_resident()
+            && vm.disk_move.is_none()
             // A backup of stale disks would count as the VM's latest.
             && !core.may_have_failed_over(id)
     })

@@ -298,7 +298,14 @@ impl RpcHandler {
 
     async fn apply_request(&self, order: VolumeRequest) -> CallResponse {
         let vms = self.vms.clone();
-        let done = blocking::run(move || vms.volumes().apply_request(&order)).await;
+        let done = if let VolumeRequest::Move { id, .. } = order {
+            let ended = vms.volumes().await_move(id, order).await;
+            let Some(done) = ended else { return CallResponse::InProgress };
+            done
+        } else {
+            let done = blocking::run_long(move || vms.volumes().apply_request(&order)).await;
+            done.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
+        };
         done.map_or_else(
             |error| CallResponse::Rejected(CallRejection::Rejected(error.to_string())),
             |()| CallResponse::Done,

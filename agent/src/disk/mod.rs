@@ -1,8 +1,10 @@
 //! Disk file primitives shared by the hypervisor drivers and storage.
 
 pub mod link;
+mod location;
 pub(crate) mod nbd;
 pub mod qemu_img;
+pub mod rbd;
 pub(crate) mod snapshot_image;
 pub mod tracking;
 
@@ -11,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use novacron_protocol::storage::image::ImageFile;
+
+pub use location::DiskLocation;
 
 /// Unit of `st_blocks`; see stat(2).
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -33,8 +37,10 @@ pub type StorageResult<T> = Result<T, StorageError>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCopy {
     /// The source disk, which may be a [link] to the disk of an adopted domain.
-    pub from: PathBuf,
-    pub to: PathBuf,
+    pub from: DiskLocation,
+    pub to: DiskLocation,
+    /// Whether `to` is in a shared pool.
+    pub is_shared: bool,
     /// The backing image that the source disk and its copy share, and the image's path.
     pub base: Option<(ImageFile, PathBuf)>,
 }

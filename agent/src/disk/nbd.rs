@@ -16,10 +16,12 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,
+};
 use tempfile::TempDir;
 
-use crate::disk::link::{self, DiskFormat};
+use crate::disk::DiskLocation;
 
 const ALLOCATION: &CStr = c"base:allocation";
 /// Status flag of the allocation context: the extent reads as zeros.
@@ -31,6 +33,7 @@ const PAYLOAD_BYTES_MAX: usize = 32 << 20;
 /// Largest range of a request without payload; its length field has 32 bits.
 pub(crate) const RANGE_BYTES_MAX: u64 = 1 << 30;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL: Duration = Duration::from_millis(2);
 
 type Handle = *mut c_void;
@@ -210,23 +213,24 @@ fn last_error() -> io::Error {
 #[derive(Debug)]
 pub(crate) struct QemuNbd {
     child: Child,
+    /// Time allowed for a clean exit. Ceph keeps the lock and watch of a killed client for 30 s.
+    grace: Duration,
     dir: TempDir,
     /// Keeps alive the thread that started the process.
     _parent: mpsc::Sender<()>,
 }
 
 impl QemuNbd {
-    /// Serves the disk at `path`, which may be a [link], and its dirty bitmap `bitmap`.
-    pub(crate) fn read_only(path: &Path, bitmap: Option<&str>) -> io::Result<Self> {
-        let (file, format) = link::resolve(path);
+    /// Serves `disk` and its dirty bitmap `bitmap`.
+    pub(crate) fn read_only(disk: &DiskLocation, bitmap: Option<&str>) -> io::Result<Self> {
         let mut options = vec!["--read-only"];
         options.extend(bitmap.into_iter().flat_map(|bitmap| ["--bitmap", bitmap]));
-        Self::start(&file, format, &options)
+        Self::start(disk, &options)
     }
 
-    /// Serves the qcow2 disk at `path`. Writes are lost unless [`NbdClient::flush`] follows them.
-    pub(crate) fn writable(path: &Path) -> io::Result<Self> {
-        Self::start(path, DiskFormat::Qcow2, &["--cache=writeback"])
+    /// Serves `disk`. Writes are lost unless [`NbdClient::flush`] follows them.
+    pub(crate) fn writable(disk: &DiskLocation) -> io::Result<Self> {
+        Self::start(disk, &["--cache=writeback"])
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
@@ -237,7 +241,8 @@ impl QemuNbd {
         NbdClient::connect(&self.socket(), "", None)
     }
 
-    fn start(file: &Path, format: DiskFormat, options: &[&str]) -> io::Result<Self> {
+    fn start(disk: &DiskLocation, options: &[&str]) -> io::Result<Self> {
+        let (file, format) = disk.qemu_name();
         let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let log = dir.path().join("log");
         let mut command = Command::new("qemu-nbd");
@@ -246,7 +251,8 @@ impl QemuNbd {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         let (child, _parent) = spawn_dependent(command)
             .map_err(|error| io::Error::other(format!("cannot run qemu-nbd: {error}")))?;
-        let mut server = Self { child, dir, _parent };
+        let grace = disk.image().map_or(Duration::ZERO, |_| STOP_TIMEOUT);
+        let mut server = Self { child, grace, dir, _parent };
         let deadline = Instant::now() + START_TIMEOUT;
         while let Err(error) = server.connect() {
             if server.child.try_wait()?.is_some() {
@@ -263,6 +269,11 @@ impl QemuNbd {
 
 impl Drop for QemuNbd {
     fn drop(&mut self) {
+        let deadline = Instant::now() + self.grace;
+        while Instant::now() < deadline && matches!(self.child.try_wait(), Ok(None)) {
+            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+            thread::sleep(START_POLL);
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

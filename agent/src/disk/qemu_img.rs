@@ -13,7 +13,7 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 
 use crate::disk::link::{self, DiskFormat};
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
-use crate::disk::{StorageError, StorageResult, allocated_bytes};
+use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes};
 use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
@@ -48,13 +48,13 @@ pub fn ensure(
 /// # Errors
 /// If `qemu-img` fails or `should_abort` returns true.
 pub fn copy(
-    from: &Path,
+    from: &DiskLocation,
     to: &Path,
     base: Option<&(ImageFile, PathBuf)>,
     should_abort: &dyn Fn() -> bool,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
-    let (from, format) = link::resolve(from);
+    let (from, format) = from.qemu_name();
     command.args(["convert", "-q", "-f", format.as_str(), "-O", "qcow2"]);
     if let Some((image, base)) = base {
         command.args(["-F", format_of(image), "-B"]).arg(base);
@@ -104,6 +104,11 @@ pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
 /// Creates the internal snapshot `name` in an inactive disk.
 pub(crate) fn add_snapshot(path: &Path, name: &str) -> StorageResult<()> {
     run(Command::new("qemu-img").args(["snapshot", "-c", name]).arg(path), &|| false)
+}
+
+/// Returns an inactive disk to its internal snapshot `name`. It must have no dirty bitmaps.
+pub(crate) fn apply_snapshot(path: &Path, name: &str) -> StorageResult<()> {
+    run(Command::new("qemu-img").args(["snapshot", "-a", name]).arg(path), &|| false)
 }
 
 /// Deletes the internal snapshot `name` from an inactive disk.
@@ -180,6 +185,14 @@ pub(crate) fn remove_bitmaps(path: &Path) -> StorageResult<()> {
     edit_bitmaps(path, &BitmapEdit { add: None, remove })
 }
 
+/// Marks all clusters of an inactive disk of `size` as zero, so that none counts as unallocated.
+pub(crate) fn mark_zero(path: &Path, size: ByteCount) -> StorageResult<()> {
+    let zeros = format!("driver=null-co,read-zeroes=on,size={}", size.0);
+    let mut command = Command::new("qemu-img");
+    command.args(["convert", "-q", "-n", "-t", "writeback", "-O", "qcow2", "--image-opts", &zeros]);
+    run(command.arg(path), &|| false)
+}
+
 /// Creates an empty disk that need not survive a crash.
 pub(crate) fn create_temporary(path: &Path, size_bytes: u64) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
@@ -230,7 +243,7 @@ pub(crate) fn rebuild_refcounts(path: &Path) -> io::Result<()> {
     }
 }
 
-fn format_of(image: &ImageFile) -> &'static str {
+pub(crate) fn format_of(image: &ImageFile) -> &'static str {
     if image.role == FileRole::RawDisk { "raw" } else { "qcow2" }
 }
 
@@ -480,14 +493,15 @@ mod tests {
         let copy_at = dir.path().join("copy.qcow2");
         fs::remove_file(&disk).unwrap();
         ensure(&disk, &image, &base, Some(ByteCount::mib(16))).unwrap();
-        copy(&disk, &copy_at, Some(&(image.clone(), base.clone())), &|| false).unwrap();
+        copy(&disk.clone().into(), &copy_at, Some(&(image.clone(), base.clone())), &|| false)
+            .unwrap();
         assert_eq!(size_of(&copy_at), Ok(ByteCount::mib(16)));
         assert!(fs::metadata(&copy_at).unwrap().len() < 1 << 20, "the image is not in the copy");
         flatten(&copy_at).unwrap();
         assert!(fs::metadata(&copy_at).unwrap().len() > 1 << 20, "it has the image's content now");
         assert_eq!(rejection_of(&fs::read(&copy_at).unwrap()), None);
         assert!(!is_open(&copy_at));
-        let aborted = copy(&disk, &copy_at, None, &|| true);
+        let aborted = copy(&disk.clone().into(), &copy_at, None, &|| true);
         assert!(matches!(aborted, Err(StorageError::Unavailable(_))), "{aborted:?}");
         fs::write(&disk, b"guest data").unwrap();
         let data = dir.path().join("data.qcow2");

@@ -10,6 +10,7 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
+use crate::disk::DiskLocation;
 use crate::disk::link::DiskFormat;
 use crate::hypervisor::binding::HostBinding;
 
@@ -19,6 +20,8 @@ pub struct DomainSpec {
     pub vm: VmId,
     pub name: Name,
     pub revision: Generation,
+    /// The placement epoch, with which this host claims RBD images.
+    pub epoch: u64,
     pub cpus: VcpuCount,
     /// Maximum number of vCPUs that can be hot-plugged.
     pub cpus_max: VcpuCount,
@@ -36,9 +39,9 @@ pub struct DomainSpec {
     pub kernel: Option<KernelBoot>,
     /// The domain's disks, starting with the root disk.
     pub disks: Vec<DomainDisk>,
-    /// Paths of NovaCron-managed disks to detach. An attached disk that is in neither this list nor
+    /// The NovaCron-managed disks to detach. An attached disk that is in neither this list nor
     /// `disks` was added outside NovaCron and is left alone.
-    pub detaching: Vec<PathBuf>,
+    pub detaching: Vec<DiskLocation>,
     /// Whether a failed disk read pauses the guest instead of reaching it.
     pub pauses_on_read_error: bool,
     pub cdroms: Vec<DomainCd>,
@@ -61,10 +64,12 @@ pub struct KernelBoot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DomainDisk {
     pub kind: DiskKind,
-    pub path: PathBuf,
+    pub location: DiskLocation,
     pub format: DiskFormat,
     /// Whether the file belonged to an adopted domain. It may then have any backing chain.
     pub is_linked: bool,
+    /// Whether the disk is in a shared pool.
+    pub is_shared: bool,
     pub bus: DiskBus,
     pub cache: DiskCache,
     /// Name exposed to the guest as the disk's serial number.
@@ -111,6 +116,12 @@ pub enum NicLink {
     /// This host's default network. The hypervisor driver chooses the actual bridge or network.
     HostDefault,
     Bridge(LocalName),
+    /// The bridge of a managed network. Firewall rules refer to `tap`, and `mtu` is in bytes.
+    Managed {
+        bridge: String,
+        tap: String,
+        mtu: u16,
+    },
     /// An Open vSwitch bridge.
     OpenVswitch(LocalName),
     /// A libvirt network.
@@ -128,6 +139,7 @@ impl DomainSpec {
             vm,
             name,
             revision: Generation(0),
+            epoch: 0,
             cpus,
             cpus_max: cpus,
             memory,
@@ -158,6 +170,11 @@ impl DomainSpec {
         }
     }
 
+    /// Lists the domain's disks, including those to detach.
+    pub(crate) fn locations(&self) -> Vec<DiskLocation> {
+        self.disks.iter().map(|disk| &disk.location).chain(&self.detaching).cloned().collect()
+    }
+
     /// Creates a diskless domain for probing whether KVM works.
     pub(crate) fn probe(vm: VmId) -> Self {
         let name = format!("novacron-probe-{vm}")
@@ -174,17 +191,18 @@ impl DomainDisk {
             kind: DiskKind::Seed,
             format: DiskFormat::Raw,
             slot: b'z' - b'a',
-            ..Self::writable(path)
+            ..Self::writable(path.into())
         }
     }
 
-    /// Creates a writable disk at `path` with the default bus and cache mode.
-    pub fn writable(path: PathBuf) -> Self {
+    /// Creates a writable disk with the default bus and cache mode.
+    pub fn writable(location: DiskLocation) -> Self {
         Self {
             kind: DiskKind::Writable,
-            path,
-            format: DiskFormat::Qcow2,
+            format: location.image().map_or(DiskFormat::Qcow2, |_| DiskFormat::Raw),
+            location,
             is_linked: false,
+            is_shared: false,
             bus: DiskBus::default(),
             cache: DiskCache::default(),
             name: None,

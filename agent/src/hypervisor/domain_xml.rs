@@ -1,6 +1,7 @@
 //! Renders domain XML; see libvirt's "Domain XML format".
 
 mod pci;
+pub(crate) mod source;
 
 use novacron_protocol::Name;
 use novacron_protocol::limits::VCPUS_WITHOUT_IOMMU_MAX;
@@ -346,6 +347,13 @@ pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec) -> String {
     xml.into_text()
 }
 
+/// Renders a NIC for hot-plug.
+pub(super) fn interface(nic: &DomainNic, spec: &DomainSpec) -> String {
+    let mut xml = XmlWriter::default();
+    render_nic(&mut xml, nic, spec, None);
+    xml.into_text()
+}
+
 /// Renders the controller that must be attached before the first SCSI disk. A PCIe machine needs a
 /// free `root_port`, because its root bus does not support hot-plug.
 pub(super) fn scsi_controller(spec: &DomainSpec, root_port: Option<u8>) -> String {
@@ -357,13 +365,15 @@ pub(super) fn scsi_controller(spec: &DomainSpec, root_port: Option<u8>) -> Strin
 }
 
 fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: Option<usize>) {
-    xml.open("disk", &[("type", "file"), ("device", "disk")]);
+    xml.open("disk", &[("type", source::disk_type(&disk.location)), ("device", "disk")]);
     let pci_slot = match disk.kind {
         DiskKind::Writable => {
             let cache = ("cache", cache_name(disk.cache));
             let mut kind =
                 vec![("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
             kind.extend(spec.pauses_on_read_error.then_some(("rerror_policy", "stop")));
+            // A guest that another host has fenced must pause instead of serving its clients.
+            kind.extend(disk.location.image().map(|_| ("error_policy", "stop")));
             xml.empty("driver", &kind);
             disk.pci_slot
         }
@@ -373,7 +383,7 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
             Some(pci::last_slot(spec))
         }
     };
-    xml.empty("source", &[("file", &disk.path.to_string_lossy())]);
+    source::render(xml, &disk.location, disk.is_shared);
     render_target(xml, disk.bus, disk.slot, spec);
     if let Some(slot) = pci_slot {
         PciAddress::of_slot(spec.chipset(), slot).render(xml);
@@ -444,12 +454,17 @@ fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
         NicLink::Bridge(bridge) | NicLink::OpenVswitch(bridge) => {
             ("bridge", Some(("bridge", bridge.as_str())))
         }
+        NicLink::Managed { bridge, .. } => ("bridge", Some(("bridge", bridge.as_str()))),
         NicLink::Network(network) => ("network", Some(("network", network.as_str()))),
         NicLink::HostDefault | NicLink::User => ("user", None),
     };
     xml.open("interface", &[("type", kind)]);
     if let Some(source) = source {
         xml.empty("source", &[source]);
+    }
+    if let NicLink::Managed { tap, mtu, .. } = link {
+        xml.empty("target", &[("dev", tap.as_str())]);
+        xml.empty("mtu", &[("size", &mtu.to_string())]);
     }
     if let NicLink::OpenVswitch(_) = link {
         xml.empty("virtualport", &[("type", "openvswitch")]);
@@ -515,6 +530,7 @@ impl DomainType {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::DiskLocation;
     use crate::hypervisor::KernelBoot;
     use crate::hypervisor::binding::HostBinding;
     use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
@@ -534,7 +550,7 @@ mod tests {
         DomainSpec {
             name: "web1".parse().unwrap(),
             revision: Generation(7),
-            disks: vec![DomainDisk::writable("/vms/web1/disk.qcow2".into())],
+            disks: vec![DomainDisk::writable(DiskLocation::File("/vms/web1/disk.qcow2".into()))],
             nics: vec![nic(NicLink::Network("default".parse().unwrap()), None)],
             console_log: Some("/var/lib/novacron/vms/web1/console.log".into()),
             ..DomainSpec::new(id(), VcpuCount(2), ByteCount::mib(512))
@@ -621,7 +637,7 @@ mod tests {
             cache: DiskCache::None,
             limits: IoLimits { iops: Some(500), bytes_per_second: None },
             name: Some("a-name-longer-than-a-serial".parse().unwrap()),
-            ..DomainDisk::writable("/pool/data.qcow2".into())
+            ..DomainDisk::writable(DiskLocation::File("/pool/data.qcow2".into()))
         };
         let spec = DomainSpec {
             cpus_max: VcpuCount(4),
@@ -638,7 +654,7 @@ mod tests {
             disks: vec![
                 DomainDisk {
                     pci_slot: Some(3),
-                    ..DomainDisk::writable("/vms/web1/disk.qcow2".into())
+                    ..DomainDisk::writable(DiskLocation::File("/vms/web1/disk.qcow2".into()))
                 },
                 data,
                 DomainDisk::seed("/vms/web1/seed.iso".into()),

@@ -6,6 +6,7 @@
 
 mod adjust;
 mod backup;
+mod ceph;
 mod connection;
 mod console;
 mod copy;
@@ -14,6 +15,7 @@ mod guest_agent;
 mod kvm;
 mod migration;
 mod network;
+mod ownership;
 mod qemu;
 mod replaced;
 mod screenshot;
@@ -24,8 +26,9 @@ mod unmanaged;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
@@ -46,13 +49,16 @@ use super::{
     unsupported,
 };
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
-use crate::disk::{DiskCopy, link};
+use crate::disk::{DiskCopy, DiskLocation, StorageError, link};
 use connection::Connection;
 use copy::CopyPauses;
 use stats::StatsRecord;
 
 /// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
+
+/// Time after which disk counters are queried again although an earlier query still hangs.
+const DISK_QUERY_RETRY: Duration = Duration::from_secs(1800);
 
 /// Driver for one libvirt URI.
 pub struct Libvirt {
@@ -65,6 +71,8 @@ pub struct Libvirt {
     /// The domain type (KVM or TCG), cached after the first probe.
     domain_type: Mutex<Option<DomainType>>,
     copy_pauses: CopyPauses,
+    /// When the unfinished query of disk counters began, if there is one.
+    disk_query: Mutex<Option<Instant>>,
     /// Limits how many shutdown requests to QEMU guest agents (`qemu-ga`) run at once.
     powering_off: guest_agent::PendingShutdowns,
 }
@@ -79,6 +87,7 @@ impl Libvirt {
             connection: Mutex::new(None),
             domain_type: Mutex::new(None),
             copy_pauses: CopyPauses::default(),
+            disk_query: Mutex::new(None),
             powering_off: Arc::default(),
         }
     }
@@ -248,7 +257,17 @@ impl Hypervisor for Libvirt {
 
     fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
         self.call(|connection| {
-            let records = connection.stats()?;
+            // A query of a disk on hung storage occupies one of libvirtd's few workers. Repeating
+            // it would take one more for each such guest, until no VM could be managed.
+            let is_hung = self.disk_query.lock().is_some_and(|at| at.elapsed() < DISK_QUERY_RETRY);
+            let records = if is_hung {
+                connection.stats(false)?
+            } else {
+                *self.disk_query.lock() = Some(Instant::now());
+                let records = connection.stats(true);
+                *self.disk_query.lock() = None;
+                records?
+            };
             Ok(records.iter().map(|record| (record.id, record.counters())).collect())
         })
     }
@@ -273,6 +292,7 @@ impl Hypervisor for Libvirt {
                 return Err(CallError::Refused(text));
             }
             connection.check_disks(spec)?;
+            connection.claim_disks(spec.vm, spec.epoch, &spec.locations())?;
             let domain_type = self.domain_type(connection)?;
             let mut spec = spec.clone();
             if domain_type != DomainType::Test {
@@ -292,7 +312,18 @@ impl Hypervisor for Libvirt {
     }
 
     fn start(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| connection.start(vm))
+        self.call(|connection| match ceph::is_claimed(vm) {
+            true => self.copy_pauses.report_running(vm, || connection.start_recorded(vm)),
+            false => connection.start(vm),
+        })
+    }
+
+    fn claim_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()> {
+        self.call(|connection| connection.claim_disks(vm, epoch, disks))
+    }
+
+    fn record_writers(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| connection.record_writers(vm))
     }
 
     fn shutdown(&self, vm: VmId) -> HypervisorResult<()> {
@@ -308,7 +339,10 @@ impl Hypervisor for Libvirt {
     fn undefine(&self, vm: VmId) -> HypervisorResult<()> {
         let undefined = self.call(|connection| connection.undefine(vm));
         match undefined {
-            Err(HypervisorError::NotFound) => Ok(()),
+            Ok(()) | Err(HypervisorError::NotFound) => {
+                ceph::forget(vm);
+                Ok(())
+            }
             other => other,
         }
     }
@@ -318,7 +352,10 @@ impl Hypervisor for Libvirt {
     }
 
     fn resume(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| connection.resume(vm).inspect(|()| connection.sync_clock(vm)))
+        self.call(|connection| {
+            connection.complete_start(vm)?;
+            connection.resume(vm).inspect(|()| connection.sync_clock(vm))
+        })
     }
 
     fn reset(&self, vm: VmId) -> HypervisorResult<()> {
@@ -326,7 +363,7 @@ impl Hypervisor for Libvirt {
     }
 
     fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()> {
-        self.call(|connection| connection.adjust(spec))
+        self.call(|connection| connection.adjust(spec, self.bridge.as_ref()))
     }
 
     fn record_revision(&self, spec: &DomainSpec) -> HypervisorResult<()> {
@@ -374,7 +411,10 @@ impl Hypervisor for Libvirt {
         Ok(job.map(|job| ByteCount(job.cur)))
     }
 
-    fn open_disks(&self, spec: &DomainSpec) -> HypervisorResult<BTreeMap<PathBuf, DiskBitmaps>> {
+    fn open_disks(
+        &self,
+        spec: &DomainSpec,
+    ) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>> {
         self.call(|connection| connection.open_disks(spec))
     }
 
@@ -474,6 +514,15 @@ type CallResult<T> = Result<T, CallError>;
 impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         Self::Libvirt(error)
+    }
+}
+
+impl From<StorageError> for CallError {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::Unavailable(text) => Self::Busy(text),
+            StorageError::Refused(text) => Self::Refused(text),
+        }
     }
 }
 

@@ -14,7 +14,8 @@ use novacron_protocol::vm::{MacAddress, VmSnapshot};
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
 use super::binding::HostBinding;
-use super::{DomainDisk, HypervisorResult, NicLink};
+use super::{DiskKind, DomainDisk, HypervisorResult, NicLink};
+use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 
 /// Longest time that a guest may stay paused while its disk mirrors start.
 pub(crate) const MIRROR_START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,7 +27,7 @@ pub(crate) const MIRROR_START_FAILED: &str = "timed out starting disk mirrors, a
 /// Every fallible method returns a [`HypervisorError`](super::HypervisorError), whose variant tells the caller whether to
 /// retry.
 pub trait MigrationDriver: Send + Sync {
-    /// Migrates a guest with its disks, blocking until the end, and returns the downtime. A stopped
+    /// Migrates a guest and local disks, blocking until the end, and returns the downtime. A stopped
     /// VM is started paused for the transfer.
     ///
     /// On success the guest is off here and paused on the destination. After a failure, call
@@ -57,9 +58,8 @@ pub trait MigrationDriver: Send + Sync {
     fn allow_downtime(&self, vm: VmId, downtime: Duration) -> HypervisorResult<()>;
 
     /// Pauses the guest if its QEMU version can miss disk writes while mirror jobs start. Returns
-    /// the number of mirror jobs that must start before the guest resumes, or 0 if the guest was
-    /// not paused.
-    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<usize>;
+    /// whether it did.
+    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<bool>;
 
     /// Resumes a guest paused by [`Self::hold_for_mirrors`] if the number of started mirror jobs
     /// has reached `mirrors`. Returns whether the guest was resumed. Must be called before the
@@ -89,6 +89,25 @@ pub trait MigrationDriver: Send + Sync {
     /// A cold migration starts a stopped VM in paused mode to transfer its disks. Such a VM is
     /// stopped again instead of resumed. A VM that a user paused stays paused.
     fn reclaim(&self, vm: VmId, guest: MigrationMode) -> HypervisorResult<SourceStatus>;
+
+    /// Makes the disks of a guest that has migrated here usable while it is paused.
+    fn activate_disks(&self, vm: VmId) -> HypervisorResult<()>;
+
+    /// Mirrors a disk that the guest has open to the existing `copy.to`, and switches the guest to
+    /// it. Calls `commit` before the guest can write to it.
+    ///
+    /// After a failure the guest may be paused, and [`Self::end_block_copies`] tells which of the
+    /// two disks it has.
+    fn move_disk(
+        &self,
+        vm: VmId,
+        copy: &DiskCopy,
+        should_abort: &dyn Fn() -> bool,
+        commit: &dyn Fn() -> StorageResult<()>,
+    ) -> HypervisorResult<()>;
+
+    /// Aborts the guest's mirror jobs, and returns the disks that it then has open.
+    fn end_block_copies(&self, vm: VmId) -> HypervisorResult<Vec<DiskLocation>>;
 
     /// Returns the metadata of the VM's snapshots, parents first.
     fn export_snapshots(&self, vm: VmId) -> HypervisorResult<Vec<SnapshotMetadata>>;
@@ -148,12 +167,20 @@ pub struct MigrationRoute {
     pub binding: HostBinding,
     /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.
     pub disks: Vec<DomainDisk>,
+    /// The disks in shared pools, which the destination opens in place.
+    pub shared: Vec<DiskLocation>,
     /// Number of parallel (multifd) connections for guest memory, or `None` to use only QEMU's main
     /// migration connection.
     pub multifd: Option<NonZeroU8>,
 }
 
 impl MigrationRoute {
+    /// Returns the disks whose data the migration transfers.
+    pub fn copied_disks(&self) -> impl Iterator<Item = &DomainDisk> {
+        let writable = self.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
+        writable.filter(|disk| !self.shared.contains(&disk.location))
+    }
+
     pub fn socket(&self, socket: MigrationSocket) -> PathBuf {
         self.dir.join(socket.as_str())
     }

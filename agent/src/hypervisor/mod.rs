@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
@@ -37,7 +37,7 @@ use serde::Deserialize;
 
 use crate::blocking::WorkerError;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
-use crate::disk::{DiskCopy, StorageError};
+use crate::disk::{DiskCopy, DiskLocation, StorageError};
 
 pub use definition::DefinitionDigest;
 pub use domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
@@ -158,9 +158,24 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
-    /// Returns the dirty bitmaps of each file that the guest has open as a disk. Refuses if a disk
+    /// Lets QEMU open the RBD images among the disks, and fences the hosts of earlier epochs.
+    /// Refuses if a later epoch has claimed the VM. Idempotent, and part of [`Self::define`].
+    fn claim_disks(&self, _vm: VmId, _epoch: u64, _disks: &[DiskLocation]) -> HypervisorResult<()> {
+        Ok(())
+    }
+
+    /// Records QEMU's connections to RBD images, so that the VM's next host can fence them. Must
+    /// succeed before the guest uses a newly opened image. Part of [`Self::start`].
+    fn record_writers(&self, _vm: VmId) -> HypervisorResult<()> {
+        Ok(())
+    }
+
+    /// Returns the dirty bitmaps of each disk that the guest has open. Refuses if a disk
     /// of the spec was replaced outside NovaCron, because its file is stale.
-    fn open_disks(&self, _spec: &DomainSpec) -> HypervisorResult<BTreeMap<PathBuf, DiskBitmaps>> {
+    fn open_disks(
+        &self,
+        _spec: &DomainSpec,
+    ) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>> {
         Ok(BTreeMap::new())
     }
 

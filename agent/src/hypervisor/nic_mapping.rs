@@ -24,7 +24,7 @@ pub(crate) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
         NicLink::Bridge(name) => format!("bridge {name}"),
         NicLink::OpenVswitch(name) => format!("openvswitch {name}"),
         NicLink::Network(name) => format!("network {name}"),
-        NicLink::HostDefault | NicLink::User => return None,
+        NicLink::HostDefault | NicLink::Managed { .. } | NicLink::User => return None,
     };
     Some((DEFAULT.to_owned(), text))
 }

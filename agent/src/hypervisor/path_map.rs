@@ -60,7 +60,7 @@ pub(crate) fn flatten_linked(xml: &str, disks: &[DomainDisk]) -> Result<String, 
     for part in document.descendants().rev() {
         let source = part.parent().and_then(|disk| element(disk, "source"));
         let file = source.and_then(|it| it.attribute("file")).map(Path::new);
-        if !disks.iter().any(|disk| disk.is_linked && Some(disk.path.as_path()) == file) {
+        if !disks.iter().any(|disk| disk.is_linked && disk.location.file() == file) {
             continue;
         }
         let text = match part.tag_name().name() {

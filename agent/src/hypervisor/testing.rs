@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
 use super::{DomainDisk, DomainSpec, EventSink, HypervisorEvent};
+use crate::disk::DiskLocation;
 
 pub(crate) fn vm_id(id: u64) -> VmId {
     format!("00000000-0000-4000-8000-{id:012x}").parse().unwrap()
@@ -14,7 +15,7 @@ pub(crate) fn domain_spec(id: u64) -> DomainSpec {
     DomainSpec {
         name: format!("vm{id}").parse().unwrap(),
         revision: Generation(1),
-        disks: vec![DomainDisk::writable("/nowhere/disk.qcow2".into())],
+        disks: vec![DomainDisk::writable(DiskLocation::File("/nowhere/disk.qcow2".into()))],
         console_log: Some("/nowhere/console.log".into()),
         ..DomainSpec::new(vm_id(id), VcpuCount(1), ByteCount::mib(64))
     }

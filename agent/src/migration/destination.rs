@@ -323,6 +323,9 @@ impl MigrationDestination {
         let (vm, vms) = (from.vm, self.vms.clone());
         self.incoming.lock().remove(&vm);
         let saved = vms.save_console_history(vm, before);
+        if let Err(error) = self.workers.call_migration(move |it| it.activate_disks(vm)).await {
+            tracing::debug!(%vm, %error, "the disks stay inactive until the guest runs");
+        }
         if let Err(error) = self.workers.call(move |it| vms.redefine_snapshots(vm, it)).await {
             tracing::warn!(%vm, %error, "cannot redefine snapshots; their next use will retry");
         }
@@ -447,6 +450,11 @@ impl MigrationDestination {
     ) -> io::Result<UnixStream> {
         let path = self.with_migration(from, |migration| migration.socket_dir.socket(socket));
         let mut path = path.ok_or_else(|| io::Error::other(UNEXPECTED))?;
+        if socket == MigrationSocket::Memory {
+            // QEMU has opened its disks by now, and the guest still runs on the source.
+            let recorded = self.workers.call_unlimited(move |it| it.record_writers(from.vm));
+            recorded.await.map_err(io::Error::other)?;
+        }
         if socket == MigrationSocket::Control {
             let driver = self.workers.hypervisor().migrations().map_err(io::Error::other)?;
             path = driver.control_socket();

@@ -1,7 +1,6 @@
 //! Dry run of a migration: saturates the link to the destination for two to six seconds while
 //! measuring the guest's dirty rate.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
@@ -17,7 +16,6 @@ use super::estimate::ConvergenceEstimator;
 use super::source::MigrationSource;
 use crate::blocking;
 use crate::disk::{StorageError, allocated_bytes};
-use crate::hypervisor::DiskKind;
 
 /// Duration of one bandwidth sample, long enough to average out batched ACKs.
 const SAMPLE_DURATION: Duration = Duration::from_secs(1);
@@ -63,18 +61,19 @@ impl MigrationSource {
         })
     }
 
-    /// Returns the guest's resident memory and the allocated size of its disks.
+    /// Returns the guest's resident memory and the allocated size of its local disks.
     async fn transfer_sizes(&self, desired: &DesiredVm) -> (ByteCount, ByteCount) {
         let vm = desired.id;
         let counters = self.workers.call(|hypervisor| hypervisor.counters()).await;
         let usage = counters.ok().and_then(|mut all| all.remove(&vm));
         let touched = usage.and_then(|usage| usage.memory_rss_bytes.or(usage.memory_size_bytes));
         let memory = ByteCount(touched.unwrap_or_default()).min(desired.spec.memory);
-        let (vms, images, desired) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
+        let (vms, desired) = (self.vms.clone(), desired.clone());
         let disk_bytes = blocking::run(move || {
-            let disks = vms.domain_spec(&desired, &images)?.disks.into_iter();
-            let own = disks.filter(|disk| disk.kind == DiskKind::Writable);
-            Ok::<_, StorageError>(ByteCount(own.map(|disk| allocated_bytes(&disk.path)).sum()))
+            let disks = vms.disks(&desired)?.into_iter().filter(|disk| !disk.backend.is_shared());
+            let sizes =
+                disks.filter_map(|it| it.location().resolve().0.file().map(allocated_bytes));
+            Ok::<_, StorageError>(ByteCount(sizes.sum()))
         });
         (memory, disk_bytes.await.unwrap_or_default())
     }

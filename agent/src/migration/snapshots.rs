@@ -32,8 +32,8 @@ use crate::disk::link::DiskFormat;
 use crate::disk::snapshot_image::SnapshotImage;
 use crate::disk::{allocated_bytes, free_in, qemu_img};
 use crate::hypervisor::migrations::{MigrationRoute, SnapshotMetadata};
+use crate::hypervisor::path_map;
 use crate::hypervisor::xml::escape;
-use crate::hypervisor::{DiskKind, path_map};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 use crate::{blocking, files};
@@ -139,18 +139,18 @@ impl OutgoingSnapshots {
         stream.shutdown(Shutdown::Write)
     }
 
-    /// Scans the disks that are part of a snapshot. Returns each with the record that starts it.
+    /// Scans local disks that are part of a snapshot. Returns each with the record that starts it.
     fn scan_disks(&self) -> io::Result<Vec<(Record, SnapshotImage)>> {
         if self.mentions("snapshot='external'") {
             return Err(io::Error::other("the VM has external snapshots; delete them with virsh"));
         }
         let mut disks = Vec::new();
-        let writable = self.route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
-        for disk in writable.filter(|disk| disk.format == DiskFormat::Qcow2) {
-            let here = disk.path.to_string_lossy();
+        for disk in self.route.copied_disks().filter(|disk| disk.format == DiskFormat::Qcow2) {
+            let Some(file) = disk.location.file() else { continue };
+            let here = file.to_string_lossy();
             let path = path_map::translate_path(&here, &self.route.path_map);
             let Some(path) = path.filter(|path| self.mentions(&escape(path))) else { continue };
-            let image = SnapshotImage::scan(&disk.path)?;
+            let image = SnapshotImage::scan(file)?;
             let base = self.vm.boot_disk().filter(|_| disk.name.is_none()).cloned();
             if image.has_backing_file() && base.is_none() {
                 return Err(io::Error::other(format!(
@@ -159,8 +159,8 @@ impl OutgoingSnapshots {
             }
             let base = base.filter(|_| image.has_backing_file());
             // The mirrored active layer shares no clusters with the snapshots.
-            let size = qemu_img::size_of(&disk.path).map_err(io::Error::other)?;
-            let space = ByteCount(image.data_bytes() + allocated_bytes(&disk.path).min(size.0));
+            let size = qemu_img::size_of(file).map_err(io::Error::other)?;
+            let space = ByteCount(image.data_bytes() + allocated_bytes(file).min(size.0));
             disks.push((Record::Disk { path, base, space }, image));
         }
         Ok(disks)

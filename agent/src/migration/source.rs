@@ -39,13 +39,15 @@ use super::snapshots::OutgoingSnapshots;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
 use crate::blocking;
+use crate::disk::StorageError;
 use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
     SnapshotMetadata,
 };
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{DiskKind, HypervisorError, HypervisorResult, nic_mapping, path_map};
+use crate::hypervisor::{HypervisorError, HypervisorResult, nic_mapping, path_map};
+use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 
@@ -228,8 +230,12 @@ impl MigrationSource {
     ) -> Result<(MigrationTunnel, ConvergenceEstimator), String> {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
-        let spec = blocking::run(move || vms.domain_spec(&wanted, &images)).await;
-        let spec = spec.map_err(|error| error.to_string())?;
+        let resolved = blocking::run(move || {
+            let disks = vms.disks(&wanted)?;
+            let shared = disks.iter().filter(|it| it.backend.is_shared()).map(PoolDisk::location);
+            Ok::<_, StorageError>((vms.domain_spec(&wanted, &images)?, shared.collect::<Vec<_>>()))
+        });
+        let (spec, shared) = resolved.await.map_err(|error| error.to_string())?;
         let session = self.dial(to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
@@ -252,10 +258,12 @@ impl MigrationSource {
             nics,
             binding,
             disks: spec.disks,
+            shared,
             multifd: self.multifd,
         };
-        let disks = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
-        let entry = self.migration_cache.begin(vm, disks.map(|disk| disk.path.clone()).collect());
+        let files =
+            route.copied_disks().filter_map(|it| Some(it.location.file()?.to_owned())).collect();
+        let entry = self.migration_cache.begin(vm, files);
         let tunnel =
             MigrationTunnel::open(session, (vm, to.attempt), socket_dir, route, entry, offer).await;
         Ok((tunnel.map_err(io)?, estimator))
@@ -384,9 +392,11 @@ impl MigrationSource {
         tunnel.await_prepared().await;
         let prepare_ms = started.elapsed().as_millis();
         let paused_at = Instant::now();
-        let mirrors = self.workers.call_migration(move |it| it.hold_for_mirrors(vm)).await?;
+        let mirrors = tunnel.route.copied_disks().count();
+        let is_held =
+            mirrors > 0 && self.workers.call_migration(move |it| it.hold_for_mirrors(vm)).await?;
         tunnel.enter(TunnelStage::Disks);
-        if mirrors > 0 {
+        if is_held {
             let released = async {
                 let release = move |it: &dyn MigrationDriver| it.release_after_mirrors(vm, mirrors);
                 while !self.workers.call_migration(release).await? {

@@ -125,7 +125,26 @@ impl HypervisorCalls {
         preparation: impl Future<Output = HypervisorResult<()>> + Send + 'static,
         task: impl DriverCall<()>,
     ) {
-        let workers = self.slow.clone();
+        self.submit_after(self.slow.clone(), vm, preparation, task);
+    }
+
+    /// Like [`Self::task`], but first awaits `preparation`. If that fails, `task` is skipped.
+    pub(super) fn task_after(
+        &self,
+        vm: VmId,
+        preparation: impl Future<Output = HypervisorResult<()>> + Send + 'static,
+        task: impl DriverCall<()>,
+    ) {
+        self.submit_after(self.workers.clone(), vm, preparation, task);
+    }
+
+    fn submit_after(
+        &self,
+        workers: HypervisorWorkers,
+        vm: VmId,
+        preparation: impl Future<Output = HypervisorResult<()>> + Send + 'static,
+        task: impl DriverCall<()>,
+    ) {
         self.spawn(vm, async move {
             outcome(match preparation.await {
                 Ok(()) => workers.call(traced(task)).await,
@@ -140,6 +159,7 @@ impl HypervisorCalls {
             let _hold = copier.hold(vm);
             let revision = super::snapshots::revert(&copier, hypervisor, &desired, &snapshot)?;
             drift_check::record(&copier.vms, hypervisor, vm, LiveState::Settled);
+            copier.share_snapshots(&desired);
             Ok(TaskOutcome::Reverted(revision))
         });
     }

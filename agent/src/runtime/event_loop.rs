@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome};
+use novacron_agent_core::{
+    Acceptance, DesiredRejection, DestinationReadiness, HostAction, TaskOutcome,
+};
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::vm::SignedDesiredSet;
@@ -24,6 +26,7 @@ use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
 use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorResult};
 use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
+use crate::network::client::NetworkReadiness;
 use crate::storage::capacity::{self, DiskCapacity};
 use crate::storage::layout;
 use crate::telemetry::collect::AssignedVms;
@@ -57,7 +60,7 @@ impl Agent {
             self.backups.sync(&self.core);
             // A finished task may have turned a disk into a volume. Report the volume first.
             if self.volumes_rx.has_changed().unwrap_or(false) {
-                self.update_volumes();
+                self.update_storage();
             }
             let replicas = self.replication.sync(&self.core);
             let inventory = self.inventory.as_ref();
@@ -88,13 +91,15 @@ impl Agent {
                     }
                 },
                 Some(request) = self.migrations_rx.recv() => self.handle_migration(request),
-                Ok(()) = self.volumes_rx.changed() => self.update_volumes(),
+                Ok(()) = self.pool_reports_rx.changed() => self.update_storage(),
+                Ok(()) = self.volumes_rx.changed() => self.update_storage(),
                 Ok(()) = self.mounts_rx.changed(), if !self.executor.calls.is_describing() => {
                     self.describe();
                 }
                 () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
                 () = self.reporter.report_due() => {}
                 () = self.replication.changed() => {}
+                () = self.executor.network.changed() => self.update_networks(),
                 () = self.executor.restorer.changed() => {}
                 _ = heartbeats.tick() => {
                     // Timers do not advance during host suspend, so check deadlines against the
@@ -120,13 +125,23 @@ impl Agent {
         }
     }
 
-    fn update_volumes(&mut self) {
+    fn update_storage(&mut self) {
         if let Some(inventory) = &mut self.inventory {
+            // Read the reports first, because they promise that certain volumes are listed.
+            inventory.pool_reports.clone_from(&self.pool_reports_rx.borrow_and_update());
             inventory.volumes.clone_from(&self.volumes_rx.borrow_and_update());
         }
     }
 
+    fn update_networks(&mut self) {
+        if let Some(inventory) = &mut self.inventory {
+            inventory.managed_networks = self.executor.network.report(self.config.bridge.is_some());
+        }
+    }
+
     fn act(&mut self) {
+        self.executor.network.sync(self.core.desired());
+        self.pools.sync(self.core.desired());
         self.executor.restorer.sync(&mut self.core);
         while let Some(action) = self.core.poll_action() {
             let mut span = tracing::Span::none();
@@ -224,7 +239,13 @@ impl Agent {
         let now = clock::since_boot();
         match query {
             MigrationQuery::Prepare(response_tx) => {
-                let readiness = self.core.handle_prepare_migration(now, vm, from, attempt);
+                let readiness = match self.executor.network.readiness(vm) {
+                    NetworkReadiness::Ready => {
+                        self.core.handle_prepare_migration(now, vm, from, attempt)
+                    }
+                    NetworkReadiness::Pending => DestinationReadiness::Preparing,
+                    NetworkReadiness::Failed(reason) => DestinationReadiness::Failed(reason),
+                };
                 let local =
                     self.core.vm(vm).map(|(it, _)| (layout::nics(it), self.files.binding(it)));
                 let (nics, binding) = local.unwrap_or_default();
@@ -485,8 +506,10 @@ impl Agent {
             hypervisor: host_info.description,
             cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },
             pools,
+            pool_reports: self.pool_reports_rx.borrow().clone(),
             dedicated: self.files.topology().clone(),
             networks: host_info.networks,
+            managed_networks: self.executor.network.report(self.config.bridge.is_some()),
             platform: host_info.platform.map(Into::into),
             labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, OneShotKind};
@@ -19,10 +20,17 @@ use crate::disk::StorageResult;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
+use crate::network::client::NetworkClient;
 use crate::replication::ReplicaStore;
 use crate::storage::copy::DiskCopier;
 use crate::storage::images::{BlobSource, ImageStore};
 use crate::storage::layout::VmFiles;
+
+/// How long a start waits for the VM's networks before it is retried. A longer wait could outlast
+/// the lease under which the start was decided.
+const START_NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a live update, which may plug in a NIC, waits for the VM's networks.
+const UPDATE_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Dispatches the host reconciler's actions to worker threads and async tasks.
 pub(super) struct Executor {
@@ -34,6 +42,7 @@ pub(super) struct Executor {
     journal: JournalWriter,
     pub(super) outbound: MigrationSource,
     pub(super) restorer: Restorer,
+    pub(super) network: NetworkClient,
     copier: DiskCopier,
     replica_store: ReplicaStore,
     /// Tokens for cancelling the tasks that are currently preparing a VM's disks or migrating a VM.
@@ -61,6 +70,7 @@ impl Executor {
             journal,
             outbound,
             restorer,
+            network: NetworkClient::disabled(),
             in_flight: BTreeMap::new(),
         }
     }
@@ -130,12 +140,13 @@ impl Executor {
             }
             VmTask::Start => {
                 let copier = self.copier.clone();
-                self.calls.task(vm, move |hypervisor| {
+                let networks = self.network.ready(vm, START_NETWORK_TIMEOUT);
+                self.calls.task_after(vm, networks, move |hypervisor| {
                     let _hold = copier.hold_to_start(vm)?;
                     copier.vms.clear_departed(vm).map_err(|error| {
                         HypervisorError::Refused(format!("cannot update the VM's files: {error}"))
                     })?;
-                    hypervisor.start(vm)
+                    hypervisor.start(vm).map_err(retry_if_locked)
                 });
             }
             VmTask::Shutdown => self.calls.task(vm, move |hypervisor| hypervisor.shutdown(vm)),
@@ -143,6 +154,7 @@ impl Executor {
             VmTask::Action(action, desired) => self.run(&desired, action),
             VmTask::Destroy => self.calls.task(vm, move |hypervisor| hypervisor.destroy(vm)),
             VmTask::Migrate(desired) => self.migrate(desired),
+            VmTask::MoveDisk(desired) => self.move_disk(desired),
             VmTask::Confirm(desired) => {
                 let outbound = self.outbound.clone();
                 self.calls.spawn(vm, async move { Box::pin(outbound.confirm(&desired)).await });
@@ -188,7 +200,12 @@ impl Executor {
                 let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
                 let (desired, has_files) = (Arc::clone(desired), self.needs_images);
                 let media = Box::pin(self.fetch_media(Arc::clone(&desired)));
-                calls.long_task_after(vm, media, move |hypervisor| {
+                let networks = self.network.ready(vm, UPDATE_NETWORK_TIMEOUT);
+                let prepared = async move {
+                    networks.await?;
+                    media.await
+                };
+                calls.long_task_after(vm, prepared, move |hypervisor| {
                     let _hold = copier.hold(vm);
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
@@ -219,14 +236,20 @@ impl Executor {
                 let desired = Arc::clone(desired);
                 calls.long_task(vm, move |hypervisor| {
                     let _hold = copier.hold(vm);
-                    snapshots::take(&copier, hypervisor, &desired, &name)
+                    let taken = snapshots::take(&copier, hypervisor, &desired, &name);
+                    copier.share_snapshots(&desired);
+                    taken
                 });
             }
             OneShotKind::Revert(name) => calls.revert(Arc::clone(desired), name, copier),
             OneShotKind::DeleteSnapshot(name) => {
+                let desired = Arc::clone(desired);
                 calls.long_task(vm, move |hypervisor| {
                     let _hold = copier.hold(vm);
-                    snapshots::delete(&copier.vms, hypervisor, vm, &name)
+                    copier.claim_disks(&desired)?;
+                    let deleted = snapshots::delete(&copier.vms, hypervisor, vm, &name);
+                    copier.share_snapshots(&desired);
+                    deleted
                 });
             }
         }
@@ -260,6 +283,9 @@ impl Executor {
         self.calls.spawn(vm, async move {
             let holder = copier.clone();
             let _hold = blocking::run(move || holder.hold(vm)).await;
+            if let Err(error) = copier.load_shared_state(&desired).await {
+                return HypervisorError::from(error).into_outcome();
+            }
             let copied = match desired.origin {
                 DiskOrigin::Image => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
@@ -280,12 +306,32 @@ impl Executor {
         });
     }
 
+    fn move_disk(&mut self, desired: Arc<DesiredVm>) {
+        let (vm, cancellation) = (desired.id, CancellationToken::new());
+        self.in_flight.insert(vm, cancellation.clone());
+        let (copier, has_files) = (self.copier.clone(), self.needs_images);
+        let work = move || {
+            let outcome = copier.move_disk(&desired, &|| cancellation.is_cancelled());
+            if has_files {
+                drift_check::record(&copier.vms, &*copier.hypervisor, vm, LiveState::Settled);
+            }
+            outcome
+        };
+        self.calls.spawn(vm, async move {
+            let ended = blocking::run_long(work).await;
+            ended.unwrap_or_else(|error| TaskOutcome::Unavailable(error.to_string()))
+        });
+    }
+
     fn migrate(&mut self, desired: Arc<DesiredVm>) {
         let (vm, cancellation) = (desired.id, CancellationToken::new());
         self.in_flight.insert(vm, cancellation.clone());
         let outbound = self.outbound.clone();
         let copier = self.copier.clone();
         self.calls.spawn(vm, async move {
+            if let Err(error) = copier.load_shared_state(&desired).await {
+                return TaskOutcome::Rejected(error.to_string());
+            }
             let vms = copier.vms.clone();
             let tracked = Arc::clone(&desired);
             let hold = move || {
@@ -304,6 +350,18 @@ impl Executor {
             }
             outcome
         });
+    }
+}
+
+/// Retries a start soon if it failed on QEMU's image lock. After a failover, the former host
+/// holds that lock until it stops the guest or the file server gives up on it.
+fn retry_if_locked(error: HypervisorError) -> HypervisorError {
+    match error {
+        HypervisorError::Refused(text) if text.contains("another process using the image") => {
+            let text = "waiting for another host or process to release its lock on a disk";
+            HypervisorError::Busy(text.to_owned())
+        }
+        other => other,
     }
 }
 

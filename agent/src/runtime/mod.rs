@@ -8,6 +8,7 @@
 mod admin_requests;
 pub mod admin_socket;
 mod calls;
+pub mod check;
 mod drift_check;
 mod event_loop;
 mod executor;
@@ -20,8 +21,8 @@ mod schedules;
 mod snapshots;
 mod traces;
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use novacron_agent_core::{HostReconciler, TaskOutcome};
@@ -29,6 +30,7 @@ use novacron_daemon::repository::StepServer;
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
+use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{MemberId, Name, VmId};
@@ -56,6 +58,7 @@ use crate::storage::capacity::DiskGauge;
 use crate::storage::copy::DiskCopier;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
+use crate::storage::monitor::PoolMonitor;
 use crate::telemetry::collect::{AssignedVms, Collector, SharedUsage};
 use crate::telemetry::sender::SampleSender;
 use calls::HypervisorCalls;
@@ -115,9 +118,10 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
     let images = Arc::new(images);
-    let files = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
+    let files = VmFiles::open(&data_dir, vms_dir.clone())
         .map_err(|error| io(&vms_dir, error))?
         .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
+    files.dirs().configure(&found.desired.pools);
 
     let throttle = Arc::new(LinkThrottle::default());
     let admin_socket = admin_socket::listen(&data_dir)
@@ -130,6 +134,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let workers = HypervisorWorkers::new(&hypervisor);
     let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
     copier.end_stale_captures();
+    let pools = PoolMonitor::new(copier.clone());
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
         .with_maintenance(StepServer::new(throttle.hook()));
     let (uplink, links_rx, messages_rx) =
@@ -168,8 +173,11 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
     let restorer = Restorer::new(copier.clone(), throttle.hook());
-    let executor =
+    let mut executor =
         Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound, restorer);
+    if needs_images {
+        executor.network.enable(&data_dir, uplink.links());
+    }
     let name = config.host_name().map_err(RunError::Config)?;
     if let Some(spans) = SpanBatches::take("novacron-agent", name.as_str()) {
         tokio::spawn(traces::upload(spans, uplink.links()));
@@ -208,6 +216,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         lease,
         signatures,
         volumes_rx: files.volumes().watch(),
+        pool_reports_rx: pools.watch(),
+        pools,
         mounts_rx: files.dirs().watch(),
         gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
         files,
@@ -303,8 +313,10 @@ struct Agent {
     migrations_rx: mpsc::Receiver<MigrationRequest>,
     /// This host's detached volumes.
     volumes_rx: watch::Receiver<Vec<Volume>>,
-    /// The storage directories that are mounted.
-    mounts_rx: watch::Receiver<Vec<PathBuf>>,
+    pools: PoolMonitor,
+    pool_reports_rx: watch::Receiver<Vec<PoolReport>>,
+    /// The local pools that are mounted.
+    mounts_rx: watch::Receiver<BTreeSet<Option<Name>>>,
     replication: ReplicationTracker,
     backups: BackupRunner,
 }

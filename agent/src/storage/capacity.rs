@@ -16,7 +16,8 @@ use novacron_protocol::host::PoolCapacity;
 use novacron_protocol::{ByteCount, Name};
 use parking_lot::Mutex;
 
-use crate::disk::{allocated_bytes, free_in, qemu_img};
+use crate::disk::{allocated_bytes, free_in};
+use crate::storage::backend::directory::{allocated_by_disks, entries};
 use crate::storage::layout::VmFiles;
 
 /// The agent does not report disk capacity changes up to this size, because each report costs a
@@ -89,8 +90,11 @@ fn measure(files: &VmFiles, migration_cache: &Path) -> io::Result<DiskCapacity> 
     let device = |dir: &Path| fs::metadata(dir).map(|found| found.dev());
     let dirs = files.dirs();
     let own = device(dirs.default_dir())?;
-    let there = |(name, dir): (Option<_>, _)| Some((name?, dir, device(dir).ok()?));
-    let pools: Vec<(&Name, &Path, u64)> = dirs.mounted().filter_map(there).collect();
+    let mounted: Vec<_> = dirs.mounted().collect();
+    let pools: Vec<(&Name, &Path, u64)> = mounted
+        .iter()
+        .filter_map(|(name, dir)| Some((name.as_ref()?, dir.as_path(), device(dir).ok()?)))
+        .collect();
     let numbers = numbered(own, pools.iter().map(|(.., device)| *device));
     let dirs_on = |number| {
         let pools = pools.iter().zip(&numbers).filter(move |(_, its)| **its == number);
@@ -135,33 +139,11 @@ fn capacity_of<'a>(dirs: impl Iterator<Item = &'a Path>) -> io::Result<ByteCount
     Ok(ByteCount(free + taken))
 }
 
-fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
-    let mut sum = 0;
-    // Search two levels: VM disks and volumes are in `vms/*/`, and replicas are in `vms/*/*/`.
-    for dir in entries(vms)? {
-        let files = entries(&dir).unwrap_or_default();
-        let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
-        for file in files.into_iter().chain(deeper) {
-            if file.extension().is_some_and(|ending| ending == "qcow2") {
-                // Count each disk only up to its virtual size. Any excess, such as internal qcow2
-                // snapshots, is not space that the scheduler can allocate to VMs.
-                let seen = qemu_img::size_of(&file).unwrap_or_default();
-                sum += allocated_bytes(&file).min(seen.0);
-            }
-        }
-    }
-    Ok(sum)
-}
-
 /// Returns the disk capacity to report: the new measurement (`found`) if it differs significantly
 /// from the value last `reported`, otherwise that last value.
 pub fn with_hysteresis(reported: ByteCount, found: ByteCount) -> ByteCount {
     let least = CHANGE_MIN.0.min(reported.0 / CHANGE_DIVISOR);
     if reported.0.abs_diff(found.0) <= least { reported } else { found }
-}
-
-fn entries(dir: &Path) -> io::Result<Vec<std::path::PathBuf>> {
-    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
 #[cfg(test)]
@@ -201,12 +183,7 @@ mod tests {
     fn unmounted_pool_reports_no_capacity() {
         let dir = tempfile::tempdir().unwrap();
         let pool = |name: &str| (name.parse::<Name>().unwrap(), dir.path().join(name));
-        let pools = BTreeMap::from([pool("a"), pool("b")]);
-        pools.values().for_each(|dir| fs::create_dir(dir).unwrap());
-        let files = VmFiles::open(dir.path(), dir.path().join("vms"), pools).unwrap();
-        for name in ["a", "b"] {
-            files.dirs().require_mounted(Some(&pool(name).0)).unwrap();
-        }
+        let files = crate::testing::with_local_pools(dir.path(), &["a", "b"]);
         let gauge = DiskGauge::new(files, dir.path().join("migration-cache"));
         let all = gauge.read();
         assert_eq!(all.pools.values().map(|room| room.file_system).collect::<Vec<_>>(), [0, 0]);

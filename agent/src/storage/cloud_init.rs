@@ -5,6 +5,7 @@
 //! VM's name, because a new instance id also makes the guest replace its SSH host keys.
 
 mod iso9660;
+mod network_config;
 
 use novacron_protocol::Digest;
 use novacron_protocol::vm::{
@@ -49,12 +50,16 @@ pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
     let keys: Vec<String> = keys.map(|key| serde_json::json!(key.trim()).to_string()).collect();
     // cloud-init warns about a cloud config that is not a YAML mapping.
     let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n{}\n");
-    let network_config = cloud_init.network_config.as_deref();
+    let generated = network_config::generate(vm);
+    let network_config = cloud_init.network_config.as_deref().or(generated.as_deref());
+    // Adding a NIC that uses DHCP does not justify a new instance id.
+    let is_versioned = cloud_init.network_config.is_some()
+        || vm.ports.iter().any(|port| port.static_config.is_some());
     let settings = [
         configured_name.unwrap_or_default(),
         &keys.join("\n"),
         user_data,
-        network_config.unwrap_or_default(),
+        network_config.filter(|_| is_versioned).unwrap_or_default(),
     ];
     let version = Digest::of(settings.join("\0").as_bytes()).to_string();
     // cloud-init parses `meta-data` as YAML, so JSON, a subset of YAML, is accepted.

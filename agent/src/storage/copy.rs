@@ -6,6 +6,7 @@
 
 pub(crate) mod capture;
 mod claims;
+mod disk_move;
 mod export;
 pub(crate) mod replica;
 
@@ -18,6 +19,7 @@ use std::time::SystemTime;
 
 use novacron_agent_core::TaskOutcome;
 use novacron_daemon::Clock;
+use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::replica::ReplicaFile;
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{ByteCount, Timestamp, VmId};
@@ -26,8 +28,9 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking;
 use crate::disk::{DiskCopy, StorageError, StorageResult, free_in, qemu_img};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
+use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
-use crate::storage::layout::VmFiles;
+use crate::storage::layout::{CopyPlan, VmFiles};
 use claims::{DiskClaim, DiskClaims};
 
 /// Copies VM disks within this host, for cloning, replication and export.
@@ -113,6 +116,39 @@ impl DiskCopier {
         Ok(())
     }
 
+    /// Calls [`Hypervisor::claim_disks`] for the disks in the spec of `vm`.
+    pub(crate) fn claim_disks(&self, vm: &DesiredVm) -> HypervisorResult<()> {
+        let disks: Vec<_> = self.vms.disks(vm)?.iter().map(PoolDisk::location).collect();
+        self.hypervisor.claim_disks(vm.id, vm.epoch, &disks)
+    }
+
+    /// Claims the VM's RBD images. If it has failed over to this host, also fetches its firmware
+    /// state and snapshot metadata.
+    pub(crate) async fn load_shared_state(&self, vm: &DesiredVm) -> StorageResult<()> {
+        if self.vms.shared_pools(vm).is_empty() {
+            return Ok(());
+        }
+        let copier = self.clone();
+        let load = move |vms: &VmFiles, vm: &DesiredVm| {
+            let claimed = copier.claim_disks(vm);
+            claimed.map_err(|error| StorageError::Unavailable(error.to_string()))?;
+            match vm.migration_role {
+                MigrationRole::Destination { .. } => Ok(()),
+                _ => vms.load_shared_state(vm, &copier.images),
+            }
+        };
+        self.vms.run_blocking(vm, load).await
+    }
+
+    /// Copies the VM's changed snapshot metadata to its shared pool, if it has one. A failed copy
+    /// is repeated in the background.
+    pub(crate) fn share_snapshots(&self, vm: &DesiredVm) {
+        let _ = self.vms.mark_state_changed(vm.id);
+        if self.hypervisor.needs_images() {
+            let _ = self.vms.save_shared_state(vm, &*self.hypervisor, &self.images);
+        }
+    }
+
     /// Clones the disks of `source` for `vm`, unless `vm` already has disks.
     pub(crate) async fn copy(
         &self,
@@ -160,8 +196,8 @@ impl DiskCopier {
         source: VmId,
         cancellation: &CancellationToken,
     ) -> StorageResult<TaskOutcome> {
-        if self.vms.copied_from(vm.id).is_some() {
-            self.discard_partial_clone(vm.id, source)?;
+        if self.vms.copied_from(vm.id).is_some() || self.vms.has_partial_shared_clone(vm)? {
+            self.discard_partial_clone(vm, source)?;
         }
         let copies = self.vms.copies(vm, source, &self.images)?;
         if copies.is_empty() {
@@ -169,15 +205,16 @@ impl DiskCopier {
         }
         check_free_space(&copies, free_in)?;
         self.vms.mark_copying(vm.id, source).map_err(disk)?;
+        self.vms.mark_shared_clone(vm, true)?;
         let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
         let filled =
             filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_firmware(source, vm.id));
         let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(disk));
         if whole.is_err() {
             // The clone probably failed because the disk is full, so delete its partial files.
-            let _ = self.discard_partial_clone(vm.id, source);
+            let _ = self.discard_partial_clone(vm, source);
         }
-        whole.map(|()| TaskOutcome::Done)
+        whole.and_then(|()| self.vms.mark_shared_clone(vm, false)).map(|()| TaskOutcome::Done)
     }
 
     /// Cleans up after a failed attempt to clone `source` as `vm`. Aborts the disk mirror jobs of
@@ -185,34 +222,38 @@ impl DiskCopier {
     ///
     /// The files go last because they mark the clone as unfinished, which makes the agent retry a
     /// failed abort. Without that retry, `source` could stay paused.
-    fn discard_partial_clone(&self, vm: VmId, source: VmId) -> StorageResult<()> {
+    fn discard_partial_clone(&self, vm: &DesiredVm, source: VmId) -> StorageResult<()> {
         let ended = self.hypervisor.copy_disks(source, &[], &|| false);
         ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
-        self.vms.remove(vm)
+        if self.vms.has_partial_shared_clone(vm)? {
+            let disks = self.vms.disks(vm)?;
+            disks.iter().try_for_each(|disk| disk.backend.remove(&disk.key))?;
+        }
+        self.vms.remove(vm.id)
     }
 
     /// Makes the point-in-time disk `copies` of the VM `source`. Returns the point in time that
     /// they capture.
     fn fill(
         &self,
-        copies: &[DiskCopy],
+        copies: &[CopyPlan],
         source: VmId,
         clock: Clock,
         should_abort: &dyn Fn() -> bool,
     ) -> StorageResult<Timestamp> {
-        for copy in copies {
-            self.vms.make_empty(copy)?;
-        }
-        let closed =
-            self.hypervisor.copy_disks(source, copies, should_abort).map_err(
-                |error| match error {
-                    HypervisorError::Refused(text) => StorageError::Refused(text),
-                    error => StorageError::Unavailable(error.to_string()),
-                },
-            )?;
+        copies.iter().try_for_each(CopyPlan::make_empty)?;
+        let located: Vec<DiskCopy> = copies.iter().map(CopyPlan::locations).collect();
+        let closed = self.hypervisor.copy_disks(source, &located, should_abort).map_err(
+            |error| match error {
+                HypervisorError::Refused(text) => StorageError::Refused(text),
+                error => StorageError::Unavailable(error.to_string()),
+            },
+        )?;
         let at = clock.timestamp();
-        for copy in closed {
-            qemu_img::copy(&copy.from, &copy.to, copy.base.as_ref(), should_abort)?;
+        for CopyPlan { from, to, base } in
+            copies.iter().filter(|it| closed.contains(&it.locations()))
+        {
+            to.backend.import(&to.key, &from.location(), base.as_ref(), should_abort)?;
         }
         Ok(at)
     }
@@ -224,21 +265,24 @@ impl DiskCopier {
     }
 }
 
-fn sync(copies: &[DiskCopy]) -> StorageResult<()> {
-    let sync = |copy: &DiskCopy| File::open(&copy.to)?.sync_all();
+fn sync(copies: &[CopyPlan]) -> StorageResult<()> {
+    let sync = |copy: &CopyPlan| {
+        copy.to.location().file().map_or(Ok(()), |path| File::open(path)?.sync_all())
+    };
     copies.iter().try_for_each(sync).map_err(disk)
 }
 
 /// Fails if the disk copies exceed the free space, because a full file system would stall other
 /// guests.
 fn check_free_space(
-    copies: &[DiskCopy],
+    copies: &[CopyPlan],
     free_in: impl Fn(&Path) -> io::Result<u64>,
 ) -> StorageResult<()> {
     let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
     for copy in copies {
-        let pool = copy.to.parent().and_then(Path::parent).unwrap_or(Path::new("/"));
-        *wanted.entry(pool).or_default() += qemu_img::copy_bytes(&copy.from);
+        if let (Some(pool), Some(from)) = (copy.to.backend.dir(), copy.from.location().file()) {
+            *wanted.entry(pool).or_default() += qemu_img::copy_bytes(from);
+        }
     }
     for (pool, wanted) in wanted {
         let free = ByteCount(free_in(pool).map_err(disk)?);

@@ -7,16 +7,19 @@
 //! the VM's directory holds symlinks to them. Its original XML is saved in `<vms_dir>/adopted/`.
 
 mod adopted;
+mod disks;
 mod firmware;
 mod metadata;
+mod moved;
 mod replicas;
 mod restored;
 mod retained;
 mod saved_snapshots;
 mod scratch;
+mod shared;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::iter;
@@ -32,17 +35,20 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{Name, VmId};
 
-use crate::disk::{DiskCopy, StorageError, StorageResult, link, qemu_img};
+use crate::disk::{StorageError, StorageResult};
 use crate::files::make_dir;
 use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+use crate::network::config::bridge_name;
 use crate::storage::cloud_init;
 use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
 use crate::storage::volumes::VolumeStore;
 use crate::{blocking, files};
 
+pub(crate) use disks::CopyPlan;
 pub(crate) use firmware::FirmwareState;
+pub(crate) use moved::MoveProgress;
 pub(crate) use replicas::file_name;
 pub(crate) use restored::RestoredDisk;
 
@@ -73,14 +79,14 @@ const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
 
 impl VmFiles {
-    /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. The list of previously used
+    /// Opens VM storage in `dir`, creating `dir` if needed. The list of previously used
     /// storage directories is read from `data_dir`.
     ///
     /// # Errors
     /// If `dir` cannot be created or that list cannot be read.
-    pub fn open(data_dir: &Path, dir: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
+    pub fn open(data_dir: &Path, dir: PathBuf) -> io::Result<Self> {
         make_dir(&dir)?;
-        let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
+        let dirs = Arc::new(StoragePools::open(data_dir, dir)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
         Ok(Self {
             dirs,
@@ -105,8 +111,8 @@ impl VmFiles {
         HostBinding::of(vm, &self.topology)
     }
 
-    /// Returns the storage directories.
-    pub(crate) fn dirs(&self) -> &Arc<StoragePools> {
+    /// Returns the storage pools.
+    pub fn dirs(&self) -> &Arc<StoragePools> {
         &self.dirs
     }
 
@@ -115,7 +121,7 @@ impl VmFiles {
     fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
-            self.dirs.require_mounted(pool)?;
+            self.dirs.require(pool)?;
         }
         self.add_pools(vm.id, &pools).map_err(disk)
     }
@@ -148,6 +154,7 @@ impl VmFiles {
         Ok(DomainSpec {
             name: vm.domain_name().clone(),
             revision: vm.revision,
+            epoch: vm.epoch,
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),
             cpu_model: pin.map(|pin| &pin.cpu_model).or(spec.cpu_model.as_ref()).cloned(),
@@ -167,7 +174,7 @@ impl VmFiles {
             detaching: self
                 .detached(vm)?
                 .into_iter()
-                .map(|(.., path)| link::resolve(&path).0)
+                .map(|disk| disk.location().resolve().0)
                 .collect(),
             pauses_on_read_error: vm.restore.as_ref().is_some_and(|restore| restore.live),
             nics: nics(vm),
@@ -182,7 +189,10 @@ impl VmFiles {
         let mut disks = Vec::new();
         let (root, default_bus) = (&vm.spec.root, vm.spec.platform().disk_bus);
         if vm.boot_disk().is_some() {
-            let own = DomainDisk::writable(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
+            let (location, format) =
+                self.disk(vm.id, None, root.pool.as_ref())?.location().resolve();
+            let is_shared = self.dirs.is_shared(root.pool.as_ref());
+            let own = DomainDisk { format, is_shared, ..DomainDisk::writable(location) };
             disks.push(DomainDisk {
                 bus: root.bus.unwrap_or(default_bus),
                 slot: root.slot.unwrap_or_default(),
@@ -194,9 +204,14 @@ impl VmFiles {
             });
         }
         for disk in &vm.spec.disks {
-            let path = self.data_disk(vm.id, disk)?;
-            let (file, format) = link::resolve(&path);
-            let own = DomainDisk { format, is_linked: file != path, ..DomainDisk::writable(file) };
+            let stored = self.data_disk(vm.id, disk)?.location();
+            let (location, format) = stored.resolve();
+            let own = DomainDisk {
+                format,
+                is_linked: location != stored,
+                is_shared: self.dirs.is_shared(disk.pool.as_ref()),
+                ..DomainDisk::writable(location)
+            };
             let (name, size) = (Some(disk.name.clone()), Some(disk.size));
             disks.push(DomainDisk {
                 bus: disk.bus.unwrap_or(default_bus),
@@ -223,12 +238,25 @@ impl VmFiles {
     /// # Errors
     /// If a pool is unavailable or the record cannot be written.
     pub async fn record_bases(&self, vm: &DesiredVm) -> StorageResult<()> {
-        let (files, vm) = (self.clone(), vm.clone());
-        blocking::run(move || {
-            files.register_pools(&vm)?;
-            files.add_bases(&vm).map_err(disk)
+        self.run_blocking(vm, |files, vm| {
+            files.register_pools(vm)?;
+            files.add_bases(vm).map_err(disk)
         })
         .await
+    }
+
+    /// Runs `work` on the files of `vm`. A pool can hang, so work on one gets a dedicated thread.
+    pub(crate) async fn run_blocking(
+        &self,
+        vm: &DesiredVm,
+        work: impl FnOnce(&Self, &DesiredVm) -> StorageResult<()> + Send + 'static,
+    ) -> StorageResult<()> {
+        let (files, vm) = (self.clone(), Box::new(vm.clone()));
+        if pools_in(&vm).is_empty() {
+            return blocking::run(move || work(&files, &vm)).await;
+        }
+        let done = blocking::run_long(move || work(&files, &vm)).await;
+        done.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
     }
 
     /// Creates the VM's disks and cloud-init seed; its images must be cached. Idempotent.
@@ -238,49 +266,29 @@ impl VmFiles {
     pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<()> {
         let base = vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)));
         // A migration brings the disks' data and needs empty disks to write to.
-        if !matches!(vm.migration_role, MigrationRole::Destination { .. }) {
+        if !is_incoming(vm) {
             for data in vm.spec.disks.iter().filter(|data| data.volume.is_none()) {
                 if let Some(file) = vm.boot.as_ref().and_then(|boot| boot.data_disk(&data.name)) {
-                    let (files, vm, data) = (self.clone(), vm.clone(), data.clone());
-                    let content = images.path(file.digest);
-                    blocking::run(move || {
-                        files.check_not_lost(&vm, &data)?;
-                        files.fill_data_disk(vm.id, &data, &content)
+                    let (data, content) = (data.clone(), images.path(file.digest));
+                    self.run_blocking(vm, move |files, vm| {
+                        files.fill_data_disk(vm, &data, content)
                     })
                     .await?;
                 }
             }
         }
-        let (files, vm) = (self.clone(), vm.clone());
-        blocking::run(move || files.make_on(&vm, base)).await
-    }
-
-    /// Creates a data disk as a copy of the image file `content`, unless the disk exists.
-    fn fill_data_disk(&self, vm: VmId, data: &DataDisk, content: &Path) -> StorageResult<()> {
-        let path = self.data_disk(vm, data)?;
-        if files::optional(path.symlink_metadata()).map_err(disk)?.is_some() {
-            return Ok(());
-        }
-        make_dir(&self.dir_of(vm, data.pool.as_ref())?).map_err(disk)?;
-        let draft = path.with_extension("draft");
-        let copied = qemu_img::copy(content, &draft, None, &|| false);
-        copied.inspect_err(|_| drop(fs::remove_file(&draft)))?;
-        File::open(&draft).and_then(|file| file.sync_all()).map_err(disk)?;
-        files::rename_durably(&draft, &path).map_err(disk)
+        self.run_blocking(vm, move |files, vm| files.make_on(vm, base)).await
     }
 
     /// Creates the VM's files, with `base` as the root disk's backing image.
     fn make_on(&self, vm: &DesiredVm, base: Option<(ImageFile, PathBuf)>) -> StorageResult<()> {
         let dir = self.of(vm.id);
         rotate_console_log(&dir.join(CONSOLE)).map_err(disk)?;
-        if let Some((image, base)) = base {
-            let dir = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?;
-            make_dir(&dir).map_err(disk)?;
-            let root = dir.join(DISK);
-            if vm.spec.replicate.is_some() && self.was_resident(vm.id) && !root.exists() {
-                return Err(lost_disk(&root));
-            }
-            qemu_img::ensure(&root, &image, &base, vm.spec.disk)?;
+        if is_incoming(vm) && !self.shared_pools(vm).is_empty() {
+            self.mark_state_current(vm)?;
+        }
+        if let Some(base) = base {
+            self.make_root_disk(vm, &base)?;
         }
         for data in &vm.spec.disks {
             self.make_data_disk(vm, data)?;
@@ -294,46 +302,6 @@ impl VmFiles {
             _ => {}
         }
         Ok(())
-    }
-
-    /// Lists the disk copies needed to make `vm` a clone of `source`. The list is empty if `vm`
-    /// already has disks.
-    ///
-    /// # Errors
-    /// If the source VM, one of its disks or a storage pool is missing.
-    pub fn copies(
-        &self,
-        vm: &DesiredVm,
-        source: VmId,
-        images: &ImageStore,
-    ) -> StorageResult<Vec<DiskCopy>> {
-        self.register_pools(vm)?;
-        if !self.of(source).is_dir() {
-            let text = "cannot clone: the source VM is no longer on this host";
-            return Err(StorageError::Refused(text.to_owned()));
-        }
-        let mut copies = Vec::new();
-        if let Some(image) = vm.boot_disk() {
-            let pool = vm.spec.root.pool.as_ref();
-            let place = |vm| self.dir_of(vm, pool).map(|dir| dir.join(DISK));
-            let base = Some((image.clone(), images.path(image.digest)));
-            copies.push(DiskCopy { from: place(source)?, to: place(vm.id)?, base });
-        }
-        for disk in &vm.spec.disks {
-            let (from, to) = (self.data_disk(source, disk)?, self.data_disk(vm.id, disk)?);
-            copies.push(DiskCopy { from, to, base: None });
-        }
-        if copies.iter().any(|copy| copy.to.exists()) {
-            return Ok(Vec::new());
-        }
-        // Return a retryable error while a source disk is missing. Otherwise the clone would
-        // silently get an empty disk.
-        if let Some(missing) = copies.iter().find(|copy| !copy.from.exists()) {
-            let path = missing.from.display();
-            let text = format!("cannot clone: the source VM has no disk {path} yet");
-            return Err(StorageError::Unavailable(text));
-        }
-        Ok(copies)
     }
 
     /// Reads the VM's UEFI variables, if it has any.
@@ -355,22 +323,7 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Creates the empty disk `copy.to`, with the same virtual size as the disk `copy.from`.
-    ///
-    /// # Errors
-    /// If the source disk cannot be read or the new disk cannot be created.
-    pub fn make_empty(&self, copy: &DiskCopy) -> StorageResult<()> {
-        let size = qemu_img::size_of(&copy.from)?;
-        if let Some(dir) = copy.to.parent() {
-            make_dir(dir).map_err(disk)?;
-        }
-        match &copy.base {
-            Some((image, base)) => qemu_img::ensure(&copy.to, image, base, Some(size)),
-            None => qemu_img::ensure_empty(&copy.to, size),
-        }
-    }
-
-    /// Fsyncs the VM's disks and drops them from the page cache.
+    /// Fsyncs the VM's local disks and drops them from the page cache.
     ///
     /// # Errors
     /// If a disk cannot be opened or synced.
@@ -397,12 +350,14 @@ impl VmFiles {
         if !is_partial || vm.retention == DiskRetention::All {
             return Vec::new();
         }
-        let root = self.dir_of(vm.id, vm.spec.root.pool.as_ref()).map(|dir| dir.join(DISK));
         let data = vm.spec.disks.iter().filter(|disk| is_deleted_with_vm(vm, disk));
-        let data = data.map(|disk| self.data_disk(vm.id, disk));
-        let is_file = |path: &PathBuf| path.is_file() && !path.is_symlink();
-        let mut disks: Vec<PathBuf> =
-            [root].into_iter().chain(data).flatten().filter(is_file).collect();
+        let data = data.map(|disk| (disk.pool.as_ref(), data_disk_file(&disk.name)));
+        let mut disks: Vec<PathBuf> = data
+            .chain([(vm.spec.root.pool.as_ref(), DISK.to_owned())])
+            .filter(|(pool, _)| !self.dirs.is_shared(*pool))
+            .filter_map(|(pool, file)| Some(self.dir_of(vm.id, pool).ok()?.join(file)))
+            .filter(|path| path.is_file() && !path.is_symlink())
+            .collect();
         disks.sort_by_key(|path| Reverse(fs::metadata(path).map_or(0, |file| file.len())));
         disks
     }
@@ -412,159 +367,39 @@ impl VmFiles {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let pools = self
             .dirs
-            .pools()
+            .directories()
+            .into_iter()
             .map(|(name, pool)| (format!("pool/{name}"), text(&pool.join(vm.to_string()))));
         let own =
             [("vm".to_owned(), text(&self.of(vm))), ("images".to_owned(), text(images.dir()))];
         own.into_iter().chain(pools).collect()
     }
 
-    /// Creates the missing data disks of `vm`. Does not modify existing disks, because the guest
-    /// may have them open.
+    /// Lists the default directory and the pools that the VM uses, except those that this host no
+    /// longer has.
+    fn all_pools_of(&self, vm: VmId) -> StorageResult<Vec<Option<Name>>> {
+        let used = self.pools_of(vm).map_err(disk)?;
+        let pools = self.dirs.names().into_iter().filter(|pool| used.contains(pool));
+        Ok(iter::once(None).chain(pools.map(Some)).collect())
+    }
+
+    /// Like [`Self::all_pools_of`], but without shared pools.
+    fn local_pools_of(&self, vm: VmId) -> StorageResult<Vec<Option<Name>>> {
+        let mut pools = self.all_pools_of(vm)?;
+        pools.retain(|pool| !self.dirs.is_shared(pool.as_ref()));
+        Ok(pools)
+    }
+
+    /// Removes this host's files of a VM, but nothing in a shared pool. Idempotent.
     ///
     /// # Errors
-    /// If a pool or volume is unavailable, or a disk cannot be created.
-    pub fn make_new_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
-        self.register_pools(vm)?;
-        for data in &vm.spec.disks {
-            if !self.data_disk(vm.id, data)?.exists() {
-                self.make_data_disk(vm, data)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if a replicated VM once had the disk `data` on this host and its file is gone.
-    fn check_not_lost(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
-        let path = self.data_disk(vm.id, data)?;
-        let is_lost = vm.spec.replicate.is_some()
-            && !matches!(vm.migration_role, MigrationRole::Destination { .. })
-            && !path.exists()
-            && self.had_data_disk(vm.id, data).map_err(disk)?;
-        if is_lost { Err(lost_disk(&path)) } else { Ok(()) }
-    }
-
-    /// Ensures that a data disk exists, by attaching its volume or creating it empty.
-    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
-        let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
-        make_dir(&self.dir_of(vm.id, pool)?).map_err(disk)?;
-        if path.is_symlink() && !path.exists() {
-            // The symlink points to a disk outside NovaCron's storage, whose file system may not be
-            // mounted yet. Return a retryable error.
-            let text =
-                format!("disk {} is missing: {}", data.name, link::resolve(&path).0.display());
-            return Err(StorageError::Unavailable(text));
-        }
-        // The VM's spec may name an existing volume to use as this disk. Ignore that volume if the
-        // VM is migrating to this host. The migration brings the disk's data and needs an empty
-        // disk to write to.
-        let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
-        if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
-            self.volumes.attach(volume, pool, &path)?;
-        }
-        self.check_not_lost(vm, data)?;
-        let sized = qemu_img::ensure_empty(&path, data.size);
-        if path.exists() {
-            self.record_data_disk(vm.id, data).map_err(disk)?;
-        }
-        match link::resolve(&path) {
-            // This disk is a symlink to a file outside NovaCron's storage. The agent may lack
-            // permission to resize that file, so the error tells the user how to do it.
-            (file, format) if file != path => sized.map_err(|error| {
-                let (file, format, size) = (file.display(), format.as_str(), data.size.0);
-                let text = format!(
-                    "{error}; resize it manually: qemu-img resize -f {format} {file} {size}"
-                );
-                StorageError::Refused(text)
-            }),
-            _ => sized,
-        }
-    }
-
-    /// Turns data disks that were removed from the VM's spec into standalone volumes.
-    ///
-    /// # Errors
-    /// If the guest still has such a disk open. The disk's name cannot be reused until the guest
-    /// closes the disk.
-    pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
-        self.forget_detached_disks(vm).map_err(disk)?;
-        let mut in_use = Vec::new();
-        for (pool, name, path) in self.detached(vm)? {
-            if qemu_img::is_open(&path) {
-                in_use.push(name.to_string());
-                continue;
-            }
-            self.volumes.detach(
-                &path,
-                pool.as_ref(),
-                vm.project.as_ref(),
-                (&vm.name, name.as_str()),
-            )?;
-        }
-        match in_use.is_empty() {
-            true => self.leave_pools(vm),
-            false => {
-                Err(StorageError::Refused(format!("still in use: disk {}", in_use.join(", "))))
-            }
-        }
-    }
-
-    /// Removes the storage pools that the VM no longer uses from its saved list of pools.
-    /// Operations on a VM fail while any listed pool is unavailable.
-    fn leave_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
-        let wanted = pools_in(vm);
-        let mut left = Vec::new();
-        for (pool, dir) in self.all_dirs_of(vm.id)? {
-            let Some(pool) = pool.filter(|pool| !wanted.contains(pool)) else { continue };
-            match fs::remove_dir(dir) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {}
-                _ => left.push(pool),
-            }
-        }
-        self.forget_pools(vm.id, &left).map_err(disk)
-    }
-
-    /// Lists the VM's local data disks that are no longer in its spec.
-    fn detached(&self, vm: &DesiredVm) -> StorageResult<Vec<(Option<Name>, Name, PathBuf)>> {
-        let mut disks = self.data_disks(vm.id)?;
-        disks.retain(|(pool, name, _)| {
-            !vm.spec.disks.iter().any(|disk| disk.name == *name && disk.pool == *pool)
-        });
-        Ok(disks)
-    }
-
-    /// Lists the VM's directory in each storage pool that it uses. Fails if such a pool is
-    /// unmounted; skips pools that are no longer configured.
-    fn all_dirs_of(&self, vm: VmId) -> StorageResult<Vec<(Option<Name>, PathBuf)>> {
-        let mut pools = self.pools_of(vm).map_err(disk)?;
-        pools.retain(|pool| self.dirs.of(Some(pool)).is_ok());
-        let all = iter::once(None).chain(pools.into_iter().map(Some));
-        all.map(|pool| Ok((pool.clone(), self.dir_of(vm, pool.as_ref())?))).collect()
-    }
-
-    /// All data disks that `vm` has on this host, each with its pool and its name.
-    fn data_disks(&self, vm: VmId) -> StorageResult<Vec<(Option<Name>, Name, PathBuf)>> {
-        let mut disks = Vec::new();
-        for (pool, dir) in self.all_dirs_of(vm)? {
-            for entry in files::optional(fs::read_dir(dir)).map_err(disk)?.into_iter().flatten() {
-                let entry = entry.map_err(disk)?;
-                let name = entry.file_name().to_str().and_then(data_disk_name);
-                disks.extend(name.map(|name| (pool.clone(), name, entry.path())));
-            }
-        }
-        Ok(disks)
-    }
-
-    /// Removes all files of a VM. Idempotent.
-    ///
-    /// # Errors
-    /// If one of its pools is unavailable or a file cannot be removed.
+    /// If one of its local pools is unavailable or a file cannot be removed.
     pub fn remove(&self, vm: VmId) -> StorageResult<()> {
-        let dirs = self.all_dirs_of(vm)?;
-        let mut pools = dirs.iter().filter(|(pool, _)| pool.is_some());
-        let removed = pools.try_for_each(|(_, dir)| files::remove_all(dir));
-        let removed = removed.and_then(|()| self.remove_tpm(vm));
-        removed.and_then(|()| self.remove_own(vm)).map_err(|error| {
+        self.dirs.require(None)?;
+        for pool in self.local_pools_of(vm)?.iter().flatten() {
+            self.dirs.require(Some(pool))?.remove_folder(&vm.to_string())?;
+        }
+        self.remove_tpm(vm).and_then(|()| self.remove_own(vm)).map_err(|error| {
             StorageError::Refused(format!("cannot remove the VM's files: {error}"))
         })
     }
@@ -576,7 +411,7 @@ impl VmFiles {
             // complete after a crash.
             for entry in fs::read_dir(self.of(vm))? {
                 let entry = entry?;
-                if entry.file_name() != COPYING {
+                if entry.file_type()?.is_file() && entry.file_name() != COPYING {
                     files::remove(&entry.path())?;
                 }
             }
@@ -613,11 +448,11 @@ impl VmFiles {
     fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.dirs.require_mounted(pool)?.join(vm.to_string()))
     }
+}
 
-    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> StorageResult<PathBuf> {
-        let dir = self.dir_of(vm, disk.pool.as_ref())?;
-        Ok(dir.join(data_disk_file(&disk.name)))
-    }
+/// Whether `vm` is migrating to this host.
+fn is_incoming(vm: &DesiredVm) -> bool {
+    matches!(vm.migration_role, MigrationRole::Destination { .. })
 }
 
 /// Returns the storage pools named in the spec of `vm`.
@@ -660,14 +495,19 @@ fn domain_cd(vm: &DesiredVm, drive: &CdDrive, images: &ImageStore) -> DomainCd {
 }
 
 fn domain_nic(vm: &DesiredVm, at: usize, nic: &Nic) -> DomainNic {
-    let link = match (&nic.bridge, &nic.network) {
-        (Some(bridge), _) => NicLink::Bridge(bridge.clone()),
-        (None, Some(network)) => NicLink::Network(network.clone()),
-        (None, None) => NicLink::HostDefault,
+    let port = vm.port(nic);
+    let link = match (port, &nic.bridge, &nic.libvirt_network) {
+        (Some(port), ..) => {
+            let (bridge, tap) = (bridge_name(port.number), port.tap_name());
+            NicLink::Managed { bridge, tap, mtu: port.mtu }
+        }
+        (None, Some(bridge), _) => NicLink::Bridge(bridge.clone()),
+        (None, None, Some(network)) => NicLink::Network(network.clone()),
+        (None, None, None) => NicLink::HostDefault,
     };
     let model = nic.model.unwrap_or(vm.spec.platform().nic_model);
     DomainNic {
-        mac: nic.mac_address(vm.id, at),
+        mac: port.map_or_else(|| nic.mac_address(vm.id, at), |port| port.mac),
         link,
         vlan: nic.vlan,
         model,
@@ -692,14 +532,6 @@ fn rotate_console_log(console: &Path) -> io::Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-fn lost_disk(path: &Path) -> StorageError {
-    StorageError::Refused(format!(
-        "disk {} is missing, and a new one would overwrite its replica; restore the file, or \
-         remove `replicate` from the spec to discard the replica",
-        path.display()
-    ))
 }
 
 fn disk(error: io::Error) -> StorageError {

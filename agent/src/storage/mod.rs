@@ -1,9 +1,11 @@
-//! Local storage: pools, VM files, volumes, the image cache and disk copies.
+//! Storage: pools and their backends, VM files, volumes, the image cache and disk copies.
 
+pub mod backend;
 pub mod capacity;
 pub mod cloud_init;
 pub mod copy;
 pub mod images;
 pub mod layout;
+pub(crate) mod monitor;
 pub mod pools;
 pub mod volumes;

@@ -1,80 +1,128 @@
-//! Storage pool directories and their mount state.
+//! The pools of this host. Every access to a pool begins with [`StoragePools::require`], which
+//! checks that the pool leads to the expected storage.
 //!
-//! A mount point looks empty while its file system is unmounted, so the agent could mistakenly
-//! create blank VM disks there. To prevent this, the agent creates a `.novacron` marker in each
-//! storage directory on first use. It also keeps a list of these directories. A listed directory
-//! without its marker counts as unmounted.
-//!
-//! A network file system can also hang, blocking every thread that touches it. The marker is
-//! therefore checked on a separate thread with a timeout, so a hang affects only the VMs in that
-//! pool.
+//! A network file system can hang, blocking every thread that touches it. A directory is therefore
+//! checked on a separate thread with a timeout, so a hang affects only the VMs in that pool.
+
+mod identity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
-use std::{fs, io, iter, thread};
+use std::{io, iter, thread};
 
-use novacron_protocol::Name;
+use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend};
+use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::backend::directory::DirectoryBackend;
+use super::backend::rbd::RbdBackend;
+use super::backend::{PoolDisk, PoolKey, StorageBackend};
+use crate::blocking;
+use crate::disk::rbd::RbdPool;
 use crate::disk::{StorageError, StorageResult};
-use crate::watched;
-use crate::{blocking, files};
+use identity::LocalDirs;
+pub(crate) use identity::PoolFault;
 
-/// The directories that hold VM disks.
+/// The storage that holds VM disks. The pool `None` is the host's default directory.
 #[derive(Debug)]
 pub struct StoragePools {
-    /// Directory for disks that are in no pool.
     default_dir: PathBuf,
-    pools: BTreeMap<Name, PathBuf>,
-    list: PathBuf,
-    marked: Mutex<BTreeSet<PathBuf>>,
+    pools: Mutex<BTreeMap<Name, Arc<HostPool>>>,
+    local: Arc<LocalDirs>,
     /// Paths on hung file systems: an access timed out and its thread is still blocked.
     hung: Arc<Mutex<BTreeSet<PathBuf>>>,
-    /// Storage directories that were mounted at the last check.
-    mounted: watch::Sender<Vec<PathBuf>>,
+    /// Local pools that were mounted at their last check.
+    mounted: watch::Sender<BTreeSet<Option<Name>>>,
 }
 
-/// Result of checking a storage directory for the `.novacron` marker, which shows that its file
-/// system is mounted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MountState {
-    Marked,
-    Unmarked,
-    /// The file system does not respond.
-    Hung,
+#[derive(Debug)]
+struct HostPool {
+    desired: DesiredPool,
+    backend: StorageResult<Arc<dyn StorageBackend>>,
+    /// Result of the latest check: the token of a shared pool, or the fault.
+    checked: Arc<Mutex<Option<PoolCheck>>>,
 }
 
-/// Name of the file that lists the storage directories used so far, one per line.
-const LIST: &str = "disk-dirs";
-/// Name of the subdirectory whose presence shows that a storage directory is mounted.
-const MARKER: &str = ".novacron";
+type PoolCheck = Result<Option<ObjectId>, PoolFault>;
+
 /// Time allowed for a file system to respond. A busy file server can take seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between checks of which storage directories are mounted.
+/// Interval between checks of whether the default directory is mounted.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
+impl HostPool {
+    fn dir(&self) -> Option<&Path> {
+        self.backend.as_ref().ok()?.dir()
+    }
+
+    fn verify(&self, local: &LocalDirs) -> PoolCheck {
+        let backend = self.backend.clone()?;
+        match backend.dir() {
+            Some(dir) if !backend.is_shared() => local.verify(dir, &*backend).map(|()| None),
+            _ => identity::verify_shared(&self.desired, &*backend).map(Some),
+        }
+    }
+}
+
 impl StoragePools {
-    /// Opens the storage pools, loading the list of previously used directories from `data_dir`.
+    /// Opens the default directory, loading the list of previously used directories from
+    /// `data_dir`.
     ///
     /// # Errors
     /// If the list exists but cannot be read.
-    pub fn open(
-        data_dir: &Path,
-        default_dir: PathBuf,
-        pools: BTreeMap<Name, PathBuf>,
-    ) -> io::Result<Self> {
-        let list = data_dir.join(LIST);
-        let text = files::optional(fs::read_to_string(&list))?.unwrap_or_default();
-        let marked = Mutex::new(text.lines().map(PathBuf::from).collect());
-        let mounted = watch::Sender::default();
-        let dirs = Self { default_dir, pools, list, marked, hung: Arc::default(), mounted };
-        dirs.mounted.send_replace(dirs.mounted_dirs());
+    pub fn open(data_dir: &Path, default_dir: PathBuf) -> io::Result<Self> {
+        let (local, (pools, hung, mounted)) = (LocalDirs::open(data_dir)?, Default::default());
+        let dirs = Self { default_dir, pools, local: Arc::new(local), hung, mounted };
+        dirs.is_mounted(None);
         Ok(dirs)
+    }
+
+    /// Replaces the set of pools. Does not access their storage.
+    pub fn configure(&self, desired: &[DesiredPool]) {
+        let mut pools = self.pools.lock();
+        let entry = |new: &DesiredPool| {
+            let same = pools.get(&new.name).filter(|pool| {
+                let old = &pool.desired;
+                (old.id, &old.backend, &old.key) == (new.id, &new.backend, &new.key)
+            });
+            let backend = same.and_then(|pool| pool.backend.clone().ok());
+            let backend = backend.map_or_else(|| self.open_backend(new), Ok);
+            let same = same.filter(|pool| pool.desired.token == new.token);
+            let checked = same.map(|pool| Arc::clone(&pool.checked)).unwrap_or_default();
+            (new.name.clone(), Arc::new(HostPool { desired: new.clone(), backend, checked }))
+        };
+        let old = pools.values().map(|pool| pool.desired.id);
+        old.filter(|id| desired.iter().all(|new| new.id != *id)).for_each(RbdPool::forget);
+        *pools = desired.iter().map(entry).collect();
+        self.mounted.send_if_modified(|mounted| {
+            let before = mounted.len();
+            mounted.retain(|pool| pool.as_ref().is_none_or(|name| pools.contains_key(name)));
+            mounted.len() < before
+        });
+    }
+
+    fn open_backend(&self, pool: &DesiredPool) -> StorageResult<Arc<dyn StorageBackend>> {
+        let dir = |path: &str| match self.local.resolve(path) {
+            dir if dir.starts_with(&self.default_dir) => {
+                Err(StorageError::Refused(format!("{path} is in this host's `vms_dir`")))
+            }
+            dir => Ok(dir),
+        };
+        Ok(match &pool.backend {
+            PoolBackend::LocalDirectory { path } => Arc::new(DirectoryBackend::local(dir(path)?)),
+            PoolBackend::SharedDirectory { path } => Arc::new(DirectoryBackend::shared(dir(path)?)),
+            PoolBackend::Rbd { .. } => Arc::new(RbdBackend::new(pool)?),
+        })
+    }
+
+    fn get(&self, name: &Name) -> StorageResult<Arc<HostPool>> {
+        let missing = || StorageError::Refused(format!("this host has no pool {name}"));
+        self.pools.lock().get(name).cloned().ok_or_else(missing)
     }
 
     /// Returns the default storage directory. It holds all VM files except disks assigned to a
@@ -83,117 +131,123 @@ impl StoragePools {
         &self.default_dir
     }
 
-    /// Returns all configured pools, mounted or not.
-    pub fn pools(&self) -> impl Iterator<Item = (&Name, &Path)> {
-        self.pools.iter().map(|(name, dir)| (name, dir.as_path()))
+    /// Returns the names of all pools, usable or not.
+    pub fn names(&self) -> Vec<Name> {
+        self.pools.lock().keys().cloned().collect()
     }
 
-    /// Returns the directory of `pool`, mounted or not, or [`Self::default_dir`] for `None`.
+    /// Returns the pools that are directories, mounted or not.
+    pub fn directories(&self) -> BTreeMap<Name, PathBuf> {
+        let pools = self.pools.lock();
+        pools.iter().filter_map(|(name, pool)| Some((name.clone(), pool.dir()?.into()))).collect()
+    }
+
+    /// Whether other hosts see the disks in `pool`. Does no I/O.
+    pub fn is_shared(&self, pool: Option<&Name>) -> bool {
+        pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_shared()))
+    }
+
+    /// Whether this host is the manager of the shared `pool`.
+    pub(crate) fn is_manager(&self, pool: Option<&Name>) -> bool {
+        pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.is_manager))
+    }
+
+    /// Returns the mounted directories that only this host uses.
+    pub fn mounted(&self) -> impl Iterator<Item = (Option<Name>, PathBuf)> {
+        let pools = self.directories().into_iter().map(|(name, dir)| (Some(name), dir));
+        let all = iter::once((None, self.default_dir.clone())).chain(pools);
+        all.filter(|(pool, _)| !self.is_shared(pool.as_ref()) && self.is_mounted(pool.as_ref()))
+    }
+
+    /// Whether `pool` is usable.
+    pub(crate) fn is_mounted(&self, pool: Option<&Name>) -> bool {
+        if pool.is_some() {
+            return self.require(pool).is_ok();
+        }
+        let is_mounted = self.local.is_mounted(&self.default_dir);
+        self.set_mounted(None, is_mounted);
+        is_mounted
+    }
+
+    /// Returns the storage of `pool`.
     ///
     /// # Errors
-    /// If the pool is not configured.
-    pub fn of(&self, pool: Option<&Name>) -> StorageResult<&Path> {
-        let Some(name) = pool else { return Ok(&self.default_dir) };
-        let missing = || StorageError::Refused(format!("this host has no pool {name}"));
-        self.pools.get(name).map(PathBuf::as_path).ok_or_else(missing)
-    }
-
-    /// Returns the mounted storage directories with their pool names (`None` for the default one).
-    pub fn mounted(&self) -> impl Iterator<Item = (Option<&Name>, &Path)> {
-        let pools = self.pools().map(|(name, dir)| (Some(name), dir));
-        iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
-    }
-
-    /// Whether the storage directory `dir` is mounted, as shown by the `.novacron` marker in it. A
-    /// directory that was never used has no marker yet and is assumed to be mounted.
-    pub fn is_mounted(&self, dir: &Path) -> bool {
-        match self.check_marker(dir) {
-            MountState::Marked => true,
-            MountState::Unmarked => !self.marked.lock().contains(dir),
-            MountState::Hung => false,
+    /// If the pool is unknown, or its storage is unmounted, unreachable, replaced or hung.
+    pub fn require(&self, pool: Option<&Name>) -> StorageResult<Arc<dyn StorageBackend>> {
+        let Some(name) = pool else {
+            // This needs no timeout: if the default directory hangs, the agent cannot work anyway.
+            let marked = self.local.mark(&self.default_dir);
+            marked.map_err(|fault| StorageError::Unavailable(fault.message))?;
+            return Ok(Arc::new(DirectoryBackend::local(self.default_dir.clone())));
+        };
+        let pool = self.get(name)?;
+        if pool.desired.backend.is_shared() && pool.desired.token.is_none() {
+            return Err(StorageError::Unavailable(format!("pool {name} is not initialised yet")));
+        }
+        // Checking Ceph takes a process, and unlike a mount it cannot be replaced unnoticed.
+        let known = pool.checked.lock().clone().filter(|_| pool.dir().is_none());
+        match known.unwrap_or_else(|| self.verify(&pool)) {
+            Ok(_) => pool.backend.clone(),
+            Err(fault) => Err(StorageError::Unavailable(format!("pool {name}: {}", fault.message))),
         }
     }
 
-    /// Returns the directory of `pool`, creating its `.novacron` mount marker on first use.
+    /// Returns the directory of `pool`.
     ///
     /// # Errors
-    /// If the pool is not configured, or its file system is unmounted, replaced or hung.
-    pub fn require_mounted(&self, pool: Option<&Name>) -> StorageResult<&Path> {
-        let dir = self.of(pool)?;
-        let shown = dir.display();
-        let mount_state = self.check_marker(dir);
-        let mut marked = self.marked.lock();
-        match (mount_state, marked.contains(dir)) {
-            (MountState::Marked, true) => return Ok(dir),
-            (MountState::Unmarked, true) => {
-                let mark = dir.join(MARKER);
-                let text = format!(
-                    "cannot access the disks in {shown}: its file system is not mounted. Mount it. \
-                     To use the directory as an empty pool instead, run: mkdir {}",
-                    mark.display()
-                );
-                return Err(StorageError::Unavailable(text));
-            }
-            (MountState::Hung, _) => {
-                let text = format!(
+    /// As for [`Self::require`], and if the pool is not a directory.
+    pub fn require_mounted(&self, pool: Option<&Name>) -> StorageResult<PathBuf> {
+        let dir = self.require(pool)?.dir().map(Path::to_owned);
+        dir.ok_or_else(|| StorageError::Refused("a Ceph pool cannot hold files".to_owned()))
+    }
+
+    /// Returns the disk `key` in `pool`. Fails like [`Self::require`].
+    pub(crate) fn disk(&self, pool: Option<&Name>, key: PoolKey) -> StorageResult<PoolDisk> {
+        Ok(PoolDisk { name: None, pool: pool.cloned(), backend: self.require(pool)?, key })
+    }
+
+    /// Checks a pool, and returns its token and lock support. The manager initialises a new pool.
+    pub(crate) fn check(&self, name: &Name) -> Result<(Option<ObjectId>, LockSupport), PoolFault> {
+        let pool = self.get(name)?;
+        let (token, backend) = (self.verify(&pool)?, pool.backend.clone()?);
+        Ok((token, token.map(|_| backend.test_locks(pool.desired.is_manager)).unwrap_or_default()))
+    }
+
+    fn verify(&self, pool: &Arc<HostPool>) -> PoolCheck {
+        let (probed, local) = (Arc::clone(pool), Arc::clone(&self.local));
+        let checked = match pool.dir() {
+            None => pool.verify(&local),
+            Some(dir) => self.probe(dir, move |_| probed.verify(&local)).unwrap_or_else(|| {
+                let shown = dir.display();
+                Err(PoolFault::unavailable(format!(
                     "cannot access the disks in {shown}: its file system does not respond. If \
                      it is permanently lost, run: umount --force --lazy {shown}"
-                );
-                return Err(StorageError::Unavailable(text));
-            }
-            (_, false) => {}
+                )))
+            }),
+        };
+        if !pool.desired.backend.is_shared() {
+            self.set_mounted(Some(pool.desired.name.clone()), checked.is_ok());
         }
-        let noted = (|| {
-            fs::create_dir_all(dir.join(MARKER))?;
-            marked.insert(dir.to_owned());
-            let lines = marked.iter().map(|dir| format!("{}\n", dir.display()));
-            files::replace(&self.list, lines.collect::<String>().as_bytes(), files::Fsync::Yes)
-        })();
-        noted.map(|()| dir).map_err(|error| {
-            marked.remove(dir);
-            StorageError::Unavailable(format!("cannot use {shown}: {error}"))
-        })
+        pool.checked.lock().insert(checked).clone()
     }
 
-    /// Subscribes to the list of mounted directories, which [`Self::monitor`] updates.
-    pub fn watch(&self) -> watch::Receiver<Vec<PathBuf>> {
+    fn set_mounted(&self, pool: Option<Name>, is_mounted: bool) {
+        self.mounted
+            .send_if_modified(|all| if is_mounted { all.insert(pool) } else { all.remove(&pool) });
+    }
+
+    /// Subscribes to the set of local pools that are mounted.
+    pub fn watch(&self) -> watch::Receiver<BTreeSet<Option<Name>>> {
         self.mounted.subscribe()
     }
 
-    /// Checks periodically which storage directories are mounted.
+    /// Checks periodically whether the default directory is mounted.
     pub async fn monitor(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;
             let dirs = Arc::clone(&self);
-            let now = blocking::run(move || dirs.mounted_dirs()).await;
-            watched::publish(&self.mounted, now);
+            blocking::run(move || dirs.is_mounted(None)).await;
         }
-    }
-
-    fn mounted_dirs(&self) -> Vec<PathBuf> {
-        self.mounted().map(|(_, dir)| dir.to_owned()).collect()
-    }
-
-    fn check_marker(&self, dir: &Path) -> MountState {
-        let mount_state = |dir: &Path| match dir.join(MARKER).is_dir() {
-            true => MountState::Marked,
-            false => MountState::Unmarked,
-        };
-        if dir == self.default_dir {
-            // Storage pools are checked on a separate thread with a timeout, in case their file
-            // system hangs. Skip that cost for the default storage directory: if it hangs, the
-            // agent cannot work anyway.
-            return mount_state(dir);
-        }
-        let seen = self.probe(dir, mount_state);
-        if seen.is_none() {
-            self.mounted.send_if_modified(|mounted| {
-                let before = mounted.len();
-                mounted.retain(|it| it != dir);
-                mounted.len() < before
-            });
-        }
-        seen.unwrap_or(MountState::Hung)
     }
 
     /// Runs `check` on `path` with a timeout. Returns `None` if the file system hangs.
@@ -235,6 +289,11 @@ impl StoragePools {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use novacron_protocol::storage::pool::PoolHealth;
+
+    use super::identity::MARKER;
     use super::*;
 
     #[test]
@@ -242,7 +301,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let default_dir = dir.path().join("vms");
         fs::create_dir(&default_dir).unwrap();
-        let open = || StoragePools::open(dir.path(), default_dir.clone(), BTreeMap::new()).unwrap();
+        let open = || StoragePools::open(dir.path(), default_dir.clone()).unwrap();
         open().require_mounted(None).expect("a new directory is usable");
         open().require_mounted(None).expect("a marked directory is usable");
         fs::remove_dir_all(&default_dir).unwrap();
@@ -259,5 +318,50 @@ mod tests {
         );
         fs::create_dir(default_dir.join(MARKER)).unwrap();
         dirs.require_mounted(None).unwrap();
+    }
+
+    /// Checks `pool` on the host whose data directory is `data_dir`.
+    fn check(data_dir: &Path, pool: &DesiredPool) -> Result<Option<ObjectId>, PoolHealth> {
+        fs::create_dir_all(data_dir).unwrap();
+        let dirs = StoragePools::open(data_dir, data_dir.join("vms")).unwrap();
+        dirs.configure(std::slice::from_ref(pool));
+        let checked = dirs.check(&pool.name);
+        assert!(checked.is_ok() || dirs.require(Some(&pool.name)).is_err());
+        checked.map(|(token, _)| token).map_err(|fault| fault.health)
+    }
+
+    fn pool(backend: PoolBackend) -> DesiredPool {
+        DesiredPool::new(ObjectId::from_uuid(uuid::Uuid::nil()), "a".parse().unwrap(), backend)
+    }
+
+    #[test]
+    fn shared_directory_is_written_only_if_it_is_the_pools_storage() {
+        let [host, mount] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (host, mount) = (host.path(), mount.path());
+        let entries = || fs::read_dir(mount).unwrap().count();
+        let other = pool(PoolBackend::SharedDirectory { path: mount.display().to_string() });
+        let new = DesiredPool { is_manager: true, ..other.clone() };
+        assert_eq!((check(host, &new), entries()), (Err(PoolHealth::Unavailable), 0));
+        fs::create_dir(mount.join(MARKER)).unwrap();
+        assert_eq!((check(host, &other), entries()), (Err(PoolHealth::Pending), 1));
+        let known = DesiredPool { token: check(host, &new).unwrap(), ..new.clone() };
+        assert_eq!([check(host, &new), check(host, &known)], [Ok(known.token); 2]);
+
+        fs::remove_dir_all(mount.join("pool")).unwrap();
+        assert_eq!((check(host, &known), entries()), (Err(PoolHealth::Unavailable), 1));
+        check(host, &new).unwrap();
+        assert_eq!(check(host, &known), Err(PoolHealth::Mismatched));
+    }
+
+    #[test]
+    fn local_directory_must_exist_and_belongs_to_one_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let [first, second, path] = ["h1", "h2", "pool"].map(|name| dir.path().join(name));
+        let local = pool(PoolBackend::LocalDirectory { path: path.display().to_string() });
+        assert_eq!(check(&first, &local), Err(PoolHealth::Unavailable));
+        fs::create_dir(path).unwrap();
+        assert_eq!(check(&first, &local), Ok(None));
+        assert_eq!(check(&second, &local), Err(PoolHealth::Mismatched));
+        assert_eq!(check(&first, &local), Ok(None));
     }
 }

@@ -1,12 +1,13 @@
 //! Volumes: disks that belong to no VM, stored as `volumes/<id>.<name>.qcow2` in each storage
-//! directory. Outside the default project, the file is `<id>.<name>.<project>.qcow2`.
+//! pool. Outside the default project, the file is `<id>.<name>.<project>.qcow2`.
 //!
 //! A disk becomes a volume when it is detached, or kept after its VM is deleted. A VM can later
-//! attach the volume by its id. Detaching and attaching are atomic renames within one file system.
+//! attach the volume by its id. Detaching and attaching are atomic renames within one pool.
 
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
 use novacron_protocol::limits::{NAME_LEN_MAX, VOLUMES_PER_HOST_MAX};
@@ -17,19 +18,27 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::disk::{StorageError, StorageResult, qemu_img};
-use crate::files;
-use crate::files::make_dir;
+use crate::storage::backend::{PoolDisk, PoolKey};
 use crate::storage::pools::StoragePools;
 use crate::watched;
 
-/// All volumes of this host.
+/// The volumes in this host's pools.
 #[derive(Debug, Clone)]
 pub struct VolumeStore {
     dirs: Arc<StoragePools>,
     listed: Arc<watch::Sender<Vec<Volume>>>,
-    /// Lock held while volume files are changed and rescanned, so that a stale volume list is never
-    /// published.
-    changing: Arc<Mutex<()>>,
+    by_pool: Arc<Mutex<BTreeMap<Option<Name>, PoolVolumes>>>,
+    moves: transfer::VolumeMoves,
+}
+
+/// The volumes of one pool that this host reports.
+#[derive(Debug, Clone, Default)]
+struct PoolVolumes {
+    volumes: Vec<Volume>,
+    /// False in a shared pool with another manager, where only volumes made here are reported.
+    is_complete: bool,
+    /// Held during a scan, so that a stale list is never published.
+    scanning: Arc<Mutex<()>>,
 }
 
 const DIR: &str = "volumes";
@@ -37,15 +46,19 @@ const ENDING: &str = ".qcow2";
 
 impl VolumeStore {
     pub(crate) fn open(dirs: Arc<StoragePools>) -> Self {
-        let volumes = Self { dirs, listed: Arc::default(), changing: Arc::default() };
-        volumes.handle_change();
-        volumes
+        Self { dirs, listed: Arc::default(), by_pool: Arc::default(), moves: Arc::default() }
     }
 
-    /// Lists the volumes again, after pools were mounted or unmounted.
+    /// Lists the volumes in local pools again, after pools were mounted or unmounted.
     pub(crate) fn rescan(&self) {
-        let _changing = self.changing.lock();
-        self.handle_change();
+        for pool in self.pools().filter(|pool| !self.dirs.is_shared(pool.as_ref())) {
+            self.handle_change(pool.as_ref(), None);
+        }
+    }
+
+    /// Stops reporting the volumes of pools that this host no longer has.
+    pub(crate) fn forget_removed_pools(&self) {
+        self.publish(|_| {});
     }
 
     /// Subscribes to the list of volumes, sorted by id.
@@ -53,61 +66,58 @@ impl VolumeStore {
         self.listed.subscribe()
     }
 
-    /// Turns the disk at `path` in `pool` into a standalone volume named `<vm>-<disk>`. Succeeds
-    /// even if the host already has the maximum number of volumes, so that the disk is not lost.
+    /// Turns `disk` into a standalone volume named `<vm>-<name>`. Succeeds even if the host already
+    /// has the maximum number of volumes, so that the disk is not lost.
     pub(crate) fn detach(
         &self,
-        path: &Path,
-        pool: Option<&Name>,
+        disk: &PoolDisk,
         project: Option<&Name>,
-        (vm, disk): (&Name, &str),
+        (vm, name): (&Name, &str),
     ) -> StorageResult<()> {
-        let _changing = self.changing.lock();
         let id = VolumeId::from_uuid(Uuid::now_v7());
-        let volume_path = self.path(&file_name(id, &name_of(vm, disk), project), pool)?;
-        files::rename_durably(path, &volume_path).map_err(disk_error)?;
-        self.handle_change();
+        let key = PoolKey::new(DIR, file_name(id, &name_of(vm, name), project));
+        disk.backend.rename(&disk.key, &key)?;
+        self.handle_change(disk.pool.as_ref(), Some(id));
         Ok(())
     }
 
-    /// Moves volume `id` to `path`, making it a VM's disk.
-    pub(crate) fn attach(
-        &self,
-        id: VolumeId,
-        pool: Option<&Name>,
-        path: &Path,
-    ) -> StorageResult<()> {
-        let _changing = self.changing.lock();
-        let (volume, volume_path) = self.find_or_rescan(id)?;
-        if volume.pool.as_ref() != pool {
+    /// Makes volume `id` the VM's disk `to`.
+    pub(crate) fn attach(&self, id: VolumeId, to: &PoolDisk) -> StorageResult<()> {
+        let Some((_, from)) = self.find_in(to.pool.as_ref(), id)? else {
+            self.locate(id)?;
             return Err(StorageError::Refused(format!("volume {id} is in another pool")));
-        }
-        files::rename_durably(&volume_path, path).map_err(disk_error)?;
-        self.handle_change();
+        };
+        to.backend.rename(&from.key, &to.key)?;
+        self.handle_change(to.pool.as_ref(), None);
         Ok(())
     }
 
-    /// Creates, grows or deletes a volume. Repeating a request has no further effect.
+    /// Creates, grows, moves or deletes a volume. Repeating a request has no further effect.
     pub(crate) fn apply_request(&self, request: &VolumeRequest) -> StorageResult<()> {
-        let _changing = self.changing.lock();
-        match request {
-            VolumeRequest::Create(volume) if self.find(volume.id).is_some() => {}
+        let (id, disk) = match request {
             VolumeRequest::Create(volume) => {
-                self.check_limit()?;
-                let file = file_name(volume.id, &volume.name, volume.project.as_ref());
-                let path = self.path(&file, volume.pool.as_ref())?;
-                qemu_img::ensure_empty(&path, volume.size)?;
+                let disk = self.disk_of(volume)?;
+                if !disk.exists()? {
+                    self.check_limit()?;
+                    disk.backend.create(&disk.key, None, volume.size)?;
+                }
+                (volume.id, disk)
             }
             VolumeRequest::Grow { id, size } => {
-                let (_, path) = self.find_or_rescan(*id)?;
-                qemu_img::grow(&path, *size)?;
+                let (_, disk) = self.locate(*id)?;
+                disk.backend.grow(&disk.key, *size)?;
+                (*id, disk)
+            }
+            VolumeRequest::Move { id, from, to } => {
+                return self.transfer(*id, from.as_ref(), to.as_ref());
             }
             VolumeRequest::Delete { id } => {
-                let (_, path) = self.find_or_rescan(*id)?;
-                fs::remove_file(path).map_err(disk_error)?;
+                let (_, disk) = self.locate(*id)?;
+                disk.backend.remove(&disk.key)?;
+                (*id, disk)
             }
-        }
-        self.handle_change();
+        };
+        self.handle_change(disk.pool.as_ref(), Some(id));
         Ok(())
     }
 
@@ -119,82 +129,124 @@ impl VolumeStore {
         Err(StorageError::Refused(text))
     }
 
-    /// Returns the path for a new volume, creating its directory.
-    fn path(&self, file: &str, pool: Option<&Name>) -> StorageResult<PathBuf> {
-        let dir = self.dirs.require_mounted(pool)?.join(DIR);
-        make_dir(&dir).map_err(disk_error)?;
-        Ok(dir.join(file))
+    /// Returns where `volume` is or would be stored.
+    pub(crate) fn disk_of(&self, volume: &Volume) -> StorageResult<PoolDisk> {
+        let file = file_name(volume.id, &volume.name, volume.project.as_ref());
+        self.dirs.disk(volume.pool.as_ref(), PoolKey::new(DIR, file))
     }
 
-    fn find(&self, id: VolumeId) -> Option<(Volume, PathBuf)> {
-        let volume = self.listed.borrow().iter().find(|volume| volume.id == id).cloned()?;
-        let dir = self.dirs.of(volume.pool.as_ref()).ok()?;
-        let path = dir.join(DIR).join(file_name(id, &volume.name, volume.project.as_ref()));
-        Some((volume, path))
-    }
-
-    /// Finds a volume, rescanning once in case its pool was mounted recently.
-    fn find_or_rescan(&self, id: VolumeId) -> StorageResult<(Volume, PathBuf)> {
-        let found = self.find(id).or_else(|| {
-            self.handle_change();
-            self.find(id)
-        });
-        let Some((volume, path)) = found else {
-            let mut pools = self.dirs.pools();
-            return Err(match pools.find(|(_, dir)| !self.dirs.is_mounted(dir)) {
-                None => StorageError::Refused(format!("there is no volume {id} on this host")),
-                Some((pool, _)) => StorageError::Unavailable(format!(
-                    "cannot find volume {id}; pool {pool} is not mounted"
-                )),
-            });
-        };
-        self.dirs.require_mounted(volume.pool.as_ref())?;
-        Ok((volume, path))
-    }
-
-    fn handle_change(&self) {
-        let now = self.list();
-        watched::publish(&self.listed, now);
-    }
-
-    fn list(&self) -> Vec<Volume> {
-        let mut volumes = Vec::new();
-        for (pool, dir) in self.dirs.mounted() {
-            let dir = dir.join(DIR);
-            let entries = match fs::read_dir(&dir) {
-                Ok(entries) => entries,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => {
-                    tracing::error!(dir = %dir.display(), %error, "cannot list volumes");
-                    continue;
+    /// Finds a volume in any pool of this host.
+    pub(crate) fn locate(&self, id: VolumeId) -> StorageResult<(Volume, PoolDisk)> {
+        let likely = self.listed.borrow().iter().find(|it| it.id == id).map(|it| it.pool.clone());
+        let mut error = StorageError::Refused(format!("there is no volume {id} on this host"));
+        for pool in likely.into_iter().chain(self.pools()) {
+            match self.find_in(pool.as_ref(), id) {
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => {}
+                Err(why) => {
+                    error = StorageError::Unavailable(format!("cannot find volume {id}; {why}"))
                 }
-            };
-            for entry in entries.flatten() {
-                let Some((id, name, project)) = entry.file_name().to_str().and_then(parse) else {
-                    continue;
-                };
-                let path = entry.path();
-                let size = match path.is_symlink() {
-                    // Read the size with a timeout: a symlinked disk can be on any file system,
-                    // including a hung one.
-                    true => self.dirs.probe(&path, qemu_img::size_of).and_then(Result::ok),
-                    false => qemu_img::size_of(&path).ok(),
-                };
-                let size = size.unwrap_or(ByteCount::ZERO);
-                volumes.push(Volume { id, name, size, pool: pool.cloned(), project });
             }
         }
-        volumes.sort_unstable_by_key(|volume| volume.id);
-        if volumes.len() > VOLUMES_PER_HOST_MAX {
-            let (all, listed) = (volumes.len(), VOLUMES_PER_HOST_MAX);
+        Err(error)
+    }
+
+    fn find_in(
+        &self,
+        pool: Option<&Name>,
+        id: VolumeId,
+    ) -> StorageResult<Option<(Volume, PoolDisk)>> {
+        let found = self.list(pool)?.into_iter().find(|(volume, _)| volume.id == id);
+        Ok(found.map(|(volume, disk)| (Volume { size: self.size_of(&disk), ..volume }, disk)))
+    }
+
+    fn pools(&self) -> impl Iterator<Item = Option<Name>> {
+        iter::once(None).chain(self.dirs.names().into_iter().map(Some))
+    }
+
+    /// Updates the list of volumes after this host has created or changed the volume `changed`.
+    pub(crate) fn handle_change(&self, pool: Option<&Name>, changed: Option<VolumeId>) {
+        if let Err(error) = self.scan_for(pool, changed) {
+            tracing::warn!(%error, "cannot list volumes");
+        }
+    }
+
+    /// Lists the volumes in `pool` again. Returns whether this host reports all of them.
+    pub(crate) fn scan(&self, pool: Option<&Name>) -> StorageResult<bool> {
+        self.scan_for(pool, None)
+    }
+
+    fn scan_for(&self, pool: Option<&Name>, changed: Option<VolumeId>) -> StorageResult<bool> {
+        let is_shared = self.dirs.is_shared(pool);
+        if !is_shared && !self.dirs.is_mounted(pool) {
+            self.publish(|all| all.entry(pool.cloned()).or_default().volumes.clear());
+            return Ok(false);
+        }
+        let current = || self.by_pool.lock().entry(pool.cloned()).or_default().clone();
+        let scanning = current().scanning;
+        let _scanning = scanning.lock();
+        let (old, is_complete) = (current(), !is_shared || self.dirs.is_manager(pool));
+        // Only the manager resizes a shared volume, so a size stays valid until that role changes.
+        let known =
+            if is_shared && old.is_complete == is_complete { &old.volumes[..] } else { &[] };
+        let mut volumes = Vec::new();
+        if is_complete || changed.is_some() || !known.is_empty() {
+            for (volume, disk) in self.list(pool)? {
+                let is_changed = changed == Some(volume.id);
+                let size = match known.iter().find(|it| it.id == volume.id) {
+                    Some(known) if !is_changed && known.size > ByteCount::ZERO => known.size,
+                    None if !is_changed && !is_complete => continue,
+                    _ => self.size_of(&disk),
+                };
+                volumes.push(Volume { size, ..volume });
+            }
+        }
+        self.publish(|all| {
+            drop(all.insert(pool.cloned(), PoolVolumes { volumes, is_complete, ..old }))
+        });
+        Ok(is_complete)
+    }
+
+    /// Lists the volumes in `pool`, without their sizes.
+    fn list(&self, pool: Option<&Name>) -> StorageResult<Vec<(Volume, PoolDisk)>> {
+        let folder = self.dirs.disk(pool, PoolKey::new(DIR, ""))?;
+        let volume = |file: String| {
+            let (id, name, project) = parse(&file)?;
+            let volume = Volume { id, name, size: ByteCount::ZERO, pool: pool.cloned(), project };
+            Some((volume, PoolDisk { key: PoolKey::new(DIR, file), ..folder.clone() }))
+        };
+        Ok(folder.backend.list(DIR)?.into_iter().filter_map(volume).collect())
+    }
+
+    /// Returns the virtual size of a volume, or zero if it is unreadable.
+    fn size_of(&self, disk: &PoolDisk) -> ByteCount {
+        let size = match disk.location().file().filter(|path| path.is_symlink()) {
+            // Read the size with a timeout: a symlinked disk can be on any file system, including
+            // a hung one.
+            Some(path) => self.dirs.probe(path, qemu_img::size_of).and_then(Result::ok),
+            None => disk.size().ok().flatten(),
+        };
+        size.unwrap_or(ByteCount::ZERO)
+    }
+
+    /// Changes the lists of the pools, and publishes their union.
+    fn publish(&self, change: impl FnOnce(&mut BTreeMap<Option<Name>, PoolVolumes>)) {
+        let mut all = self.by_pool.lock();
+        change(&mut all);
+        let pools: Vec<_> = self.pools().collect();
+        all.retain(|pool, _| pools.contains(pool));
+        let mut volumes: Vec<Volume> = all.values().flat_map(|it| &it.volumes).cloned().collect();
+        volumes.sort_by_key(|volume| volume.id);
+        volumes.dedup_by_key(|volume| volume.id);
+        let count = volumes.len();
+        volumes.truncate(VOLUMES_PER_HOST_MAX);
+        if count > volumes.len() {
             tracing::warn!(
-                all,
-                listed,
+                count,
                 "too many volumes; the newest are hidden until others are deleted"
             );
-            volumes.truncate(VOLUMES_PER_HOST_MAX);
         }
-        volumes
+        watched::publish(&self.listed, volumes);
     }
 }
 
@@ -222,23 +274,28 @@ fn name_of(vm: &Name, disk: &str) -> Name {
     text.trim_end_matches('-').parse().expect("a prefix of two joined names is a valid name")
 }
 
-fn disk_error(error: io::Error) -> StorageError {
-    StorageError::Refused(format!("cannot update volume: {error}"))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::fs;
+    use std::path::Path;
 
     use super::*;
+    use crate::testing::with_local_pools;
 
     fn name(text: &str) -> Name {
         text.parse().unwrap()
     }
 
     /// Opens the volumes of a host whose files are all in `dir`.
-    fn open(dir: &Path, pools: BTreeMap<Name, PathBuf>) -> VolumeStore {
-        VolumeStore::open(Arc::new(StoragePools::open(dir, dir.join("vms"), pools).unwrap()))
+    fn open(dir: &Path) -> VolumeStore {
+        with_local_pools(dir, &["fast"]).volumes().clone()
+    }
+
+    /// Creates an empty file in the default directory, and makes it a volume.
+    fn detach_file(volumes: &VolumeStore, file: String) {
+        let disk = volumes.dirs.disk(None, PoolKey::new("", file)).unwrap();
+        fs::write(disk.location().file().unwrap(), "").unwrap();
+        volumes.detach(&disk, None, (&name("web"), "data")).unwrap();
     }
 
     #[test]
@@ -261,15 +318,12 @@ mod tests {
     #[test]
     fn list_is_current_after_concurrent_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = open(dir.path(), BTreeMap::new());
+        let volumes = open(dir.path());
         for round in 1..=30 {
             std::thread::scope(|scope| {
                 for n in 0..4 {
-                    let (path, volumes) = (dir.path().join(format!("{round}-{n}")), &volumes);
-                    fs::write(&path, "").unwrap();
-                    scope.spawn(move || {
-                        volumes.detach(&path, None, None, (&name("web"), "data")).unwrap();
-                    });
+                    let volumes = &volumes;
+                    scope.spawn(move || detach_file(volumes, format!("{round}-{n}")));
                 }
             });
             assert_eq!(volumes.watch().borrow().len(), 4 * round);
@@ -279,14 +333,11 @@ mod tests {
     #[test]
     fn missing_volume_is_not_recreated_and_limit_loses_none() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = open(dir.path(), BTreeMap::new());
-        let detach = || {
-            let path = dir.path().join("disk");
-            fs::write(&path, "").unwrap();
-            volumes.detach(&path, None, None, (&name("web"), "data")).unwrap();
-        };
+        let volumes = open(dir.path());
+        let detach = || detach_file(&volumes, "disk".to_owned());
         detach();
-        let (first, path) = volumes.find(volumes.watch().borrow()[0].id).unwrap();
+        let first = volumes.watch().borrow()[0].clone();
+        let path = volumes.disk_of(&first).unwrap().location().file().unwrap().to_owned();
         fs::remove_file(&path).unwrap();
         let request = VolumeRequest::Grow { id: first.id, size: ByteCount::mib(1) };
         assert!(volumes.apply_request(&request).is_err());
@@ -306,8 +357,7 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let pools = BTreeMap::from([(name("fast"), dir.path().join("fast"))]);
-        let volumes = open(dir.path(), pools.clone());
+        let volumes = open(dir.path());
         let all = volumes.watch();
         let id = VolumeId::from_uuid(Uuid::now_v7());
         let (size, pool) = (ByteCount::mib(1), Some(name("fast")));
@@ -327,21 +377,20 @@ mod tests {
         volumes.apply_request(&VolumeRequest::Grow { id, size: ByteCount::mib(2) }).unwrap();
         assert_eq!(all.borrow()[0].size, ByteCount::mib(2));
 
-        let path = dir.path().join("fast").join("disk.qcow2");
-        assert!(volumes.attach(id, None, &path).is_err(), "it is in a pool");
-        volumes.attach(id, pool.as_ref(), &path).unwrap();
-        assert!(path.exists() && all.borrow().is_empty());
+        let [outside, disk] = [None, pool.as_ref()]
+            .map(|pool| volumes.dirs.disk(pool, PoolKey::new("vm", "disk.qcow2")).unwrap());
+        assert!(volumes.attach(id, &outside).is_err(), "it is in a pool");
+        volumes.attach(id, &disk).unwrap();
+        assert!(disk.exists().unwrap() && all.borrow().is_empty());
         let gone = volumes.apply_request(&VolumeRequest::Delete { id }).unwrap_err();
         assert!(gone.to_string().contains("there is no volume"), "{gone}");
 
-        volumes
-            .detach(&path, pool.as_ref(), volume.project.as_ref(), (&name("web"), "data"))
-            .unwrap();
+        volumes.detach(&disk, volume.project.as_ref(), (&name("web"), "data")).unwrap();
         let detached = all.borrow()[0].clone();
         assert_eq!((detached.name.as_str(), detached.size), ("web-data", ByteCount::mib(2)));
         assert_eq!(detached.project, volume.project);
         assert_ne!(detached.id, id, "a detached disk gets a new id");
-        let again = open(dir.path(), pools.clone());
+        let again = open(dir.path());
         assert_eq!(again.watch().borrow().as_slice(), std::slice::from_ref(&detached));
         volumes.apply_request(&VolumeRequest::Delete { id: detached.id }).unwrap();
         assert!(all.borrow().is_empty());

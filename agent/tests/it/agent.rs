@@ -72,6 +72,8 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        epoch: 0,
+        disk_move: None,
         restore: None,
         pin: None,
         revision: Generation(1),
@@ -85,5 +87,6 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         action: None,
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
+        ports: Vec::new(),
     }
 }

@@ -31,7 +31,7 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let boot = import(&member, &content);
     let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
     let members = novacron_agent::control::members::MembersFile::open(&config.data_dir).unwrap();
-    let vms = VmFiles::open(&config.data_dir, config.vms_dir(), config.pools.clone()).unwrap();
+    let vms = VmFiles::open(&config.data_dir, config.vms_dir()).unwrap();
     let (queries_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
     let hypervisor: Arc<dyn Hypervisor> =
         Arc::new(Simulated::open("sim://", dir.path(), Arc::new(|_| {})).unwrap());

@@ -130,7 +130,10 @@ impl Agent {
 
     pub(crate) async fn desire(&self, generation: u64, vms: &[DesiredVm]) {
         let (generation, vms) = (Generation(generation), vms.to_vec());
-        let set = DesiredSet { generation, vms, ..DesiredSet::default() };
+        self.desire_set(DesiredSet { generation, vms, ..DesiredSet::default() }).await;
+    }
+
+    pub(crate) async fn desire_set(&self, set: DesiredSet) {
         let mut signed = SignedDesiredSet::unsigned(&set);
         let text = signed.signing_input(HostId::from_uuid(Uuid::from_u128(HOST)));
         signed.signature = self.authority.sign_message(&text).unwrap();

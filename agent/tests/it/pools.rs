@@ -1,6 +1,5 @@
 //! Tests of storage pools whose file system hangs, like NFS with an unreachable server.
 
-use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -9,9 +8,10 @@ use std::path::{Path, PathBuf};
 use novacron_agent::disk::StorageError;
 use novacron_agent::storage::images::ImageStore;
 use novacron_agent::storage::layout::VmFiles;
-use novacron_protocol::Name;
-use novacron_protocol::vm::VmState;
+use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolHealth};
+use novacron_protocol::vm::{DesiredSet, VmState};
 use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::{Generation, Name, ObjectId};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::agent::{Running, config, desired_vm, enrol};
@@ -48,26 +48,38 @@ fn pool() -> Name {
     "nfs".parse().unwrap()
 }
 
+fn pools(dir: &Path) -> Vec<DesiredPool> {
+    let backend = PoolBackend::LocalDirectory { path: dir.display().to_string() };
+    vec![DesiredPool::new(ObjectId::from_uuid(uuid::Uuid::nil()), pool(), backend)]
+}
+
 #[tokio::test]
 async fn hung_pool_is_withheld_until_it_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let nfs = dir.path().join("nfs");
     let Some(hung) = Hung::mount(&nfs) else { return };
     let member = Member::start();
-    let mut config = config(dir.path(), "sim://");
-    config.pools = BTreeMap::from([(pool(), nfs)]);
+    let config = config(dir.path(), "sim://");
     enrol(&config, &member).await;
     let running = Running::start(config);
     let agent = member.accept(1).await;
-    let has_pool = |message| match message {
-        FromAgent::Inventory(inventory) => Some(inventory.pools.contains_key(&pool())),
-        _ => None,
+    let is_reported = |health| {
+        move |message| {
+            let FromAgent::Inventory(inventory) = message else { return None };
+            let has_capacity = inventory.pools.contains_key(&pool());
+            let is_expected = inventory.pool_reports.first()?.health == health;
+            (is_expected && has_capacity == (health == PoolHealth::Ready)).then_some(())
+        }
     };
-    assert!(!agent.receive(has_pool).await, "no VM is to be placed there");
-    agent.desire(1, &[desired_vm(1)]).await;
-    agent.report(1, |vm| vm.state == VmState::Running).await;
+    let set = DesiredSet { generation: Generation(1), pools: pools(&nfs), ..DesiredSet::default() };
+    agent.desire_set(set.clone()).await;
+    agent.receive(is_reported(PoolHealth::Unavailable)).await;
+    agent
+        .desire_set(DesiredSet { generation: Generation(2), vms: vec![desired_vm(1)], ..set })
+        .await;
+    agent.report(2, |vm| vm.state == VmState::Running).await;
     drop(hung);
-    agent.receive(|message| has_pool(message).filter(|has_pool| *has_pool)).await;
+    agent.receive(is_reported(PoolHealth::Ready)).await;
     running.stop();
 }
 
@@ -75,8 +87,11 @@ async fn hung_pool_is_withheld_until_it_recovers() {
 async fn only_vms_with_disks_in_a_pool_that_hangs_wait_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let nfs = dir.path().join("nfs");
-    let pools = BTreeMap::from([(pool(), nfs.clone())]);
-    let open = || VmFiles::open(dir.path(), dir.path().join("vms"), pools.clone()).unwrap();
+    let open = || {
+        let vms = VmFiles::open(dir.path(), dir.path().join("vms")).unwrap();
+        vms.dirs().configure(&pools(&nfs));
+        vms
+    };
     let images = ImageStore::open(dir.path().join("images")).unwrap();
     let (local, mut remote) = (desired_vm(1), desired_vm(2));
     remote.spec.root.pool = Some(pool());

@@ -2,6 +2,7 @@
 
 mod drift;
 mod scheduled;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -481,7 +482,9 @@ impl HostModel {
                     *state = DomainState::On;
                 }
             }
-            VmTask::Migrate(_) | VmTask::Confirm(_) => unreachable!("this test has no migrations"),
+            VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
+                unreachable!("this test has no migrations")
+            }
             VmTask::Define(_) => {
                 self.domains.entry(vm).or_insert(DomainState::Off);
             }
@@ -550,7 +553,9 @@ impl HostModel {
                 assert!(!restart_owed, "starts before the restart is journalled");
             }
             VmTask::Prepare(with) | VmTask::Define(with) => assert_eq!(**with, *desired),
-            VmTask::Migrate(_) | VmTask::Confirm(_) => unreachable!("this test has no migrations"),
+            VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
+                unreachable!("this test has no migrations")
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use super::{VmReconciler, VmTask};
 impl VmReconciler {
     /// Whether no other host can own the VM, as it could after a migration or a lost lease.
     pub(crate) fn is_sole_owner(&self) -> bool {
-        !self.unlisted && self.hold.is_none() && self.role().is_resident()
+        !self.unlisted && self.hold.is_none() && self.role().is_resident() && self.owns_disks()
     }
 
     /// Starts an action, unless the VM is busy. The caller runs the task and reports its outcome.

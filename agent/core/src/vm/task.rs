@@ -26,6 +26,9 @@ pub enum VmTask {
     Migrate(Arc<DesiredVm>),
     /// Confirm to the migration destination that it owns the VM.
     Confirm(Arc<DesiredVm>),
+    /// Carry out the current phase of the VM's disk move. The outcomes `Done` and `Rejected` are
+    /// final; any other is retried.
+    MoveDisk(Arc<DesiredVm>),
     /// Resume the paused guest.
     Resume,
     /// Suspend the guest's vCPUs.

@@ -24,6 +24,8 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        epoch: 0,
+        disk_move: None,
         restore: None,
         pin: None,
         revision: Generation(1),
@@ -40,5 +42,6 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         action: None,
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
+        ports: Vec::new(),
     }
 }

@@ -51,13 +51,20 @@ impl DiskLayout {
         Ok(Self { size_bytes, data })
     }
 
+    pub(super) fn size(&self) -> ByteCount {
+        ByteCount(self.size_bytes)
+    }
+
     pub(super) fn data_bytes(&self) -> u64 {
         self.data.iter().map(|extent| extent.end - extent.start).sum()
     }
 
     /// Checks that the data fits into the file system of the new file `path`.
     pub(super) fn check_free_space(&self, path: &Path) -> io::Result<()> {
-        let free = ByteCount(free_in(path.parent().unwrap_or(path))?);
+        self.check_fits(ByteCount(free_in(path.parent().unwrap_or(path))?))
+    }
+
+    pub(super) fn check_fits(&self, free: ByteCount) -> io::Result<()> {
         let needed = ByteCount(self.data_bytes()) + RESERVE;
         match free < needed {
             true => Err(io::Error::other(format!("a disk needs {needed}, but {free} are free"))),

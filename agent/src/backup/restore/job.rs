@@ -1,5 +1,7 @@
 //! The steps of a restore, and its retries.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +15,8 @@ use super::context::{JobContext, RestoreError, RestoreResult};
 use super::image::{self, DiskLayout, ImageWriter};
 use super::live::LiveRestore;
 use super::server;
-use crate::disk::qemu_img;
+use crate::disk::DiskLocation;
+use crate::disk::nbd::QemuNbd;
 use crate::storage::layout::{FirmwareState, RestoredDisk};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -21,6 +24,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 /// Delay after an error that needs an operator. Each attempt may download whole disks.
 const FAILURE_DELAY: Duration = Duration::from_secs(120);
+
+/// Writes data at a guest address of a new disk.
+type WriteAt<'a> = dyn Fn(u64, &[u8]) -> io::Result<()> + Sync + 'a;
 
 /// Runs the restore until it has ended or left the desired state.
 pub(super) fn run(job: &JobContext, throttle: &Throttle) {
@@ -77,10 +83,13 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
     if restore.live {
         let mut backup = None;
         for disk in files.restorable_disks(&vm)? {
-            if installed.contains(&disk.path) && !image::is_complete(&disk.path)? {
+            let location = disk.stored.location();
+            if let Some(path) = location.file().filter(|_| installed.contains(&location))
+                && !image::is_complete(path)?
+            {
                 let opened = backup.take().map_or_else(|| open_backup(job, throttle), Ok)?;
                 let (repository, manifest) = &*backup.insert(opened);
-                live.serve(repository.disk_reader(manifest, &disk.name)?, disk)?;
+                live.serve(repository.disk_reader(manifest, &disk.name)?, disk.name, path)?;
             }
         }
         match &restore.purpose {
@@ -107,11 +116,15 @@ fn check_not_cancelled(job: &JobContext) -> RestoreResult<()> {
 }
 
 fn check_replaceable(disks: &[RestoredDisk]) -> RestoreResult<()> {
-    disks.iter().try_for_each(|RestoredDisk { name, path, .. }| match path {
-        _ if path.is_symlink() => Err(RestoreError::Adopted(name.clone())),
-        _ if path.exists() && qemu_img::is_open(path) => Err(RestoreError::InUse(name.clone())),
-        _ => Ok(()),
-    })
+    for RestoredDisk { name, stored, .. } in disks {
+        if stored.location().file().is_some_and(Path::is_symlink) {
+            return Err(RestoreError::Adopted(name.clone()));
+        }
+        if stored.exists()? && stored.backend.is_open(&stored.key) {
+            return Err(RestoreError::InUse(name.clone()));
+        }
+    }
+    Ok(())
 }
 
 fn read_firmware(repository: &Repository, manifest: &Manifest) -> RestoreResult<FirmwareState> {
@@ -135,24 +148,40 @@ fn stage(
     }
     let total_bytes = layouts.iter().map(DiskLayout::data_bytes).sum();
     let (done_bytes, progress) = (AtomicU64::new(0), Progress::default());
+    let is_test = matches!(job.restore.purpose, RestorePurpose::BootTest(_));
     for (disk, layout) in disks.iter().zip(&layouts) {
-        let path = disk.staged();
-        if !matches!(job.restore.purpose, RestorePurpose::BootTest(_)) {
+        let download = |write_at: &WriteAt<'_>| {
+            let sink = |offset, data: &[u8]| {
+                if job.is_cancelled() {
+                    progress.cancel();
+                }
+                let done = done_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+                job.advance(done, total_bytes);
+                write_at(offset, data)
+            };
+            repository.restore(manifest, &disk.name, &sink, &progress)
+        };
+        let staged = disk.staged();
+        let DiskLocation::File(path) = staged.location() else {
+            layout.check_fits(staged.backend.space()?.free)?;
+            let size = layout.size().max(disk.size.unwrap_or_default());
+            staged.backend.create(&staged.key, None, size)?;
+            let server = QemuNbd::writable(&staged.location())?;
+            let client = server.connect()?;
+            download(&|offset, data| client.write_at(offset, data))?;
+            client.flush()?;
+            continue;
+        };
+        if !is_test {
             layout.check_free_space(&path)?;
         }
-        if job.restore.live {
+        // An overlay depends on this agent, but any host must be able to start from a shared disk.
+        if job.restore.live && (is_test || !staged.backend.is_shared()) {
             image::create_overlay(&path, layout, disk.size, &server::uri(&server::new_socket()))?;
             continue;
         }
         let writer = ImageWriter::create(&path, layout, disk.size)?;
-        let sink = |offset, data: &[u8]| {
-            if job.is_cancelled() {
-                progress.cancel();
-            }
-            job.advance(done_bytes.fetch_add(data.len() as u64, Ordering::Relaxed), total_bytes);
-            writer.write_at(offset, data)
-        };
-        repository.restore(manifest, &disk.name, &sink, &progress)?;
+        download(&|offset, data| writer.write_at(offset, data))?;
     }
     Ok(())
 }

@@ -19,7 +19,6 @@ use super::context::{JobContext, RestoreError, RestoreResult};
 use super::image::{self, DiskLayout};
 use super::server::{self, DiskServer};
 use crate::disk::qemu_img;
-use crate::storage::layout::RestoredDisk;
 
 const POLL: Duration = Duration::from_millis(500);
 /// The block pull would delay each read of a booting guest. It starts when the guest has read
@@ -40,14 +39,19 @@ impl<'a> LiveRestore<'a> {
         Self { job, disks: BTreeMap::new() }
     }
 
-    /// Serves `disk` from `reader`, which replaces any earlier reader.
-    pub(super) fn serve(&mut self, reader: DiskReader, disk: RestoredDisk) -> RestoreResult<()> {
-        if let Some((_, server)) = self.disks.get(&disk.name) {
+    /// Serves the disk at `path` from `reader`, which replaces any earlier reader.
+    pub(super) fn serve(
+        &mut self,
+        reader: DiskReader,
+        name: String,
+        path: &Path,
+    ) -> RestoreResult<()> {
+        if let Some((_, server)) = self.disks.get(&name) {
             let mut state = server.state.lock();
             (state.reader, state.error) = (Arc::new(reader), None);
         } else {
-            let server = DiskServer::start(server::socket_of(&disk.path)?, reader)?;
-            self.disks.insert(disk.name, (disk.path, server));
+            let server = DiskServer::start(server::socket_of(path)?, reader)?;
+            self.disks.insert(name, (path.to_owned(), server));
         }
         Ok(())
     }

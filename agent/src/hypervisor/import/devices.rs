@@ -157,12 +157,12 @@ impl ImportedDomain {
         let (bridge, network) = if kind == "bridge" { (source, None) } else { (None, source) };
         let converted = Nic {
             bridge,
-            network,
+            libvirt_network: network,
             vlan: element(nic, "vlan").and_then(|it| setting(it, "tag", "id")?.parse().ok()),
             mac: self.require("MAC address", mac),
             model: self.keep("interface/model type", setting(nic, "model", "type")),
-            slot: None,
             pci_slot: self.pci_slot(nic, &name),
+            ..Nic::default()
         };
         self.spec.networks.push(converted);
     }

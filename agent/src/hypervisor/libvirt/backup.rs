@@ -8,7 +8,7 @@
 //! start. libvirt's checkpoints also forbid offline snapshots and outlive their bitmaps.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,10 @@ use virt::error::ErrorNumber;
 use super::connection::Connection;
 use super::qemu::{BlockNode, QemuMonitor};
 use super::{CallError, CallResult, guest_agent};
+use crate::disk::DiskLocation;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, GRANULARITY_BYTES};
 use crate::hypervisor::DomainSpec;
+use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::xml::element;
 
 /// Prefix of the overlay nodes. An overlay's job and export have the node's name as their id.
@@ -41,7 +43,7 @@ impl Connection {
     pub(super) fn open_disks(
         &self,
         spec: &DomainSpec,
-    ) -> CallResult<BTreeMap<PathBuf, DiskBitmaps>> {
+    ) -> CallResult<BTreeMap<DiskLocation, DiskBitmaps>> {
         self.check_disks(spec)?;
         self.if_active(spec.vm, open_disks).map(Option::unwrap_or_default)
     }
@@ -97,7 +99,7 @@ impl Connection {
     }
 }
 
-fn open_disks(domain: &Domain) -> CallResult<BTreeMap<PathBuf, DiskBitmaps>> {
+fn open_disks(domain: &Domain) -> CallResult<BTreeMap<DiskLocation, DiskBitmaps>> {
     if let Some(job) = jobs(domain)?.first() {
         return Err(CallError::Busy(format!("QEMU's job {} is using the VM's disks", job.id)));
     }
@@ -111,14 +113,16 @@ fn open_disks(domain: &Domain) -> CallResult<BTreeMap<PathBuf, DiskBitmaps>> {
     let document = Document::parse(&xml)?;
     let disks = document.descendants().filter(|it| it.has_tag_name("disk"));
     let mut found = BTreeMap::new();
-    for source in disks.filter_map(|disk| element(disk, "source")) {
-        let Some(file) = source.attribute("file") else { continue };
-        let index = source.attribute("index").ok_or_else(stopped)?;
+    for disk in disks {
+        let Some(location) = source::of_node(disk) else { continue };
+        let index =
+            element(disk, "source").and_then(|it| it.attribute("index")).ok_or_else(stopped)?;
         let layer = |name| all.iter().find(|it| it.node_name == format!("libvirt-{index}-{name}"));
         // Recent libvirt versions give a raw disk no format node.
         let node = layer("format").or_else(|| layer("storage"));
-        let unknown = || CallError::Refused(format!("QEMU has no block node for {file}"));
-        found.insert(PathBuf::from(file), node.and_then(describe).ok_or_else(unknown)?);
+        let unknown = || CallError::Refused(format!("QEMU has no block node for {location}"));
+        let bitmaps = node.and_then(describe).ok_or_else(unknown)?;
+        found.insert(location, bitmaps);
     }
     Ok(found)
 }

@@ -21,7 +21,7 @@ use virt::stream::Stream;
 use virt::sys;
 
 use super::stats::{self, StatsRecord};
-use super::{CallError, CallResult};
+use super::{CallError, CallResult, ownership};
 use crate::hypervisor::domain_xml::{ARCH, DomainType, MACHINE};
 use crate::hypervisor::{EventSink, HypervisorEvent, platform};
 
@@ -120,13 +120,13 @@ impl Connection {
     }
 
     /// Returns the counters of all active domains, without waiting for busy ones.
-    pub(super) fn stats(&self) -> CallResult<Vec<StatsRecord>> {
+    pub(super) fn stats(&self, with_disks: bool) -> CallResult<Vec<StatsRecord>> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL
             | sys::VIR_DOMAIN_STATS_VCPU
             | sys::VIR_DOMAIN_STATS_BALLOON
             | sys::VIR_DOMAIN_STATS_INTERFACE
-            | sys::VIR_DOMAIN_STATS_BLOCK;
+            | if with_disks { sys::VIR_DOMAIN_STATS_BLOCK } else { 0 };
         // libvirt 9.0 and 11.3 report libvirtd's own CPU time for a domain that is shut off.
         let active = sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_ACTIVE;
         let flags = active | sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT;
@@ -187,6 +187,10 @@ impl Connection {
         Ok(())
     }
 
+    pub(super) fn define_secret(&self, xml: &str, value: &[u8]) -> CallResult<()> {
+        Ok(self.connect.define_secret_xml(xml, 0)?.set_value(value, 0)?)
+    }
+
     /// Renames the domain if it exists, because libvirt rejects a redefinition under another name.
     pub(super) fn rename(&self, vm: VmId, name: &str) -> CallResult<()> {
         match self.domain(vm) {
@@ -205,6 +209,7 @@ impl Connection {
 
     pub(super) fn start(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
+        ownership::grant(&domain, &domain.xml_desc(0)?)?;
         match domain.create() {
             Err(_) if domain.is_active().unwrap_or(false) => Ok(()),
             other => Ok(other?),

@@ -7,10 +7,12 @@
 
 #![allow(unsafe_code)]
 
+mod pivot;
+
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::mem::MaybeUninit;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,10 +25,11 @@ use virt::sys;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::{CallError, CallResult, guest_agent};
-use crate::disk::{DiskCopy, link};
+use super::{CallError, CallResult, guest_agent, ownership};
+use crate::disk::{DiskCopy, DiskLocation};
+use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
-use crate::hypervisor::xml::{XmlWriter, escape};
+use crate::hypervisor::xml::XmlWriter;
 
 /// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -44,6 +47,14 @@ pub(super) struct CopyPauses(Mutex<BTreeSet<VmId>>);
 impl CopyPauses {
     pub(super) fn contains(&self, vm: VmId) -> bool {
         self.0.lock().contains(&vm)
+    }
+
+    /// Reports the guest as running while `work` keeps it paused.
+    pub(super) fn report_running<T>(&self, vm: VmId, work: impl FnOnce() -> T) -> T {
+        self.0.lock().insert(vm);
+        let result = work();
+        self.0.lock().remove(&vm);
+        result
     }
 
     /// Runs `work` with the guest paused.
@@ -96,11 +107,12 @@ impl Connection {
             guest_agent::thaw_if_connected(&domain);
             return Ok(Vec::new());
         }
-        let is_open = |copy: &DiskCopy| disk_at(&xml, &link::resolve(&copy.from).0).is_some();
+        let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from.resolve().0).is_some();
         let (mut open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
         for copy in &mut open {
-            copy.from = link::resolve(&copy.from).0;
+            copy.from = copy.from.resolve().0;
         }
+        self.define_secrets(open.iter().filter_map(|copy| copy.to.image()))?;
         let finish = || {
             // Freezing the guest's file systems flushed more data to disk. Mirror that data before
             // pausing the guest, to keep the pause short.
@@ -143,7 +155,7 @@ fn begin_mirrors_paused(
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
     await_started(domain, &bare, || check_not_cancelled(should_abort))?;
-    bare.iter().try_for_each(|copy| end_mirror(domain, &copy.from))?;
+    bare.iter().try_for_each(|copy| end_mirror(domain, &target_of(domain, &copy.from)?))?;
     // Check for cancellation before pausing the guest. A migration may have started and cancelled
     // this copy, and libvirt would refuse to resume the migrating guest.
     check_not_cancelled(should_abort)?;
@@ -206,7 +218,7 @@ fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
     if !await_synced(domain, copies, POLL_WHILE_PAUSED)? {
         return Err(CallError::Busy("timed out waiting for disk mirrors to sync".to_owned()));
     }
-    copies.iter().try_for_each(|copy| end_mirror(domain, &copy.from))
+    copies.iter().try_for_each(|copy| end_mirror(domain, &target_of(domain, &copy.from)?))
 }
 
 /// Waits until the mirrors have no pending data. Returns `false` on timeout, which can happen while
@@ -214,7 +226,8 @@ fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
 fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> CallResult<bool> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     for copy in copies {
-        while !is_synced(domain, &copy.from)? {
+        let target = target_of(domain, &copy.from)?;
+        while !is_synced(domain, &target)? {
             if Instant::now() > deadline {
                 return Ok(false);
             }
@@ -234,25 +247,34 @@ fn end_mirrors(domain: &Domain, xml: &str) -> CallResult<()> {
     Ok(())
 }
 
-/// Returns the `ready` attribute of the mirror of the disk at `path`, or `None` if it has no
-/// mirror.
-fn mirror_of<'a>(xml: &'a str, path: &Path) -> Option<Option<&'a str>> {
-    let disk = disk_at(xml, path)?;
+/// Returns the `ready` attribute of the disk's mirror, or `None` if it has none.
+fn mirror_of<'a>(xml: &'a str, location: &DiskLocation) -> Option<Option<&'a str>> {
+    let disk = disk_at(xml, location)?;
     disk.contains("<mirror ").then(|| attribute(disk, "mirror", "ready"))
 }
 
-fn disk_at<'a>(xml: &'a str, path: &Path) -> Option<&'a str> {
-    let path = escape(&path.to_string_lossy());
-    disks(xml).find(|disk| attribute(disk, "source", "file") == Some(&path))
+fn disk_at<'a>(xml: &'a str, location: &DiskLocation) -> Option<&'a str> {
+    disks(xml).find(|disk| source::of_disk(disk).as_ref() == Some(location))
+}
+
+/// Returns the target name of a disk, such as `vda`.
+fn target_of(domain: &Domain, location: &DiskLocation) -> CallResult<PathBuf> {
+    let xml = domain.xml_desc(0)?;
+    let target = disk_at(&xml, location).and_then(|disk| attribute(disk, "target", "dev"));
+    let missing = || CallError::Busy(format!("the guest has no disk {location}"));
+    target.map(PathBuf::from).ok_or_else(missing)
 }
 
 fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
     let mut xml = XmlWriter::default();
-    xml.open("disk", &[("type", "file")]);
-    xml.empty("driver", &[("type", "qcow2")]);
-    xml.empty("source", &[("file", &copy.to.to_string_lossy())]);
+    xml.open("disk", &[("type", source::disk_type(&copy.to))]);
+    xml.empty("driver", &[("type", copy.to.resolve().1.as_str())]);
+    source::render(&mut xml, &copy.to, copy.is_shared);
     xml.close("disk");
-    let (disk, xml) = (text(&copy.from)?, CString::new(xml.into_text()).map_err(Error::from)?);
+    let disk = text(&target_of(domain, &copy.from)?)?;
+    let xml = xml.into_text();
+    ownership::grant(domain, &xml)?;
+    let xml = CString::new(xml).map_err(Error::from)?;
     // A copy without a base must also get the data in the source's backing files.
     let flags = copy.base.as_ref().map_or(0, |_| sys::VIR_DOMAIN_BLOCK_COPY_SHALLOW)
         | sys::VIR_DOMAIN_BLOCK_COPY_REUSE_EXT
@@ -306,9 +328,13 @@ pub(super) fn block_job(
 /// Ends the mirror job of `disk`, a path or a target such as `vda`. If the job was ready, the copy
 /// is complete.
 fn end_mirror(domain: &Domain, disk: &Path) -> CallResult<()> {
+    abort_job(domain, disk, 0)
+}
+
+fn abort_job(domain: &Domain, disk: &Path, flags: u32) -> CallResult<()> {
     let disk = text(disk)?;
     // SAFETY: the domain and string outlive the call.
-    let ended = unsafe { sys::virDomainBlockJobAbort(domain.as_ptr(), disk.as_ptr(), 0) };
+    let ended = unsafe { sys::virDomainBlockJobAbort(domain.as_ptr(), disk.as_ptr(), flags) };
     if ended < 0 { Err(Error::last_error().into()) } else { Ok(()) }
 }
 
@@ -334,10 +360,13 @@ mod tests {
                  <source file='/vms/b/disk.qcow2'/>\n</mirror>\n"
             )
         };
-        let path = Path::new("/vms/a/disk.qcow2");
+        let path = &DiskLocation::File("/vms/a/disk.qcow2".into());
         assert_eq!(mirror_of(&disk(""), path), None);
         assert_eq!(mirror_of(&disk(&mirror("")), path), Some(None));
         assert_eq!(mirror_of(&disk(&mirror(" ready='yes'")), path), Some(Some("yes")));
-        assert_eq!(mirror_of(&disk(&mirror("")), Path::new("/vms/b/disk.qcow2")), None);
+        assert_eq!(
+            mirror_of(&disk(&mirror("")), &DiskLocation::File("/vms/b/disk.qcow2".into())),
+            None
+        );
     }
 }

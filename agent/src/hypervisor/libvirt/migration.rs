@@ -28,7 +28,9 @@ use virt::sys;
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::stats::for_each_number;
-use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network};
+use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network, ownership};
+use crate::disk::{DiskCopy, DiskLocation, StorageResult};
+use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{
     GuestLocation, MigrationDriver, MigrationRoute, SnapshotMetadata,
 };
@@ -102,7 +104,7 @@ impl MigrationDriver for Libvirt {
         })
     }
 
-    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<usize> {
+    fn hold_for_mirrors(&self, vm: VmId) -> HypervisorResult<bool> {
         self.call(|connection| connection.hold_for_mirrors(vm))
     }
 
@@ -150,6 +152,29 @@ impl MigrationDriver for Libvirt {
         self.call(|connection| connection.reclaim(vm, guest))
     }
 
+    fn activate_disks(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| match connection.domain(vm)? {
+            domain if domain.state()?.0 == DomainState::Paused.into() => {
+                QemuMonitor(&domain).activate_disks()
+            }
+            _ => Ok(()),
+        })
+    }
+
+    fn move_disk(
+        &self,
+        vm: VmId,
+        copy: &DiskCopy,
+        should_abort: &dyn Fn() -> bool,
+        commit: &dyn Fn() -> StorageResult<()>,
+    ) -> HypervisorResult<()> {
+        self.call(|it| it.move_disk(vm, copy, &self.copy_pauses, should_abort, commit))
+    }
+
+    fn end_block_copies(&self, vm: VmId) -> HypervisorResult<Vec<DiskLocation>> {
+        self.call(|connection| connection.end_block_copies(vm))
+    }
+
     fn export_snapshots(&self, vm: VmId) -> HypervisorResult<Vec<SnapshotMetadata>> {
         self.call(|connection| connection.export_snapshots(vm))
     }
@@ -192,6 +217,7 @@ impl Connection {
     ) -> CallResult<Duration> {
         let domain = self.domain(vm)?;
         if guest == MigrationMode::Cold {
+            ownership::grant(&domain, &domain.xml_desc(0)?)?;
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
         }
         if guest == MigrationMode::Paused && QemuMonitor(&domain).must_run_before_migration()? {
@@ -214,18 +240,16 @@ impl Connection {
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
         let control = route.socket(MigrationSocket::Control);
         let other = format!("qemu+unix:///system?socket={}", control.display());
+        let migrate_disks = copied_targets(&xml, route);
+        let storage = storage_flags(route, &migrate_disks);
         let parameters = MigrateParameters {
             uri: Some(uri(MigrationSocket::Memory)),
-            disks_uri: Some(uri(MigrationSocket::Disks)),
+            disks_uri: (!migrate_disks.is_empty()).then(|| uri(MigrationSocket::Disks)),
+            migrate_disks,
             dest_xml: Some(described(0)?),
             persist_xml: Some(described(sys::VIR_DOMAIN_XML_INACTIVE)?),
             parallel_connections: route.multifd.map(|count| count.get().into()),
             ..MigrateParameters::default()
-        };
-        // The destination lacks the backing files of an adopted disk, so their data must be sent.
-        let storage = match route.disks.iter().any(|disk| disk.is_linked) {
-            true => sys::VIR_MIGRATE_NON_SHARED_DISK,
-            false => sys::VIR_MIGRATE_NON_SHARED_INC,
         };
         let flags = sys::VIR_MIGRATE_LIVE
             | sys::VIR_MIGRATE_PEER2PEER
@@ -249,17 +273,11 @@ impl Connection {
         Ok(job.progress.downtime_expected.into())
     }
 
-    fn hold_for_mirrors(&self, vm: VmId) -> CallResult<usize> {
+    fn hold_for_mirrors(&self, vm: VmId) -> CallResult<bool> {
         let domain = self.domain(vm)?;
-        let is_mirrored = |disk: &&str| {
-            disk.contains("<source ")
-                && !disk.contains("<readonly/>")
-                && !disk.contains("<shareable/>")
-        };
-        let mirrors = adjust::disks(&domain.xml_desc(0)?).filter(is_mirrored).count();
-        let may_write = mirrors > 0 && domain.state()?.0 == DomainState::Running.into();
+        let may_write = domain.state()?.0 == DomainState::Running.into();
         if !may_write || !QemuMonitor(&domain).version()?.misses_early_writes() {
-            return Ok(0);
+            return Ok(false);
         }
         domain.suspend()?;
         if self.guest_location(vm)? != GuestLocation::Switchover {
@@ -268,7 +286,7 @@ impl Connection {
             domain.resume()?;
             return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
-        Ok(mirrors)
+        Ok(true)
     }
 
     fn guest_location(&self, vm: VmId) -> CallResult<GuestLocation> {
@@ -338,6 +356,28 @@ impl Connection {
             false => SourceStatus::Off,
         })
     }
+}
+
+/// Returns the target names, such as `vda`, of the disks in the live `xml` that are not shared.
+fn copied_targets(xml: &str, route: &MigrationRoute) -> Vec<String> {
+    let is_copied = |disk: &&str| {
+        source::of_disk(disk).is_some_and(|at| route.copied_disks().any(|it| it.location == at))
+    };
+    let copied = adjust::disks(xml).filter(is_copied);
+    copied.filter_map(|disk| adjust::attribute(disk, "target", "dev")).map(str::to_owned).collect()
+}
+
+fn storage_flags(route: &MigrationRoute, copied: &[String]) -> u32 {
+    let copy = match route.disks.iter().any(|disk| disk.is_linked) {
+        // With an empty list of disks, libvirt would copy every shared disk onto itself.
+        _ if copied.is_empty() => 0,
+        // The destination lacks the backing files of an adopted disk, so their data must be sent.
+        true => sys::VIR_MIGRATE_NON_SHARED_DISK,
+        false => sys::VIR_MIGRATE_NON_SHARED_INC,
+    };
+    // libvirt recognizes only some file systems as shared. The pool's token proves that both hosts
+    // see the same files, and QEMU drops the destination's page cache when it takes a disk over.
+    copy | if route.shared.is_empty() { 0 } else { sys::VIR_MIGRATE_UNSAFE }
 }
 
 /// Whether the domain is off because it migrated. libvirt sets this reason only after the

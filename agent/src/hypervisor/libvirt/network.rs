@@ -34,6 +34,8 @@ pub(super) fn all(
     }
     let Ok(found) = Path::new(INTERFACES).read_dir() else { return Ok(None) };
     let bridges = found.flatten().filter(|interface| interface.path().join("bridge").exists());
+    // The bridges of managed networks are not for direct use.
+    let bridges = bridges.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"ncb"));
     let names = bridges.filter_map(|bridge| bridge.file_name().to_str()?.parse().ok());
     Ok(within_limit(HostNetworks { bridges: names.collect(), networks: networks(connection)? }))
 }
@@ -74,7 +76,7 @@ pub(super) fn resolve_link(
             true => Ok(link.clone()),
             false => Err(CallError::Refused(format!("this host has no libvirt network {network}"))),
         },
-        NicLink::OpenVswitch(_) | NicLink::User => Ok(link.clone()),
+        NicLink::Managed { .. } | NicLink::OpenVswitch(_) | NicLink::User => Ok(link.clone()),
     }
 }
 

@@ -71,6 +71,15 @@ impl QemuMonitor<'_> {
             && self.execute::<Value>("query-migrate", &json!({}))?["status"] == "completed")
     }
 
+    /// Opens the shared disks of a guest that arrived paused for writing. QEMU 10 leaves them
+    /// inactive and unlocked until the guest runs, so backups, resizes and snapshots would fail.
+    pub(super) fn activate_disks(&self) -> CallResult<()> {
+        if self.version()?.major < 10 {
+            return Ok(());
+        }
+        self.execute::<Value>("blockdev-set-active", &json!({ "active": true })).map(drop)
+    }
+
     /// Counts the mirror jobs that have finished their initial disk scan, which QEMU shows by
     /// reporting a nonzero job length or the ready flag.
     pub(super) fn mirrors_started(&self) -> CallResult<usize> {
@@ -115,11 +124,16 @@ impl QemuMonitor<'_> {
 
     /// Atomically takes an internal snapshot of the domain's `count` writable disks.
     pub(super) fn snapshot_disks(&self, name: &str, count: usize) -> CallResult<()> {
+        // A raw node passes the request on to its RBD image. The UEFI variable store is no disk.
+        let is_supported = |node: &BlockNode| {
+            ["qcow2", "raw", "rbd"].contains(&node.drv.as_str())
+                && !node.node_name.starts_with("libvirt-pflash")
+        };
         let action = |node: BlockNode| {
             let data = json!({ "device": node.node_name, "name": name });
             json!({ "type": "blockdev-snapshot-internal-sync", "data": data })
         };
-        let actions: Vec<Value> = self.qcow2_disks()?.into_iter().map(action).collect();
+        let actions: Vec<Value> = self.writable_disks()?.filter(is_supported).map(action).collect();
         if actions.len() < count {
             let why = "a disk is being copied or does not support live snapshots";
             return Err(CallError::Refused(why.to_owned()));
@@ -154,13 +168,17 @@ impl QemuMonitor<'_> {
 
     /// Lists the writable qcow2 disks.
     fn qcow2_disks(&self) -> CallResult<Vec<BlockNode>> {
+        Ok(self.writable_disks()?.filter(|node| node.drv == "qcow2").collect())
+    }
+
+    fn writable_disks(&self) -> CallResult<impl Iterator<Item = BlockNode>> {
         #[derive(Deserialize)]
         struct Drive {
             inserted: Option<BlockNode>,
         }
         let drives: Vec<Drive> = self.execute("query-block", &json!({}))?;
         let nodes = drives.into_iter().filter_map(|drive| drive.inserted);
-        Ok(nodes.filter(|node| node.drv == "qcow2" && !node.ro).collect())
+        Ok(nodes.filter(|node| !node.ro))
     }
 
     fn mirrors(&self) -> CallResult<impl Iterator<Item = BlockJob>> {

@@ -4,7 +4,7 @@
 //! original is stale. Booting from the original would lose the newer writes and corrupt any overlay
 //! that it backs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use novacron_protocol::vm::serial_of;
 use roxmltree::{Document, Node};
@@ -37,11 +37,9 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
     let found = document.descendants().filter(|node| node.has_tag_name("disk"));
     let found: Vec<AttachedDisk<'_>> = found.filter_map(AttachedDisk::read).collect();
     let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
-    for disk in own().filter(|disk| found.iter().all(|it| it.file != disk.path)) {
-        let is_known = |file: &Path| {
-            let others = own().map(|other| &other.path).chain(&spec.detaching);
-            others.into_iter().any(|other: &PathBuf| other == file)
-        };
+    let known = spec.locations();
+    for disk in own().filter(|disk| found.iter().all(|it| Some(it.file) != disk.location.file())) {
+        let is_known = |file: &Path| known.iter().any(|other| other.file() == Some(file));
         // Ignore disks in the XML whose files no longer exist. Such an entry is left over from a
         // detached disk, and could wrongly match a new disk of the same name.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);
@@ -53,7 +51,7 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
                  back with `virsh blockcommit` or `virsh blockcopy`, or discard the newer \
                  data with `virsh undefine`",
                 file.display(),
-                disk.path.display()
+                disk.location
             ));
         }
     }
@@ -112,13 +110,13 @@ mod tests {
             format!("<disk><source file='{file}'/><target dev='vda'/>{serial}</disk>")
         };
         let domain = |disks: &str| format!("<domain><devices>{disks}</devices></domain>");
-        let named = |name: &str, file: PathBuf| DomainDisk {
+        let named = |name: &str, file: std::path::PathBuf| DomainDisk {
             name: Some(name.parse().unwrap()),
-            ..DomainDisk::writable(file)
+            ..DomainDisk::writable(file.into())
         };
         let spec = |disk| DomainSpec { disks: vec![disk], ..domain_spec(1) };
         let (adopted, root) =
-            (spec(named("vda", file("mail"))), spec(DomainDisk::writable(file("disk"))));
+            (spec(named("vda", file("mail"))), spec(DomainDisk::writable(file("disk").into())));
 
         let moved = check(&domain(&disk(&newer, "")), &adopted).unwrap_err();
         assert!(moved.contains("mail.snapshot in place of"), "{moved}");
@@ -135,7 +133,7 @@ mod tests {
         assert_eq!(check(&domain(""), &adopted), Ok(()), "the first disk is being added");
         let gone = disk(&file("gone"), "");
         assert_eq!(check(&domain(&gone), &adopted), Ok(()), "the previous disk became a volume");
-        let detached = DomainSpec { detaching: vec![newer.clone()], ..adopted };
+        let detached = DomainSpec { detaching: vec![newer.clone().into()], ..adopted };
         assert_eq!(check(&domain(&disk(&newer, "")), &detached), Ok(()));
     }
 }

@@ -330,8 +330,8 @@ fn committed_patches_reach_all_disks_before_a_failover() {
     let refused = publish(Some(ObjectId::from_uuid(Uuid::nil()))).unwrap_err().to_string();
     assert!(refused.contains("another version"), "{refused}");
     // A lock on the second disk interrupts the update after the first one.
-    let lock =
-        crate::disk::nbd::QemuNbd::read_only(&dir.join(numbered(1, &both[1])), None).unwrap();
+    let lock = crate::disk::nbd::QemuNbd::read_only(&dir.join(numbered(1, &both[1])).into(), None)
+        .unwrap();
     publish(Some(WHOLE.point)).unwrap_err();
     let store = fixture.store();
     assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { point: None, .. })));

@@ -9,7 +9,7 @@ mod failure;
 mod reader;
 mod session;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use super::DiskCopier;
 use super::claims::DiskClaim;
 use crate::disk::nbd::QemuNbd;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, ExportedDisk};
-use crate::disk::{link, qemu_img};
+use crate::disk::{DiskLocation, link, qemu_img};
 use crate::storage::layout::{FirmwareState, file_name};
 use failure::{CaptureResult, FirstFailure};
 use session::{CaptureSession, SessionWatcher};
@@ -60,7 +60,7 @@ impl Capture {
 /// A disk whose changes are being recorded since a new point.
 pub(super) struct TrackedDisk {
     file: ReplicaFile,
-    path: PathBuf,
+    location: DiskLocation,
     found: DiskBitmaps,
     /// The bitmap that has the changes since the parent.
     pub(super) changes: Result<String, FullRead>,
@@ -120,13 +120,13 @@ impl DiskCopier {
     ) -> CaptureResult<Vec<TrackedDisk>> {
         self.end_capture(vm.id)?;
         let mut disks = Vec::new();
-        for (file, path, found) in self.bitmaps(vm)? {
+        for (file, location, found) in self.bitmaps(vm)? {
             let (edit, changes) = found.plan(&file_name(&file.role), tracking, point);
             // The agent may be unable to write to an adopted disk, but can still read it.
-            if let Err(error) = self.edit_bitmaps(vm.id, &path, &found, edit) {
+            if let Err(error) = self.edit_bitmaps(vm.id, &location, &found, edit) {
                 tracing::warn!(vm = %vm.id, %error, "cannot track the changes of a disk");
             }
-            disks.push(TrackedDisk { file, path, found, changes });
+            disks.push(TrackedDisk { file, location, found, changes });
         }
         Ok(disks)
     }
@@ -137,20 +137,28 @@ impl DiskCopier {
         if !self.vms.is_tracked(vm.id) {
             return Ok(());
         }
-        for (_, path, found) in self.bitmaps(vm)? {
-            self.edit_bitmaps(vm.id, &path, &found, found.plan_removal())?;
+        for (_, location, found) in self.bitmaps(vm)? {
+            self.edit_bitmaps(vm.id, &location, &found, found.plan_removal())?;
         }
         Ok(())
     }
 
-    fn bitmaps(&self, vm: &DesiredVm) -> CaptureResult<Vec<(ReplicaFile, PathBuf, DiskBitmaps)>> {
+    fn bitmaps(
+        &self,
+        vm: &DesiredVm,
+    ) -> CaptureResult<Vec<(ReplicaFile, DiskLocation, DiskBitmaps)>> {
         let disks = self.vms.captured_disks(vm)?;
         let spec = self.vms.domain_spec(vm, &self.images)?;
         let mut open = self.call(move |hypervisor| hypervisor.open_disks(&spec))?;
-        let describe = |(file, path): (ReplicaFile, PathBuf)| {
-            let found = open.remove(&link::resolve(&path).0);
-            let found = found.map_or_else(|| qemu_img::bitmaps(&path), Ok)?;
-            Ok((file, path, found))
+        let describe = |(file, location): (ReplicaFile, DiskLocation)| {
+            let found = match (open.remove(&location.resolve().0), &location) {
+                (Some(found), _) => found,
+                (None, DiskLocation::File(path)) => qemu_img::bitmaps(path)?,
+                (None, DiskLocation::Rbd(image)) => {
+                    DiskBitmaps { size_bytes: image.size()?.0, ..DiskBitmaps::default() }
+                }
+            };
+            Ok((file, location, found))
         };
         disks.into_iter().map(describe).collect()
     }
@@ -158,12 +166,14 @@ impl DiskCopier {
     fn edit_bitmaps(
         &self,
         vm: VmId,
-        path: &Path,
+        location: &DiskLocation,
         found: &DiskBitmaps,
         edit: BitmapEdit,
     ) -> CaptureResult<()> {
         self.vms.mark_tracked(vm)?;
         if found.node.is_none() {
+            // An RBD image has bitmaps only in the memory of a running QEMU.
+            let Some(path) = location.file() else { return Ok(()) };
             return Ok(qemu_img::edit_bitmaps(&link::resolve(path).0, &edit)?);
         }
         let found = found.clone();
@@ -193,10 +203,10 @@ impl DiskCopier {
         }
         let (at, firmware) = (Clock::start().timestamp(), self.vms.firmware(vm)?);
         let mut captured = Vec::new();
-        for TrackedDisk { file, path, found, changes } in disks {
+        for TrackedDisk { file, location, found, changes } in disks {
             let mut socket = guest_socket.clone();
             if found.node.is_none() {
-                let server = QemuNbd::read_only(&path, changes.as_deref().ok())?;
+                let server = QemuNbd::read_only(&location, changes.as_deref().ok())?;
                 socket = server.socket();
                 session.servers.push(server);
             }

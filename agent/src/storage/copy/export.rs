@@ -1,5 +1,6 @@
 //! Makes self-contained copies of a VM's disks and streams them as an archive.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -16,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::claims::DiskClaim;
 use super::{DiskCopier, check_free_space, disk};
 use crate::blocking;
-use crate::disk::{DiskCopy, StorageError, StorageResult, free_in, qemu_img};
+use crate::disk::{DiskLocation, StorageError, StorageResult, free_in, qemu_img};
 
 const CLAIM_POLL: Duration = Duration::from_millis(200);
 /// Free space that an export leaves, because a full file system would stall other guests.
@@ -84,10 +85,20 @@ impl DiskCopier {
             .filter(|(name, _)| is_wanted(name))
             .unzip();
         check_free_space(&copies, |dir| Ok(free_in(dir)?.saturating_sub(FREE_MIN.0)))?;
-        self.fill(&copies, vm.id, Clock::start(), should_abort)?;
+        // The amount of data in an RBD image is not known in advance.
+        let dir = self.vms.dirs().default_dir();
+        let has_rbd = copies.iter().any(|copy| copy.from.backend.dir().is_none());
+        let is_full = || has_rbd && free_in(dir).is_ok_and(|free| free < FREE_MIN.0);
+        let was_full = Cell::new(false);
+        let should_stop = || {
+            was_full.set(is_full());
+            should_abort() || was_full.get()
+        };
+        let filled = self.fill(&copies, vm.id, Clock::start(), &should_stop);
+        filled.map_err(|error| if was_full.get() { no_space() } else { error })?;
         let mut files = Vec::new();
         for (name, copy) in names.into_iter().zip(&copies) {
-            files.push((name, flatten(copy, should_abort)?));
+            files.push((name, flatten(&copy.to.location(), should_abort)?));
         }
         for (name, role) in
             [(ExportFile::Kernel, FileRole::Kernel), (ExportFile::Initrd, FileRole::Initrd)]
@@ -102,19 +113,22 @@ impl DiskCopier {
     }
 }
 
-/// Replaces `copy.to` with a disk that has no backing file or zeroed clusters, and opens it.
-fn flatten(copy: &DiskCopy, should_abort: &dyn Fn() -> bool) -> StorageResult<File> {
+/// Replaces `copy` with a disk that has no backing file or zeroed clusters, and opens it.
+fn flatten(copy: &DiskLocation, should_abort: &dyn Fn() -> bool) -> StorageResult<File> {
+    let path = copy.require_file()?;
     // The backing image may be compressed, so its size does not tell how much space is needed.
-    let is_full = || free_in(&copy.to).is_ok_and(|free| free < FREE_MIN.0);
-    let flat = copy.to.with_extension("flat");
-    let converted = qemu_img::copy(&copy.to, &flat, None, &|| should_abort() || is_full());
+    let is_full = || free_in(path).is_ok_and(|free| free < FREE_MIN.0);
+    let flat = path.with_extension("flat");
+    let converted = qemu_img::copy(copy, &flat, None, &|| should_abort() || is_full());
     if converted.is_err() && is_full() {
-        return Err(StorageError::Refused(
-            "not enough disk space on its host for a copy".to_owned(),
-        ));
+        return Err(no_space());
     }
     converted?;
-    fs::remove_file(&copy.to).and_then(|()| File::open(flat)).map_err(disk)
+    fs::remove_file(path).and_then(|()| File::open(flat)).map_err(disk)
+}
+
+fn no_space() -> StorageError {
+    StorageError::Refused("not enough disk space on its host for a copy".to_owned())
 }
 
 impl ExportArchive {

@@ -69,9 +69,11 @@ impl DiskCopier {
         clock: Clock,
         cancellation: &CancellationToken,
     ) -> Result<ReplicaUpdate, CaptureError> {
-        let outgoing = self.vms.outgoing(vm, &self.images)?.into_iter();
-        let (mut files, copies): (Vec<_>, Vec<_>) =
-            outgoing.map(|(file, copy)| ((file, copy.to.clone()), copy)).unzip();
+        let (mut files, mut copies) = (Vec::new(), Vec::new());
+        for (file, copy) in self.vms.outgoing(vm, &self.images)? {
+            files.push((file, copy.to.location().require_file()?.to_owned()));
+            copies.push(copy);
+        }
         let point = ObjectId::from_uuid(Uuid::now_v7());
         let disks = self.track(vm, &Tracking { consumer: CONSUMER.to_owned(), parent }, point)?;
         let file_stamps = self.file_stamps(vm)?;
@@ -80,10 +82,10 @@ impl DiskCopier {
         let (at, firmware) = if parent.is_some() {
             let tokens = [cancellation.clone(), cancellation.clone()];
             let (capture, at) = (self.serve(claim, point, disks, tokens)?, clock.timestamp());
-            for (disk, copy) in capture.disks.iter().zip(&copies) {
-                qemu_img::create_temporary(&copy.to, disk.size())?;
-                restrict_access(&copy.to);
-                write_patch(disk, &copy.to)?;
+            for (disk, (_, path)) in capture.disks.iter().zip(&files) {
+                qemu_img::create_temporary(path, disk.size())?;
+                restrict_access(path);
+                write_patch(disk, path)?;
             }
             (at, capture.firmware)
         } else {
@@ -106,7 +108,7 @@ impl DiskCopier {
 
 /// Writes the changed clusters of `disk` to the empty qcow2 file at `path`.
 fn write_patch(disk: &CapturedDisk, path: &Path) -> io::Result<()> {
-    let server = QemuNbd::writable(path)?;
+    let server = QemuNbd::writable(&path.to_owned().into())?;
     let (patch, mut buffer) = (server.connect()?, vec![0; BUFFER_BYTES as usize]);
     for window in split(0..disk.size(), RANGE_BYTES_MAX) {
         for changed in disk.changed(window.clone())?.unwrap_or_else(|| Vec::from([window])) {

@@ -36,8 +36,8 @@ impl VmFiles {
     /// If a file is already managed by NovaCron, or the links cannot be created.
     pub fn link_disks(&self, vm: VmId, disks: &[(Name, UnmanagedDisk)]) -> StorageResult<()> {
         let is_ours = |file: &Path| {
-            let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.default_dir()]);
-            dirs.any(|dir| file.starts_with(dir))
+            file.starts_with(self.dirs.default_dir())
+                || self.dirs.directories().values().any(|dir| file.starts_with(dir))
         };
         if let Some(file) = disks.iter().map(|it| &it.1.file).find(|it| is_ours(Path::new(it))) {
             return Err(StorageError::Refused(format!("{file} is already managed by NovaCron")));
@@ -52,7 +52,9 @@ impl VmFiles {
             };
             targets.push((name.clone(), target));
         }
-        for (_, name, path) in self.data_disks(vm)? {
+        for stored in self.data_disks(vm, &self.local_pools_of(vm)?)? {
+            let path = stored.location().require_file()?.to_owned();
+            let Some(name) = stored.name else { continue };
             let Ok(file) = fs::read_link(&path) else {
                 let text = format!("a VM with the same id already has a disk {name}");
                 return Err(StorageError::Refused(text));
@@ -101,7 +103,8 @@ impl VmFiles {
         let mut paths = vec![("vm".to_owned(), self.of(vm.id).join(NVRAM))];
         for data in &vm.spec.disks {
             let place = data.pool.as_ref().map_or("vm".to_owned(), |pool| format!("pool/{pool}"));
-            paths.push((place, self.data_disk(vm.id, data)?));
+            let location = self.data_disk(vm.id, data)?.location();
+            paths.extend(location.file().map(|path| (place, path.to_owned())));
         }
         let pair = |(place, path): (String, PathBuf)| {
             let (_, dir) = destination_paths.iter().find(|(name, _)| *name == place)?;

@@ -30,6 +30,13 @@ pub(crate) struct FirmwareState {
     pub(crate) tpm: Option<Vec<u8>>,
 }
 
+impl FirmwareState {
+    /// Decodes the file that holds a snapshot's firmware state.
+    pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
+        record::decode(FORMAT, bytes).map_err(io::Error::other)
+    }
+}
+
 impl VmFiles {
     /// Reads the VM's current firmware state. The VM may be running.
     pub(crate) fn firmware(&self, vm: VmId) -> io::Result<FirmwareState> {
@@ -62,7 +69,7 @@ impl VmFiles {
         name: &Name,
     ) -> io::Result<Option<FirmwareState>> {
         let bytes = files::optional(fs::read(self.snapshot_firmware_file(vm, name)))?;
-        bytes.map(|bytes| record::decode(FORMAT, &bytes).map_err(io::Error::other)).transpose()
+        bytes.map(|bytes| FirmwareState::parse(&bytes)).transpose()
     }
 
     /// Lists the snapshots that have firmware state, each with the file that holds it.

@@ -193,16 +193,18 @@ impl VmFiles {
     pub(super) fn pools_of(&self, vm: VmId) -> io::Result<BTreeSet<Name>> {
         let dir = self.of(vm);
         match fs::read_to_string(dir.join(POOLS)) {
-            // The VM's list of pools is missing, so assume that any pool may hold its files.
+            // The VM's list of pools is missing, so assume that any local pool may hold
+            // its files.
             Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => {
-                Ok(self.dirs.pools().map(|(pool, _)| pool.clone()).collect())
+                let pools = self.dirs.names().into_iter();
+                Ok(pools.filter(|pool| !self.dirs.is_shared(Some(pool))).collect())
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
             read => read?.lines().map(|line| line.parse().map_err(io::Error::other)).collect(),
         }
     }
 
-    pub(super) fn add_pools(&self, vm: VmId, pools: &BTreeSet<&Name>) -> io::Result<()> {
+    pub(crate) fn add_pools(&self, vm: VmId, pools: &BTreeSet<&Name>) -> io::Result<()> {
         let recorded = self.pools_of(vm)?;
         let is_recorded = pools.iter().all(|pool| recorded.contains(*pool));
         if is_recorded && self.of(vm).join(POOLS).exists() {

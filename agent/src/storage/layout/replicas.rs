@@ -1,6 +1,6 @@
 //! The on-disk layout of the files used to replicate VM disks between hosts.
 //!
-//! In each storage directory, `outgoing/<vm>/` holds disk copies being sent to another host.
+//! In each local directory, `outgoing/<vm>/` holds disk copies being sent to another host.
 //! `replicas/<vm>/` holds the replica of another host's VM. Both are on the same file system as VM
 //! disks, so failover can turn a replica into the VM's disks by renaming its files.
 //! `exports/<vm>/` holds disk copies that are being made for an export.
@@ -13,15 +13,16 @@ use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, NVRAM, TPM, VmFiles, data_disk_file, disk};
-use crate::disk::{DiskCopy, StorageError, StorageResult};
+use super::{CopyPlan, DISK, NVRAM, TPM, VmFiles, data_disk_file, disk};
+use crate::disk::{StorageError, StorageResult};
 use crate::files;
 use crate::files::make_dir;
+use crate::storage::backend::{PoolDisk, PoolKey};
 use crate::storage::images::ImageStore;
 
 const OUTGOING: &str = "outgoing";
 const EXPORTS: &str = "exports";
-const REPLICAS: &str = "replicas";
+pub(super) const REPLICAS: &str = "replicas";
 
 impl VmFiles {
     /// Lists the replicated files of `vm` with their local paths.
@@ -31,15 +32,8 @@ impl VmFiles {
     ) -> StorageResult<Vec<(ReplicaFile, PathBuf)>> {
         self.register_pools(vm)?;
         let mut files = Vec::new();
-        if vm.boot_disk().is_some() {
-            let pool = vm.spec.root.pool.clone();
-            let path = self.dir_of(vm.id, pool.as_ref())?.join(DISK);
-            files.push((ReplicaFile { role: ReplicaFileRole::Root, pool }, path));
-        }
-        for data in &vm.spec.disks {
-            let path = self.data_disk(vm.id, data)?;
-            let role = ReplicaFileRole::Data(data.name.clone());
-            files.push((ReplicaFile { role, pool: data.pool.clone() }, path));
+        for stored in self.disks(vm)? {
+            files.push((replica_file(&stored), stored.location().require_file()?.to_owned()));
         }
         if vm.spec.platform().uefi {
             let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
@@ -57,7 +51,7 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
+    ) -> StorageResult<Vec<(ReplicaFile, CopyPlan)>> {
         self.copies_in(OUTGOING, vm, images)
     }
 
@@ -66,7 +60,7 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
+    ) -> StorageResult<Vec<(ReplicaFile, CopyPlan)>> {
         self.copies_in(EXPORTS, vm, images)
     }
 
@@ -75,29 +69,24 @@ impl VmFiles {
         subdir: &str,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> StorageResult<Vec<(ReplicaFile, DiskCopy)>> {
+    ) -> StorageResult<Vec<(ReplicaFile, CopyPlan)>> {
         // Always create `<subdir>/<vm>` in the default storage directory, even if all disks are in
         // storage pools. A restarted agent looks for this directory to find VMs whose disk mirror
         // jobs it must abort. It would miss a directory in a pool that is not mounted yet.
         let own = self.subdir(subdir, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();
-        for (file, from) in self.copied_files(vm)? {
-            let base = match file.role {
-                ReplicaFileRole::Root => {
-                    vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)))
-                }
-                ReplicaFileRole::Data(_) => None,
-                ReplicaFileRole::Nvram | ReplicaFileRole::Tpm => continue,
-            };
-            if !from.exists() {
-                let text = format!("the VM has no disk {} yet", from.display());
+        self.register_pools(vm)?;
+        for from in self.disks(vm)? {
+            if !from.exists()? {
+                let text = format!("the VM has no disk {} yet", from.location());
                 return Err(StorageError::Unavailable(text));
             }
-            let dir = self.subdir(subdir, file.pool.as_ref())?.join(vm.id.to_string());
-            make_dir(&dir).map_err(disk)?;
-            let to = dir.join(file_name(&file.role));
-            copies.push((file, DiskCopy { from, to, base }));
+            let pool = from.pool.as_ref().filter(|_| !from.backend.is_shared());
+            make_dir(&self.subdir(subdir, pool)?.join(vm.id.to_string())).map_err(disk)?;
+            let key = PoolKey::new(format!("{subdir}/{}", vm.id), &from.key.file);
+            let to = self.dirs.disk(pool, key)?;
+            copies.push((replica_file(&from), CopyPlan::new(vm, images, from, to)));
         }
         Ok(copies)
     }
@@ -144,6 +133,11 @@ impl VmFiles {
     fn subdir(&self, name: &str, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.dirs.require_mounted(pool)?.join(name))
     }
+}
+
+pub(super) fn replica_file(disk: &PoolDisk) -> ReplicaFile {
+    let role = disk.name.clone().map_or(ReplicaFileRole::Root, ReplicaFileRole::Data);
+    ReplicaFile { role, pool: disk.pool.clone() }
 }
 
 /// Returns the name of a replicated file.

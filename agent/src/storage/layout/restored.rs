@@ -4,7 +4,8 @@
 //! the replacement, which is completed after a crash. Old files stay as `<file>.<id>.replaced`
 //! until the new disks hold all their data.
 
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::{fs, io};
 
 use bincode::{Decode, Encode};
@@ -14,9 +15,11 @@ use novacron_protocol::vm::{DesiredVm, DiskRetention};
 use novacron_protocol::{ByteCount, Name, OperationId, VmId};
 
 use super::firmware::FirmwareState;
-use super::{DISK, NVRAM, TPM, VmFiles, disk};
-use crate::disk::{StorageResult, qemu_img};
+use super::shared::retained_key;
+use super::{NVRAM, TPM, VmFiles, disk};
+use crate::disk::{DiskLocation, StorageResult, qemu_img};
 use crate::files::{self, Fsync};
+use crate::storage::backend::{PoolDisk, PoolKey};
 
 const RECORD: &str = "restore";
 const RECORD_FORMAT: u16 = 1;
@@ -28,15 +31,15 @@ const REPLACED: &str = "replaced";
 pub(crate) struct RestoredDisk {
     /// Name of the disk in a backup.
     pub(crate) name: String,
-    pub(crate) path: PathBuf,
+    pub(crate) stored: PoolDisk,
     /// Virtual size, if the spec sets one.
     pub(crate) size: Option<ByteCount>,
 }
 
 impl RestoredDisk {
-    /// Returns the path at which the new disk is written.
-    pub(crate) fn staged(&self) -> PathBuf {
-        self.path.with_extension(STAGED)
+    /// Returns where the new disk is written.
+    pub(crate) fn staged(&self) -> PoolDisk {
+        with_extension(&self.stored, STAGED)
     }
 }
 
@@ -44,7 +47,8 @@ impl RestoredDisk {
 #[derive(Encode, Decode)]
 struct RestoreRecord {
     id: OperationId,
-    disks: Vec<PathBuf>,
+    /// The pool and file name of each disk.
+    disks: Vec<(Option<Name>, String)>,
     firmware: Option<FirmwareState>,
     is_installed: bool,
 }
@@ -54,19 +58,15 @@ impl VmFiles {
     pub(crate) fn restorable_disks(&self, vm: &DesiredVm) -> StorageResult<Vec<RestoredDisk>> {
         self.register_pools(vm)?;
         let mut disks = Vec::new();
-        if vm.boot_disk().is_some() {
-            let path = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?.join(DISK);
-            disks.push(RestoredDisk { name: ROOT_DISK.to_owned(), path, size: vm.spec.disk });
+        for stored in self.disks(vm)? {
+            let data = vm.spec.disks.iter().find(|data| stored.name.as_ref() == Some(&data.name));
+            let name = data.map_or(ROOT_DISK, |data| data.name.as_str()).to_owned();
+            let size = data.map_or(vm.spec.disk, |data| Some(data.size));
+            if let Some(dir) = stored.location().file().and_then(Path::parent) {
+                files::make_dir(dir).map_err(disk)?;
+            }
+            disks.push(RestoredDisk { name, stored, size });
         }
-        for data in &vm.spec.disks {
-            let path = self.data_disk(vm.id, data)?;
-            disks.push(RestoredDisk { name: data.name.to_string(), path, size: Some(data.size) });
-        }
-        disks
-            .iter()
-            .filter_map(|it| it.path.parent())
-            .try_for_each(files::make_dir)
-            .map_err(disk)?;
         Ok(disks)
     }
 
@@ -80,16 +80,23 @@ impl VmFiles {
         firmware: Option<FirmwareState>,
     ) -> io::Result<()> {
         for staged in disks.iter().map(RestoredDisk::staged) {
-            staged.ancestors().take(3).try_for_each(|path| fs::File::open(path)?.sync_all())?;
+            let DiskLocation::File(file) = staged.location() else { continue };
+            if staged.backend.is_shared() {
+                // NFS 4 lacks the POSIX ACLs that hide a local disk from other users.
+                fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
+                files::restrict_access(&file);
+            }
+            file.ancestors().take(3).try_for_each(|path| fs::File::open(path)?.sync_all())?;
         }
         if firmware.is_some() {
             let old = self.firmware(vm)?;
             for (name, content) in [(NVRAM, old.nvram), (TPM, old.tpm)] {
-                let path = replaced(&self.of(vm).join(name), id);
+                let path = self.of(vm).join(name).with_extension(replaced(id));
                 content.map_or(Ok(()), |content| files::replace(&path, &content, Fsync::Yes))?;
             }
         }
-        let disks = disks.iter().map(|disk| disk.path.clone()).collect();
+        let disks =
+            disks.iter().map(|it| (it.stored.pool.clone(), it.stored.key.file.clone())).collect();
         self.save_restore(vm, &RestoreRecord { id, disks, firmware, is_installed: false })
     }
 
@@ -100,78 +107,81 @@ impl VmFiles {
 
     /// Installs the files of the committed restore, and deletes those of uncommitted ones. Returns
     /// the committed disks. Idempotent.
-    pub(crate) fn install_restore(&self, vm: VmId) -> StorageResult<Vec<PathBuf>> {
-        // This fails while a pool is unmounted, when its disks would seem to be installed already.
-        let staged = self.files_ending_in(vm, STAGED)?;
-        let installed = self.install_committed(vm).map_err(disk)?;
-        staged.iter().try_for_each(|(_, path)| files::remove(path)).map_err(disk)?;
-        Ok(installed)
+    pub(crate) fn install_restore(&self, vm: VmId) -> StorageResult<Vec<DiskLocation>> {
+        self.install_in(vm, &self.all_pools_of(vm)?)
     }
 
-    fn install_committed(&self, vm: VmId) -> io::Result<Vec<PathBuf>> {
-        let Some(mut record) = self.read_restore(vm)? else { return Ok(Vec::new()) };
-        if !record.is_installed {
-            for path in &record.disks {
-                if path.with_extension(STAGED).try_exists()? {
-                    files::optional(fs::rename(path, replaced(path, record.id)))?;
-                    files::rename_durably(&path.with_extension(STAGED), path)?;
+    fn install_in(&self, vm: VmId, pools: &[Option<Name>]) -> StorageResult<Vec<DiskLocation>> {
+        let mut installed = Vec::new();
+        if let Some(mut record) = self.read_restore(vm).map_err(disk)? {
+            for (pool, file) in record.disks.iter().filter(|(pool, _)| pools.contains(pool)) {
+                let current = self.dirs.disk(pool.as_ref(), PoolKey::new(vm, file))?;
+                let staged = with_extension(&current, STAGED);
+                if !record.is_installed && staged.exists()? {
+                    if current.exists()? {
+                        let old = with_extension(&current, &replaced(record.id));
+                        current.backend.rename(&current.key, &old.key)?;
+                    }
+                    current.backend.rename(&staged.key, &current.key)?;
                 }
+                installed.push(current.location());
             }
-            record.firmware.take().map_or(Ok(()), |state| self.set_firmware(vm, &state))?;
-            record.is_installed = true;
-            self.save_restore(vm, &record)?;
+            if !std::mem::replace(&mut record.is_installed, true) {
+                let firmware = record.firmware.take();
+                firmware.map_or(Ok(()), |state| self.set_firmware(vm, &state)).map_err(disk)?;
+                self.save_restore(vm, &record).map_err(disk)?;
+            }
         }
-        Ok(record.disks)
+        let staged = self.files_ending_in(vm, pools, STAGED)?;
+        staged.iter().try_for_each(|it| it.backend.remove(&it.key))?;
+        Ok(installed)
     }
 
     /// Deletes the files that restores have replaced.
     pub(crate) fn remove_replaced(&self, vm: VmId) -> StorageResult<()> {
-        let replaced = self.files_ending_in(vm, REPLACED)?;
-        replaced.iter().try_for_each(|(_, path)| files::remove(path)).map_err(disk)
+        let replaced = self.files_ending_in(vm, &self.all_pools_of(vm)?, REPLACED)?;
+        replaced.iter().try_for_each(|it| it.backend.remove(&it.key))
     }
 
     /// Moves the files that restores have replaced to `retained/`.
     pub(crate) fn retain_replaced(&self, vm: &DesiredVm) -> StorageResult<()> {
-        self.retain_all(vm, self.files_ending_in(vm.id, REPLACED)?)
+        retain_all(vm, &self.files_ending_in(vm.id, &self.all_pools_of(vm.id)?, REPLACED)?)
     }
 
-    /// Keeps the data of a VM that is removed during a live restore, if any disk must survive. An
-    /// incomplete disk cannot become a volume, but holds the guest's writes.
+    /// Keeps the local data of a VM that is removed during a live restore, if any disk must
+    /// survive. An incomplete disk cannot become a volume, but holds the guest's writes.
     pub(super) fn retain_unfinished_restore(&self, vm: &DesiredVm) -> StorageResult<()> {
         let has_volume = vm.spec.disks.iter().any(|disk| disk.volume.is_some());
         let keeps_disks = vm.retention == DiskRetention::All || has_volume;
         if !keeps_disks || !self.of(vm.id).join(RECORD).exists() {
             return Ok(());
         }
-        let restored = self.install_restore(vm.id)?;
-        let mut incomplete = self.files_ending_in(vm.id, "qcow2")?;
-        incomplete.retain(|(_, path)| {
-            restored.contains(path) && qemu_img::has_backing_file(path).unwrap_or(true)
+        let pools = self.local_pools_of(vm.id)?;
+        let restored = self.install_in(vm.id, &pools)?;
+        let is_overlay = |path: &Path| qemu_img::has_backing_file(path).unwrap_or(true);
+        let mut kept = self.files_ending_in(vm.id, &pools, "qcow2")?;
+        kept.retain(|it| {
+            restored.contains(&it.location()) && it.location().file().is_some_and(is_overlay)
         });
-        self.retain_all(vm, incomplete)?;
-        self.retain_replaced(vm)
+        kept.extend(self.files_ending_in(vm.id, &pools, REPLACED)?);
+        retain_all(vm, &kept)
     }
 
-    fn retain_all(&self, vm: &DesiredVm, all: Vec<(Option<Name>, PathBuf)>) -> StorageResult<()> {
-        all.into_iter().try_for_each(|(pool, path)| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            self.retain_file(&path, pool.as_ref(), &vm.name, &name)
-        })
-    }
-
-    /// Lists the VM's files that have `extension`, each with its pool.
+    /// Lists the VM's files in `pools` that have `extension`.
     fn files_ending_in(
         &self,
         vm: VmId,
+        pools: &[Option<Name>],
         extension: &str,
-    ) -> StorageResult<Vec<(Option<Name>, PathBuf)>> {
+    ) -> StorageResult<Vec<PoolDisk>> {
         let mut found = Vec::new();
-        for (pool, dir) in self.all_dirs_of(vm)? {
-            for entry in files::optional(fs::read_dir(dir)).map_err(disk)?.into_iter().flatten() {
-                found.push((pool.clone(), entry.map_err(disk)?.path()));
+        for pool in pools.iter().map(Option::as_ref) {
+            for file in self.dirs.require(pool)?.list(&vm.to_string())? {
+                if Path::new(&file).extension().is_some_and(|it| it == extension) {
+                    found.push(self.dirs.disk(pool, PoolKey::new(vm, file))?);
+                }
             }
         }
-        found.retain(|(_, path)| path.extension().is_some_and(|it| it == extension));
         Ok(found)
     }
 
@@ -188,8 +198,26 @@ impl VmFiles {
     }
 }
 
-fn replaced(path: &Path, restore: OperationId) -> PathBuf {
-    path.with_extension(format!("{restore}.{REPLACED}"))
+/// Returns the extension of the files that `restore` has replaced.
+fn replaced(restore: OperationId) -> String {
+    format!("{restore}.{REPLACED}")
+}
+
+fn with_extension(disk: &PoolDisk, extension: &str) -> PoolDisk {
+    let file = Path::new(&disk.key.file).with_extension(extension);
+    PoolDisk { key: PoolKey::new(&disk.key.folder, file.to_string_lossy()), ..disk.clone() }
+}
+
+fn retain_all(vm: &DesiredVm, all: &[PoolDisk]) -> StorageResult<()> {
+    all.iter().try_for_each(|PoolDisk { backend, key, .. }| {
+        if backend.is_shared() {
+            backend.flatten(key)?;
+        }
+        let to = retained_key(&vm.name, &key.file);
+        backend.rename(key, &to)?;
+        tracing::info!(location = %backend.locate(&to), "kept a file from a restore");
+        Ok(())
+    })
 }
 
 #[cfg(test)]
@@ -206,26 +234,29 @@ mod tests {
         vm.spec.disks =
             ["a", "b"].map(|name| DataDisk::new(name.parse().unwrap(), ByteCount::mib(1))).into();
         let disks = vms.restorable_disks(&vm).unwrap();
-        let stage = || disks.iter().for_each(|disk| fs::write(disk.staged(), "new").unwrap());
+        let path = |disk: &PoolDisk| disk.location().file().unwrap().to_owned();
+        let stage =
+            || disks.iter().for_each(|disk| fs::write(path(&disk.staged()), "new").unwrap());
         let installed = || {
             vms.install_restore(vm.id).unwrap();
-            let paths = [&disks[0].path, &disks[1].path, &vms.of(vm.id).join(NVRAM)];
+            let paths = [path(&disks[0].stored), path(&disks[1].stored), vms.of(vm.id).join(NVRAM)];
             paths.map(|path| fs::read_to_string(path).unwrap())
         };
-        disks.iter().for_each(|disk| fs::write(&disk.path, "old").unwrap());
+        disks.iter().for_each(|disk| fs::write(path(&disk.stored), "old").unwrap());
         vms.save_nvram(vm.id, b"old").unwrap();
         stage();
         assert_eq!(installed(), ["old"; 3]);
-        assert!(!disks[0].staged().exists());
+        assert!(!disks[0].staged().exists().unwrap());
 
         stage();
         let id = OperationId::from_uuid(uuid::Uuid::from_u128(1));
         let firmware = FirmwareState { nvram: Some(b"new".to_vec()), tpm: None };
         vms.commit_restore(vm.id, id, &disks, Some(firmware)).unwrap();
         // The crash happens between the two renames of the first disk.
-        fs::rename(&disks[0].path, replaced(&disks[0].path, id)).unwrap();
+        let first = path(&disks[0].stored);
+        fs::rename(&first, first.with_extension(replaced(id))).unwrap();
         assert_eq!(installed(), ["new"; 3]);
-        assert_eq!(vms.files_ending_in(vm.id, REPLACED).unwrap().len(), 3);
+        assert_eq!(vms.files_ending_in(vm.id, &[None], REPLACED).unwrap().len(), 3);
 
         vms.save_nvram(vm.id, b"newer").unwrap();
         assert_eq!(installed(), ["new", "new", "newer"]);

@@ -12,19 +12,21 @@ use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention};
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
-use super::replicas::file_name;
-use super::{DISK, NVRAM, ROOT, TPM, VmFiles, is_deleted_with_vm};
+use super::disks::is_stored_as;
+use super::replicas::{REPLICAS, file_name};
+use super::{NVRAM, ROOT, TPM, VmFiles, is_deleted_with_vm};
 use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::files;
+use crate::storage::backend::{PoolDisk, PoolKey};
 
-const RETAINED: &str = "retained";
+pub(super) const RETAINED: &str = "retained";
 /// Files in a VM's directory that a guest may need in order to boot from its disks.
 const FIRMWARE_STATE: &[&str] = &[NVRAM, TPM];
 
 impl VmFiles {
     /// Turns the disks that must survive the removal of `vm` into standalone volumes. The VM must
     /// be off. A disk that was removed from the spec always survives, because detaching a disk must
-    /// not destroy its data. Idempotent.
+    /// not destroy its data. Disks in shared pools stay where they are. Idempotent.
     ///
     /// # Errors
     /// If a pool is unavailable, or a disk cannot be flattened or moved.
@@ -42,17 +44,12 @@ impl VmFiles {
         let is_aborted = vm.retention == DiskRetention::DetachedOnly && !self.has_departed(vm.id);
         let keeps_all = vm.retention == DiskRetention::All
             || ((is_incoming || is_aborted) && self.was_resident(vm.id));
-        for (pool, name, path) in self.data_disks(vm.id)? {
-            let is_deleted = |disk: &DataDisk| {
-                disk.name == name && disk.pool == pool && is_deleted_with_vm(vm, disk)
-            };
+        for stored in self.data_disks(vm.id, &self.local_pools_of(vm.id)?)? {
+            let is_deleted =
+                |data: &DataDisk| is_stored_as(data, &stored) && is_deleted_with_vm(vm, data);
             if keeps_all || !vm.spec.disks.iter().any(is_deleted) {
-                self.volumes.detach(
-                    &path,
-                    pool.as_ref(),
-                    vm.project.as_ref(),
-                    (&vm.name, name.as_str()),
-                )?;
+                let name = stored.name.as_ref().map_or("", Name::as_str);
+                self.volumes.detach(&stored, vm.project.as_ref(), (&vm.name, name))?;
             }
         }
         // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.
@@ -65,25 +62,30 @@ impl VmFiles {
             return Ok(());
         }
         let pool = vm.spec.root.pool.as_ref();
-        let root = self.dir_of(vm.id, pool)?.join(DISK);
-        if root.try_exists().map_err(keep_error)? {
-            self.retain_snapshot_base(&root, &vm.name)?;
-            qemu_img::flatten(&root)?;
-            self.volumes.detach(&root, pool, vm.project.as_ref(), (&vm.name, ROOT))?;
+        if self.local_pools_of(vm.id)?.contains(&vm.spec.root.pool) {
+            let root = self.disk(vm.id, None, pool)?;
+            if root.exists()? {
+                self.flatten_root(&root, &vm.name)?;
+                self.volumes.detach(&root, vm.project.as_ref(), (&vm.name, ROOT))?;
+            }
         }
         self.retain_snapshot_firmware(vm)?;
         self.retain_firmware(vm, FIRMWARE_STATE)
     }
 
-    /// If the disk `root` has snapshots, keeps its image as `retained/<owner>.<digest>.image`.
-    /// Flattening copies the image only into the disk's current state, not into its snapshots.
-    fn retain_snapshot_base(&self, root: &Path, owner: &Name) -> StorageResult<()> {
-        let Some(base) = qemu_img::snapshot_base(root)? else { return Ok(()) };
-        let dir = self.dirs.require_mounted(None)?.join(RETAINED);
-        files::make_dir(&dir).map_err(keep_error)?;
-        let to =
-            dir.join(format!("{owner}.{}.image", base.file_name().unwrap_or_default().display()));
-        link_or_copy(&base, &to).map_err(keep_error)
+    /// Makes the disk `root` independent of its image. That covers only the disk's current state,
+    /// so the image of a file with snapshots is kept as `retained/<owner>.<image file>.image`.
+    pub(super) fn flatten_root(&self, root: &PoolDisk, owner: &Name) -> StorageResult<()> {
+        if let Some(file) = root.location().file()
+            && let Some(base) = qemu_img::snapshot_base(file)?
+        {
+            let pool = root.pool.as_ref().filter(|_| root.backend.is_shared());
+            let dir = self.dirs.require_mounted(pool)?.join(RETAINED);
+            files::make_dir(&dir).map_err(keep_error)?;
+            let name = format!("{owner}.{}.image", base.file_name().unwrap_or_default().display());
+            link_or_copy(&base, &dir.join(name)).map_err(keep_error)?;
+        }
+        root.backend.flatten(&root.key)
     }
 
     /// Keeps the firmware state of each snapshot as `<snapshot>.nvram` and `<snapshot>.tpm`.
@@ -135,7 +137,10 @@ impl VmFiles {
         files::restrict_access(path);
         match &file.role {
             ReplicaFileRole::Data(name) => {
-                self.volumes.detach(path, file.pool.as_ref(), project, (&owner, name.as_str()))
+                let stored = path.file_name().unwrap_or_default().to_string_lossy();
+                let key = PoolKey::new(format!("{REPLICAS}/{vm}"), stored);
+                let disk = self.dirs.disk(file.pool.as_ref(), key)?;
+                self.volumes.detach(&disk, project, (&owner, name.as_str()))
             }
             role => self.retain_file(path, file.pool.as_ref(), &owner, &file_name(role)),
         }
@@ -183,6 +188,7 @@ mod tests {
     use novacron_protocol::storage::image::{FileRole, ImageFile};
     use novacron_protocol::{ByteCount, HostId};
 
+    use super::super::DISK;
     use super::*;
     use crate::testing::{desired_vm, vm_files};
 
@@ -256,8 +262,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let vms = vm_files(dir.path());
         let vm = DesiredVm { retention: DiskRetention::All, ..desired_vm(1) };
-        let image =
-            ImageFile { role: FileRole::RawDisk, ..vm.boot.clone().unwrap().files.remove(0) };
+        let image = ImageFile {
+            role: FileRole::RawDisk,
+            virtual_size: ByteCount(512),
+            ..vm.boot.clone().unwrap().files.remove(0)
+        };
         let (base, out) = (dir.path().join("base"), dir.path().join("out"));
         fs::write(&base, [7; 512]).unwrap();
         vms.make_on(&vm, Some((image.clone(), base.clone()))).unwrap();

@@ -31,6 +31,16 @@ impl VmFiles {
         Ok(saved.into_iter().map(|it| it.summary).collect())
     }
 
+    /// Returns the VM's snapshot metadata, wherever it is. Fails if the VM has no domain.
+    pub(super) fn snapshot_metadata(
+        &self,
+        vm: VmId,
+        hypervisor: &dyn Hypervisor,
+    ) -> HypervisorResult<Vec<SnapshotMetadata>> {
+        let (_lock, saved) = (self.lock_snapshots(vm)?, self.saved_snapshots(vm)?);
+        Ok(saved.unwrap_or(hypervisor.migrations()?.export_snapshots(vm)?))
+    }
+
     /// Moves the VM's snapshot metadata from libvirt to the file, and returns it. Idempotent.
     pub(crate) fn undefine_snapshots(
         &self,

@@ -1,7 +1,7 @@
 //! The files of a capture: the disks that it reads, its scratch files and its socket.
 //!
-//! Scratch files are in `novacron-scratch/<vm>/` of their disk's storage directory. That folder of
-//! the default directory exists as long as QEMU may have a part of the capture.
+//! Scratch files are in `novacron-scratch/<vm>/` of their disk's local pool, or else of the
+//! default directory. The latter folder exists as long as QEMU may have a part of the capture.
 //!
 //! libvirt does not know these files, and the agent cannot give them to QEMU's user. They are
 //! therefore writable by everyone, and protected by random names in parents that cannot be listed.
@@ -11,14 +11,15 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::storage::replica::ReplicaFile;
 use novacron_protocol::vm::{DataDisk, DesiredVm};
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
-use super::replicas::vms_in;
+use super::disks::{is_link, is_stored_as};
+use super::replicas::{replica_file, vms_in};
 use super::{VmFiles, disk};
-use crate::disk::{StorageError, StorageResult, qemu_img};
+use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
 use crate::files::{self, make_dir};
 
 /// `packaging/apparmor/libvirt-qemu` names both directories.
@@ -43,7 +44,7 @@ impl VmFiles {
     pub(crate) fn captured_disks(
         &self,
         vm: &DesiredVm,
-    ) -> StorageResult<Vec<(ReplicaFile, PathBuf)>> {
+    ) -> StorageResult<Vec<(ReplicaFile, DiskLocation)>> {
         if !self.dir_of(vm.id, None)?.is_dir() || self.copied_from(vm.id).is_some() {
             return Err(StorageError::Unavailable("the VM has no disks yet".to_owned()));
         }
@@ -53,27 +54,26 @@ impl VmFiles {
                 && matches!(self.had_data_disk(vm.id, data), Ok(false))
         };
         let mut disks = Vec::new();
-        for (file, path) in self.copied_files(vm)?.into_iter().filter(|it| it.0.role.is_disk()) {
-            let is_this = |data: &DataDisk| file.role == ReplicaFileRole::Data(data.name.clone());
-            if path.try_exists().map_err(disk)? {
-                disks.push((file, path));
-            } else if path.is_symlink() || !vm.spec.disks.iter().filter(is_new).any(is_this) {
-                return Err(StorageError::Unavailable(format!(
-                    "disk {} is missing",
-                    path.display()
-                )));
+        self.register_pools(vm)?;
+        for stored in self.disks(vm)? {
+            let (location, is_this) = (stored.location(), |data| is_stored_as(data, &stored));
+            if stored.exists()? {
+                disks.push((replica_file(&stored), location));
+            } else if is_link(&stored) || !vm.spec.disks.iter().filter(is_new).any(is_this) {
+                return Err(StorageError::Unavailable(format!("disk {location} is missing")));
             }
         }
         Ok(disks)
     }
 
-    /// Creates an empty scratch disk in `pool`, and returns its path.
+    /// Creates an empty scratch disk for a disk in `pool`, and returns its path.
     pub(crate) fn make_scratch(
         &self,
         vm: VmId,
         pool: Option<&Name>,
         size_bytes: u64,
     ) -> StorageResult<PathBuf> {
+        let pool = pool.filter(|_| !self.dirs.is_shared(pool));
         let dir = self.dirs.require_mounted(pool)?.join(SCRATCH).join(vm.to_string());
         make_dir(&self.scratch_dir(vm)).and_then(|()| make_dir(&dir)).map_err(disk)?;
         let path = dir.join(Uuid::new_v4().simple().to_string());

@@ -1,7 +1,7 @@
 //! Tests of the VM file layout, using real directories.
 
 use super::*;
-use crate::testing::{desired_vm, vm_files};
+use crate::testing::{desired_vm, vm_files, with_local_pools};
 use novacron_protocol::Digest;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -96,8 +96,7 @@ fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
 #[test]
 fn adopted_disk_is_never_moved_or_deleted() {
     let dir = tempfile::tempdir().unwrap();
-    let pools = [("fast".parse().unwrap(), dir.path().join("fast"))].into();
-    let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools).unwrap();
+    let vms = with_local_pools(dir.path(), &["fast"]);
     let images = ImageStore::open(dir.path().join("images")).unwrap();
     let volumes = vms.volumes().watch();
     let file = dir.path().join("theirs.qcow2");
@@ -131,10 +130,10 @@ fn adopted_disk_is_never_moved_or_deleted() {
     assert_eq!(vms.domain_disks(&vm).unwrap(), {
         let disk = &vm.spec.disks[0];
         let (name, size) = (Some(disk.name.clone()), Some(disk.size));
-        [DomainDisk { name, size, is_linked: true, ..DomainDisk::writable(file.clone()) }]
+        [DomainDisk { name, size, is_linked: true, ..DomainDisk::writable(file.clone().into()) }]
     });
     let other = DesiredVm { spec: desired_vm(1).spec, ..vm.clone() };
-    assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, std::slice::from_ref(&file));
+    assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, [file.clone().into()]);
     let theirs = [("vm".to_owned(), "/there".to_owned())];
     let there = "/there/data-vda.qcow2".to_owned();
     assert_eq!(vms.linked_disk_paths(&vm, &theirs).unwrap(), [(text(&file), there)]);
@@ -170,8 +169,7 @@ fn adopted_disk_is_never_moved_or_deleted() {
 #[test]
 fn pools_are_searched_without_a_record_and_forgotten_when_empty() {
     let dir = tempfile::tempdir().unwrap();
-    let pools = ["fast", "slow"].map(|name| (name.parse().unwrap(), dir.path().join(name)));
-    let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools.into()).unwrap();
+    let vms = with_local_pools(dir.path(), &["fast", "slow"]);
     let vm = desired_vm(1);
     let there = dir.path().join("fast").join(vm.id.to_string());
     for dir in [&vms.of(vm.id), &there] {
@@ -273,7 +271,7 @@ fn lost_data_disk_is_not_recreated_until_it_was_detached() {
     let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
     vm.spec.replicate = Some("5m".parse().unwrap());
     let data = DataDisk::new("data".parse().unwrap(), novacron_protocol::ByteCount::mib(1));
-    let path = vms.data_disk(vm.id, &data).unwrap();
+    let path = vms.of(vm.id).join(data_disk_file(&data.name));
     vm.spec.disks.push(data);
     vms.make_new_disks(&vm).unwrap();
     fs::remove_file(&path).unwrap();
@@ -284,4 +282,54 @@ fn lost_data_disk_is_not_recreated_until_it_was_detached() {
     vms.release_detached(&desired_vm(1)).unwrap();
     vms.make_new_disks(&vm).unwrap();
     assert!(path.exists());
+}
+
+#[test]
+fn shared_disks_survive_every_host_and_go_only_with_the_deleted_vm() {
+    use novacron_protocol::storage::pool::{DesiredPool, DiskRemoval, PoolBackend};
+    use novacron_protocol::{ByteCount, ObjectId};
+
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (manager, host, mount) =
+        (vm_files(dirs[0].path()), vm_files(dirs[1].path()), dirs[2].path());
+    let [name, logs, data] = ["nas", "logs", "data"].map(|name| name.parse::<Name>().unwrap());
+    let backend = PoolBackend::SharedDirectory { path: mount.display().to_string() };
+    let mut pool = DesiredPool::new(ObjectId::from_uuid(uuid::Uuid::nil()), name.clone(), backend);
+    fs::create_dir(mount.join(".novacron")).unwrap();
+    for _ in 0..2 {
+        manager.dirs.configure(&[DesiredPool { is_manager: true, ..pool.clone() }]);
+        pool.token = manager.dirs.check(&name).unwrap().0;
+    }
+    host.dirs.configure(&[pool]);
+    let mut vm = desired_vm(1);
+    let disk = |it| DataDisk { pool: Some(name.clone()), ..DataDisk::new(it, ByteCount::mib(1)) };
+    vm.spec.disks = vec![disk(logs.clone()), disk(data)];
+    let folder = mount.join(vm.id.to_string());
+    for retention in [DiskRetention::DetachedOnly, DiskRetention::Volumes, DiskRetention::All] {
+        vm.retention = retention;
+        host.make_new_disks(&vm).unwrap();
+        host.mark_arriving(vm.id).unwrap();
+        assert!(host.partial_disks(&vm).is_empty());
+        host.release_retained(&vm).unwrap();
+        host.remove(vm.id).unwrap();
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "{retention:?}");
+    }
+
+    let deleted_disks = vec![logs];
+    let removal = DiskRemoval {
+        vm: vm.id,
+        epoch: vm.epoch,
+        name: vm.name,
+        project: None,
+        deletes_root: true,
+        deleted_disks,
+    };
+    for _ in 0..2 {
+        manager.remove_shared(&name, &removal).unwrap();
+    }
+    let volumes = manager.volumes().watch().borrow().clone();
+    assert_eq!((volumes.len(), volumes[0].name.as_str(), folder.exists()), (1, "vm1-data", false));
+    assert_eq!(host.volumes().locate(volumes[0].id).unwrap().0, volumes[0]);
+    assert_eq!(host.volumes().scan(Some(&name)), Ok(false));
+    assert!(host.volumes().watch().borrow().is_empty(), "only the manager reports all volumes");
 }

@@ -39,14 +39,14 @@ impl StorageReader {
             readings.gauge("novacron_host_filesystem_avail_bytes", &[&label], avail as f64);
             readings.gauge("novacron_host_filesystem_size_bytes", &[&label], size as f64);
         }
-        let is_taken = self.pools.pools().any(|(name, _)| name.as_str() == "default");
+        let is_taken = self.pools.names().iter().any(|name| name.as_str() == "default");
         let default_label = if is_taken { "(default)" } else { "default" };
         for (name, dir) in self.pools.mounted() {
             // A pool can be on a file server that does not respond.
             let found =
-                if name.is_some() { self.pools.probe(dir, space).flatten() } else { space(dir) };
+                if name.is_some() { self.pools.probe(&dir, space).flatten() } else { space(&dir) };
             let Some((avail, size)) = found else { continue };
-            let label = name.map_or(default_label, Name::as_str);
+            let label = name.as_ref().map_or(default_label, Name::as_str);
             readings.gauge("novacron_host_pool_avail_bytes", &[label], avail as f64);
             readings.gauge("novacron_host_pool_size_bytes", &[label], size as f64);
             if name.is_none() {

@@ -1,39 +1,46 @@
-//! Internal snapshots without memory, for UEFI domains.
+//! Snapshots without memory, for domains with UEFI or RBD disks.
 //!
 //! QEMU cannot save memory in an internal snapshot while the domain has a raw UEFI variable store,
 //! and libvirt then refuses the whole snapshot. This module snapshots the disks directly and
 //! registers the result with libvirt as a snapshot of a shut-off domain.
+//!
+//! libvirt 9.0 cannot take, revert or delete snapshots of RBD images at all.
 
-use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use virt::domain::Domain;
 use virt::sys;
 
-use crate::disk::qemu_img;
+use crate::disk::{DiskLocation, StorageResult};
 use crate::hypervisor::libvirt::qemu::QemuMonitor;
 use crate::hypervisor::libvirt::{CallError, CallResult, guest_agent};
 use crate::hypervisor::xml::escape;
 
-/// Takes the snapshot `name` of `domain`, whose writable disks are the qcow2 `files`. No disk may
-/// have a snapshot of that name yet.
-pub(super) fn take(domain: &Domain, name: &str, files: &[PathBuf]) -> CallResult<()> {
+/// Takes the snapshot `name` of `domain`, whose writable `disks` are qcow2 files or RBD images. No
+/// disk may have a snapshot of that name yet.
+pub(super) fn take(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
+    let add = |disk: &DiskLocation| disk.add_snapshot(name);
+    let add_live = || QemuMonitor(domain).snapshot_disks(name, disks.len());
+    let taken = match domain.is_active()? {
+        true => guest_agent::with_frozen_file_systems(domain, add_live),
+        false => disks.iter().try_for_each(add).map_err(CallError::from),
+    };
+    taken.and_then(|()| register(domain, name)).inspect_err(|_| drop(delete(domain, name, disks)))
+}
+
+/// Returns the `disks` of an inactive domain to the snapshot `name`.
+pub(super) fn revert(name: &str, disks: &[DiskLocation]) -> StorageResult<()> {
+    disks.iter().try_for_each(|disk| disk.revert(name))
+}
+
+/// Deletes the snapshot `name` from those of `disks` that have it.
+pub(super) fn delete(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
+    disks.iter().filter_map(DiskLocation::image).try_for_each(|it| it.remove_snapshot(name))?;
     if domain.is_active()? {
-        let qemu = QemuMonitor(domain);
-        guest_agent::with_frozen_file_systems(domain, || qemu.snapshot_disks(name, files.len()))?;
-        return register(domain, name).inspect_err(|_| drop(qemu.delete_snapshot(name)));
+        return QemuMonitor(domain).delete_snapshot(name);
     }
-    let taken = files
-        .iter()
-        .try_for_each(|file| qemu_img::add_snapshot(file, name))
-        .map_err(|error| CallError::Refused(error.to_string()))
-        .and_then(|()| register(domain, name));
-    if taken.is_err() {
-        for file in files {
-            let _ = qemu_img::remove_snapshot(file, name);
-        }
-    }
-    taken
+    let mut files = disks.iter().filter(|disk| disk.file().is_some());
+    Ok(files.try_for_each(|file| file.remove_snapshot(name))?)
 }
 
 fn register(domain: &Domain, name: &str) -> CallResult<()> {

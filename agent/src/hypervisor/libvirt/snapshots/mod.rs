@@ -1,4 +1,4 @@
-//! Snapshots of a domain, kept inside its qcow2 disks.
+//! Snapshots of a domain, kept inside its qcow2 disks and RBD images.
 
 mod bitmaps;
 mod disk_only;
@@ -15,11 +15,9 @@ use virt::sys;
 
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
-use super::qemu::QemuMonitor;
 use super::{CallError, CallResult};
-use crate::disk::free_in;
-use crate::disk::qemu_img::has_snapshot;
-use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
+use crate::disk::{DiskLocation, free_in, qemu_img};
+use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
 use crate::hypervisor::{DomainDisk, DomainSpec};
@@ -77,15 +75,17 @@ impl Connection {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
         }
         let now = domain.xml_desc(0)?;
-        if domain.is_active()? && now.contains(PLUGGED_CPU) && !now.contains(PFLASH) {
+        let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
+        let locations: Vec<DiskLocation> = own().filter_map(source::of_disk).collect();
+        let has_memory = domain.is_active()? && !now.contains(PFLASH) && !has_rbd(&locations);
+        if has_memory && now.contains(PLUGGED_CPU) {
             let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; \
                        restart or stop the VM first";
             return Err(CallError::Refused(why.to_owned()));
         }
-        let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
-        let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
         // Check this before any file is opened as qcow2, because the guest controls a raw file.
-        if let Some(raw) = own().find(|disk| attribute(disk, "driver", "type") == Some("raw")) {
+        let mut own_files = own().filter(|disk| !disk.contains("protocol='rbd'"));
+        if let Some(raw) = own_files.find(|disk| attribute(disk, "driver", "type") == Some("raw")) {
             let disk = attribute(raw, "target", "dev").unwrap_or_default();
             let why = format!("disk {disk} is raw; migrate or clone the VM to convert it to qcow2");
             return Err(CallError::Refused(why));
@@ -93,9 +93,12 @@ impl Connection {
         // A disk file can still contain a deleted snapshot, if the disk was detached at the time of
         // the deletion. Do not let a new snapshot reuse that name, because a later revert would
         // restore the old snapshot instead.
-        if let Some(file) = files().find(|it| has_snapshot(Path::new(it), name) == Some(true)) {
+        if let Some(file) = locations.iter().find(|it| has_snapshot(it, name) == Some(true)) {
             let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
+        }
+        if has_rbd(&locations) {
+            return disk_only::take(&domain, name, &locations);
         }
         let create = || domain.create_snapshot_xml(xml, 0).map(drop);
         let mut created = create();
@@ -110,10 +113,11 @@ impl Connection {
         if error.code() == ErrorNumber::OperationUnsupported.into()
             && error.message().contains("pflash")
         {
-            return disk_only::take(&domain, name, &qcow2_files(&now)?);
+            return qcow2_files(&now).and_then(|_| disk_only::take(&domain, name, &locations));
         }
         // QEMU reports a full disk only as a generic I/O error.
-        match files().find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
+        let is_full = |file: &Path| free_in(file).is_ok_and(|free| free < FULL_BYTES);
+        match locations.iter().find(|disk| disk.file().is_some_and(is_full)) {
             Some(file) => Err(CallError::Refused(format!(
                 "no disk space is left for {file}: {}",
                 error.message()
@@ -139,16 +143,23 @@ impl Connection {
         }
         // Check that every disk still contains the snapshot. libvirt would notice a missing one
         // only after it has stopped the guest and reverted some of the disks.
-        let is_gone = |file: &String| was_detached(Path::new(file), name, &spec.disks);
-        if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
+        let saved = disks_of(&xml);
+        if let Some(file) = saved.iter().find(|disk| was_detached(disk, name, &spec.disks)) {
             let why = format!("part of the snapshot is in a disk that was detached since: {file}");
             return Err(CallError::Refused(why));
         }
         // If a disk has a dirty bitmap, libvirt 9.0 and 11.3 stop the guest, revert some of the
         // disks and then fail.
-        let files: Vec<PathBuf> = files_of(&xml).into_iter().map(PathBuf::from).collect();
+        let files: Vec<PathBuf> =
+            saved.iter().filter_map(DiskLocation::file).map(PathBuf::from).collect();
         if !files.is_empty() {
             bitmaps::remove_all(&domain, &files)?;
+        }
+        if has_rbd(&saved) {
+            self.claim_disks(vm, spec.epoch, &spec.locations())?;
+            self.destroy(vm)?;
+            disk_only::revert(name, &saved)?;
+            return Ok(Generation(leaf(&xml, REVISION).parse().unwrap_or_default()));
         }
         snapshot.revert(0)?;
         if domain.is_active()? {
@@ -186,20 +197,34 @@ impl Connection {
             Err(_) if matches!(find(&domain, name), Err(CallError::Refused(_))) => Ok(()),
             deleted => deleted.map_err(CallError::from),
         };
-        if !domain.is_active()? || files_of(&snapshot.xml_desc(0)?).is_empty() {
+        let saved = disks_of(&snapshot.xml_desc(0)?);
+        if saved.is_empty() || !(domain.is_active()? || has_rbd(&saved)) {
             return delete(0);
         }
         // Delete a running domain's snapshot through QEMU. libvirt 9.0 fails after disks were
         // attached or detached. With UEFI, it reports success but leaves the data in the disks.
-        QemuMonitor(&domain).delete_snapshot(name)?;
+        disk_only::delete(&domain, name, &saved)?;
         delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)
     }
 }
 
 /// Whether the disk that was at `file` when `snapshot` was taken has left the VM. An adopted disk
 /// keeps its path when it is detached, and may now hold the data of another VM.
-fn was_detached(file: &Path, snapshot: &str, attached: &[DomainDisk]) -> bool {
-    attached.iter().all(|disk| disk.path != file) || has_snapshot(file, snapshot) == Some(false)
+fn was_detached(file: &DiskLocation, snapshot: &str, attached: &[DomainDisk]) -> bool {
+    attached.iter().all(|disk| disk.location != *file)
+        || has_snapshot(file, snapshot) == Some(false)
+}
+
+/// Returns `None` if the disk is unreadable.
+fn has_snapshot(disk: &DiskLocation, name: &str) -> Option<bool> {
+    match disk {
+        DiskLocation::File(file) => qemu_img::has_snapshot(file, name),
+        DiskLocation::Rbd(image) => image.has_snapshot(name).ok(),
+    }
+}
+
+fn has_rbd(disks: &[DiskLocation]) -> bool {
+    disks.iter().any(|disk| disk.image().is_some())
 }
 
 /// Returns the writable disks in a domain's `xml`. Fails unless all of them are qcow2 files.
@@ -220,8 +245,8 @@ fn summary(name: String, xml: &str) -> VmSnapshot {
     VmSnapshot { name, taken_at, state: leaf(xml, "state").to_owned() }
 }
 
-/// Returns the disk files that contain the internal snapshot described by `xml`.
-fn files_of(xml: &str) -> Vec<String> {
+/// Returns the disks that contain the internal snapshot described by `xml`.
+fn disks_of(xml: &str) -> Vec<DiskLocation> {
     let Ok(document) = Document::parse(xml) else { return Vec::new() };
     let of = |disk, tag, attribute: &str| element(disk, tag)?.attribute(attribute);
     let inside = document.descendants().filter(|it| it.attribute("snapshot") == Some("internal"));
@@ -230,7 +255,7 @@ fn files_of(xml: &str) -> Vec<String> {
         |it: &Node<'_, '_>| it.has_tag_name("domain") && it.attribute("type") != Some("test");
     let then = document.root_element().children().filter(is_real).flat_map(|it| it.descendants());
     let kept = then.filter(|it| of(*it, "target", "dev").is_some_and(|dev| devices.contains(&dev)));
-    kept.filter_map(|disk| of(disk, "source", "file")).map(str::to_owned).collect()
+    kept.filter_map(source::of_node).collect()
 }
 
 fn find(domain: &Domain, name: &str) -> CallResult<DomainSnapshot> {
@@ -251,7 +276,6 @@ fn leaf<'a>(xml: &'a str, tag: &str) -> &'a str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::qemu_img;
 
     #[test]
     fn disk_that_keeps_its_path_and_snapshot_can_still_be_detached() {
@@ -259,6 +283,7 @@ mod tests {
         let file = dir.path().join("adopted.qcow2");
         qemu_img::ensure_empty(&file, novacron_protocol::ByteCount::mib(1)).unwrap();
         qemu_img::add_snapshot(&file, "old").unwrap();
+        let file = DiskLocation::File(file);
         assert!(!was_detached(&file, "old", &[DomainDisk::writable(file.clone())]));
         assert!(was_detached(&file, "old", &[]));
     }
@@ -282,6 +307,6 @@ mod tests {
              <domain type='kvm'><devices>{own}{seed}</devices></domain>\
              <inactiveDomain><devices>{earlier}</devices></inactiveDomain></domainsnapshot>"
         );
-        assert_eq!(files_of(&xml), ["/a&b"]);
+        assert_eq!(disks_of(&xml), [DiskLocation::File("/a&b".into())]);
     }
 }

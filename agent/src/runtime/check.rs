@@ -13,15 +13,18 @@ use std::{fmt, io};
 
 use novacron_protocol::VmId;
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
+use novacron_protocol::vm::LocalName;
 use tempfile::TempDir;
 use uuid::Uuid;
 
 use crate::config::Config;
+use crate::disk::DiskLocation;
 use crate::files::{self, DIR_MODE};
 use crate::hypervisor::migrations::MigrationDriver as _;
 use crate::hypervisor::{
     Acceleration, DomainDisk, DomainSpec, Hypervisor as _, Libvirt, NicLink, simulated,
 };
+use crate::network::command;
 use crate::runtime::admin_socket;
 
 /// The result of one check.
@@ -47,8 +50,9 @@ const APPARMOR_ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
 const APPARMOR_TEMPLATE: &str = "/etc/apparmor.d/libvirt/TEMPLATE.qemu";
 
 /// Runs all checks, blocking for a few seconds. Like the agent, it creates the image and VM
-/// directories and starts libvirt's default network if needed.
-pub fn run(config: &Config) -> Vec<HostFinding> {
+/// directories and starts libvirt's default network if needed. `pools` are further directories in
+/// which to test disks.
+pub fn run(config: &Config, pools: &[PathBuf]) -> Vec<HostFinding> {
     let mut findings = vec![port(config), clock()];
     findings.extend(config.watchdog.as_deref().map(watchdog));
     if config.hypervisor.starts_with(simulated::SCHEME) {
@@ -67,9 +71,10 @@ pub fn run(config: &Config) -> Vec<HostFinding> {
     if config.acceleration != Acceleration::Tcg {
         findings.push(kvm(&libvirt));
     }
-    findings.push(network(&libvirt));
+    findings.push(network_programs());
+    findings.extend(config.bridge.as_ref().map(|name| default_bridge(&libvirt, name)));
     let mut dirs = vec![config.vms_dir()];
-    dirs.extend(config.pools.values().cloned());
+    dirs.extend(pools.iter().flat_map(std::path::absolute));
     findings.extend(dirs.iter().map(|dir| storage(&libvirt, config, dir)));
     findings.extend([uefi(&libvirt, config), tpm()]);
     findings.extend(info.ok().and_then(|info| info.platform).as_deref().map(secure_boot));
@@ -128,19 +133,17 @@ fn kvm(libvirt: &Libvirt) -> HostFinding {
     HostFinding::recommend("KVM", result, hint)
 }
 
-fn network(libvirt: &Libvirt) -> HostFinding {
-    let result = match libvirt.resolve_link(&NicLink::HostDefault) {
-        Ok(NicLink::Bridge(name) | NicLink::OpenVswitch(name)) => Ok(format!("bridge {name}")),
-        Ok(NicLink::Network(name)) => Ok(format!("libvirt network {name}")),
-        Ok(_) => {
-            let detail = "libvirt's default network does not start, so guests accept no \
-                          connections; install dnsmasq-base or set `bridge`";
-            let (status, detail) = (CheckStatus::Warning, detail.to_owned());
-            return HostFinding { status, subject: "network", detail };
-        }
-        Err(error) => Err(error),
-    };
-    HostFinding::require("network", result, "create the bridge or change `bridge`")
+fn network_programs() -> HostFinding {
+    let programs = [("ip", "-V"), ("nft", "--version"), ("dnsmasq", "--version")];
+    let result =
+        programs.into_iter().try_for_each(|(it, flag)| command::run(it, &[flag]).map(drop));
+    let hint = "managed networks need the packages iproute2, nftables and dnsmasq-base";
+    HostFinding::recommend("network", result.map(|()| "ip, nft and dnsmasq are installed"), hint)
+}
+
+fn default_bridge(libvirt: &Libvirt, name: &LocalName) -> HostFinding {
+    let result = libvirt.resolve_link(&NicLink::HostDefault).map(|_| name);
+    HostFinding::require("bridge", result, "create the bridge or change `bridge`")
 }
 
 fn storage(libvirt: &Libvirt, config: &Config, dir: &Path) -> HostFinding {
@@ -165,7 +168,8 @@ fn run_with_disk(libvirt: &Libvirt, config: &Config, dir: &Path) -> io::Result<(
         Command::new("qemu-img").args(create).args(["-F", "qcow2", "-b"]).args([&image, &disk]),
     )?;
     files::restrict_access(&disk);
-    let spec = DomainSpec { disks: vec![DomainDisk::writable(disk)], ..test_guest() };
+    let spec =
+        DomainSpec { disks: vec![DomainDisk::writable(DiskLocation::File(disk))], ..test_guest() };
     libvirt.try_run(&spec).map_err(io::Error::other)
 }
 

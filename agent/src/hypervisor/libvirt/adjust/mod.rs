@@ -1,23 +1,23 @@
-//! Applies spec changes to a running guest: vCPU and disk hot-plug, disk resize, I/O limits, CD
-//! media and memory ballooning.
+//! Applies spec changes to a running guest: vCPU, disk and NIC hot-plug, disk resize, I/O limits,
+//! CD media and memory ballooning.
 
 mod media;
+mod nics;
 mod throttle;
 
 use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::vm::DiskBus;
+use novacron_protocol::vm::{DiskBus, LocalName};
 use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;
 
 use super::connection::Connection;
-use super::{CallError, CallResult, backup, replaced};
-use crate::disk::qemu_img;
-use crate::hypervisor::domain_xml;
-use crate::hypervisor::xml::escape;
+use super::{CallError, CallResult, backup, ownership, replaced};
+use crate::disk::{DiskLocation, qemu_img};
+use crate::hypervisor::domain_xml::{self, source};
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
 /// Time allowed for the memory balloon to reach its target size. A guest without a balloon driver
@@ -31,7 +31,7 @@ const GUEST_POLL: Duration = Duration::from_millis(100);
 impl Connection {
     /// Applies the spec changes that a running guest supports. If other changes need a restart,
     /// returns an error that lists them.
-    pub(super) fn adjust(&self, spec: &DomainSpec) -> CallResult<()> {
+    pub(super) fn adjust(&self, spec: &DomainSpec, bridge: Option<&LocalName>) -> CallResult<()> {
         let domain = self.domain(spec.vm)?;
         if !domain.is_active()? {
             return Ok(());
@@ -55,7 +55,9 @@ impl Connection {
         let xml = domain.xml_desc(0)?;
         match replaced::check(&xml, spec) {
             Ok(()) => {
-                let still_attached = adjust_disks(&domain, &xml, spec, &mut note)?;
+                self.claim_disks(spec.vm, spec.epoch, &spec.locations())?;
+                let adjusted = adjust_disks(&domain, &xml, spec, &mut note);
+                let still_attached = self.record_writers(spec.vm).and(adjusted)?;
                 deferred.extend(
                     still_attached
                         .then(|| "disks: the guest did not release a detached disk".to_owned()),
@@ -65,6 +67,12 @@ impl Connection {
         }
         deferred
             .extend(media::change(&domain, &xml, spec).iter().map(|why| format!("cdroms: {why}")));
+        match nics::change(self, &domain, spec, bridge) {
+            Ok(()) => {}
+            Err(CallError::Refused(why)) => deferred.push(format!("networks: {why}")),
+            Err(CallError::Libvirt(why)) => deferred.push(format!("networks: {}", why.message())),
+            Err(error) => return Err(error),
+        }
         if let Some(why) = adjust_memory(&domain, spec.memory.0.div_ceil(1 << 10))? {
             deferred.push(format!("memory: {why}"));
         }
@@ -123,15 +131,18 @@ fn adjust_disks(
     let attach = |xml: &str| domain.attach_device_flags(xml, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop);
     let mut has_scsi = xml.contains("<controller type='scsi'");
     for disk in own() {
-        let path = disk.path.to_string_lossy();
         // Name of this disk's field in the VM spec, used as the prefix of error messages.
         let field = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
-        match live.iter().find(|live| attribute(live, "source", "file") == Some(&escape(&path))) {
+        match live.iter().find(|live| source::of_disk(live).as_ref() == Some(&disk.location)) {
             None => {
                 // The disk may have been resized while the guest did not have it.
-                if let Some(size) = disk.size.filter(|_| !disk.is_linked && disk.path.exists()) {
-                    qemu_img::grow(&disk.path, size)
-                        .map_err(|error| CallError::Refused(format!("{field}: {error}")))?;
+                if let Some(size) = disk.size.filter(|_| !disk.is_linked) {
+                    let grown = match &disk.location {
+                        DiskLocation::File(path) if !path.exists() => Ok(()),
+                        DiskLocation::File(path) => qemu_img::grow(path, size),
+                        DiskLocation::Rbd(image) => image.grow(size),
+                    };
+                    grown.map_err(|error| CallError::Refused(format!("{field}: {error}")))?;
                 }
                 if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
                     // Attach a virtio-scsi controller explicitly, because libvirt's default SCSI
@@ -141,7 +152,9 @@ fn adjust_disks(
                 // A guest with pending changes may still have another device at the disk's PCI
                 // address. The disk then uses any free address until the next start.
                 let anywhere = DomainDisk { pci_slot: None, ..disk.clone() };
-                let attached = attach(&domain_xml::disk(disk, spec));
+                let device = domain_xml::disk(disk, spec);
+                ownership::grant(domain, &device)?;
+                let attached = attach(&device);
                 note(field, attached.or_else(|_| attach(&domain_xml::disk(&anywhere, spec))));
             }
             Some(live) => {
@@ -149,9 +162,9 @@ fn adjust_disks(
                 let limits_field = if disk.name.is_some() { field.as_str() } else { "root" };
                 note(limits_field, throttle::set(domain, target, live, disk.limits));
                 let Some(size) = disk.size else { continue };
-                if domain.block_info(&path, 0)?.capacity < size.0 {
+                if domain.block_info(target, 0)?.capacity < size.0 {
                     let bytes = sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES;
-                    let resize = || domain.block_resize(&path, size.0, bytes).map(drop);
+                    let resize = || domain.block_resize(target, size.0, bytes).map(drop);
                     let mut resized = resize();
                     if resized.as_ref().is_err_and(|it| it.message().contains("is inconsistent")) {
                         backup::remove_inconsistent_bitmaps(domain)?;
@@ -164,10 +177,9 @@ fn adjust_disks(
     }
     let mut detached = Vec::new();
     for disk in live {
-        let path = attribute(disk, "source", "file").unwrap_or_default();
-        if spec.detaching.iter().any(|own| escape(&own.to_string_lossy()) == path) {
+        if let Some(location) = source::of_disk(disk).filter(|it| spec.detaching.contains(it)) {
             let requested = domain.detach_device_flags(disk, sys::VIR_DOMAIN_AFFECT_LIVE);
-            detached.extend(requested.is_ok().then_some(path));
+            detached.extend(requested.is_ok().then_some(location));
             note("disks", requested.map(drop));
         }
     }
@@ -182,14 +194,12 @@ fn last_free_port(xml: &str) -> Option<u8> {
     })
 }
 
-/// Waits for the guest to release the disks at `paths`. Returns `false` on timeout.
-fn await_detached(domain: &Domain, paths: &[&str]) -> CallResult<bool> {
+/// Waits for the guest to release the disks at `locations`. Returns `false` on timeout.
+fn await_detached(domain: &Domain, locations: &[DiskLocation]) -> CallResult<bool> {
     let deadline = Instant::now() + DETACH_TIMEOUT;
-    while !paths.is_empty() {
+    while !locations.is_empty() {
         let xml = domain.xml_desc(0)?;
-        let is_there =
-            |path: &&str| disks(&xml).any(|it| attribute(it, "source", "file") == Some(path));
-        if !paths.iter().any(is_there) {
+        if !disks(&xml).filter_map(source::of_disk).any(|it| locations.contains(&it)) {
             break;
         }
         if Instant::now() > deadline {
@@ -205,10 +215,10 @@ fn await_detached(domain: &Domain, paths: &[&str]) -> CallResult<bool> {
 /// appears in only one of the two.
 pub(super) fn difference(xml: &str, wanted: &[DomainDisk]) -> Option<&'static str> {
     let writable = disks(xml).filter(|disk| !disk.contains("<readonly/>"));
-    let live: BTreeSet<_> = writable.filter_map(|disk| attribute(disk, "source", "file")).collect();
+    let live: BTreeSet<_> = writable.filter_map(source::of_disk).collect();
     let own = wanted.iter().filter(|disk| disk.kind == DiskKind::Writable);
-    let own: Vec<_> = own.map(|disk| escape(&disk.path.to_string_lossy())).collect();
-    if own.iter().any(|path| !live.contains(path.as_str())) {
+    let own: Vec<_> = own.map(|disk| &disk.location).collect();
+    if own.iter().any(|location| !live.contains(*location)) {
         return Some("a disk was attached but needs a VM restart to take effect");
     }
     (live.len() > own.len()).then_some(
@@ -246,7 +256,8 @@ mod tests {
             .map(|disk| (attribute(disk, "source", "file"), attribute(disk, "target", "dev")))
             .collect();
         assert_eq!(found, [(Some("/a&apos;b"), Some("vda")), (None, Some("sda"))]);
-        let wanted = ["/a'b", "/logs"].map(|path| DomainDisk::writable(path.into()));
+        let wanted =
+            ["/a'b", "/logs"].map(|path| DomainDisk::writable(DiskLocation::File(path.into())));
         assert_eq!(difference(xml, &wanted[..1]), None);
         assert!(difference(xml, &wanted).unwrap().contains("was attached"));
         assert!(difference(xml, &[]).unwrap().contains("was detached"));

@@ -1,0 +1,45 @@
+//! The status of a VM that the agent reports to the control plane.
+
+use novacron_protocol::vm::{ObservedVm, VmState};
+
+use super::retry::RetryKind;
+use super::transition::{VmGoal, VmPhase};
+use super::{DISCONNECTED, VmReconciler};
+
+/// Reason reported for a guest that the hypervisor has paused.
+const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
+
+impl VmReconciler {
+    pub fn observed(&self) -> ObservedVm {
+        let (state, reason) = match &self.retry {
+            Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
+            Some(retry) => (self.reported_state, &*retry.reason),
+            _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
+                (VmState::Failed, "the migrated domain no longer exists on the destination host")
+            }
+            _ if self.forced_off && self.state == VmPhase::Off && !self.is_held_off() => {
+                (self.reported_state, ObservedVm::FORCED_OFF)
+            }
+            _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
+            _ if self.awaits_lease() => (self.reported_state, DISCONNECTED),
+            _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
+            _ => (self.reported_state, self.drift_message.as_str()),
+        };
+        ObservedVm {
+            id: self.desired.id,
+            revision: self.desired.revision,
+            state,
+            restarts: self.journaled.restarts,
+            reason: reason.to_owned(),
+            migration_outcome: self.handover.outcome(self.role()).cloned(),
+            actions: self.counts.actions_finished,
+            action_failure: self.action_failure.clone(),
+            defined: self.counts.defined,
+            has_snapshots: self.has_snapshots,
+            forced_off: self.forced_off,
+            addresses: self.addresses.known().to_vec(),
+            restore: None,
+            disk_move: self.move_outcome().cloned().map(Box::new),
+        }
+    }
+}

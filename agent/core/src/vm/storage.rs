@@ -1,0 +1,114 @@
+//! Rules for times when the VM's spec may not describe its disks.
+//!
+//! - A disk move precedes every other task, so after a crash the guest neither resumes nor starts
+//!   before the agent knows which copy is current. Once the VM has switched to the copy, tasks that
+//!   look up disks wait for the new spec.
+//! - A VM whose storage fences keeps running without a lease. It may have failed over, though, so
+//!   nothing else opens its disks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase};
+use novacron_protocol::vm::{DesiredVm, StopMode, TargetState};
+
+use super::retry::{RetryKind, truncate_reason};
+use super::transition::{VmPhase, VmStep};
+use super::{AbandonState, TaskOutcome, UNREACHABLE, VmReconciler, VmTask};
+
+#[derive(Debug, Default)]
+pub(super) struct StorageState {
+    /// The move that the task in flight carries out.
+    pub(super) moving: Option<Box<DiskMove>>,
+    /// Not journaled, because a repeated task arrives at the same outcome.
+    outcome: Option<DiskMoveOutcome>,
+    /// Whether the lease has expired for a VM whose storage fences.
+    lacks_lease: bool,
+}
+
+impl StorageState {
+    pub(super) fn is_copy_obsolete(&self, desired: &DesiredVm) -> bool {
+        self.moving.is_some() && self.moving != desired.disk_move
+    }
+}
+
+impl VmReconciler {
+    /// Applies the VM's deadline for running without the control plane. `expired` says how to stop
+    /// the VM if the deadline has passed. Returns whether anything changed.
+    pub(crate) fn handle_deadline(
+        &mut self,
+        expired: Option<StopMode>,
+        is_fenced_by_storage: bool,
+    ) -> bool {
+        // A start that outlasts the lease may open the disks after another host has fenced them.
+        let must_stop = !is_fenced_by_storage || self.is_held() || self.state == VmPhase::Starting;
+        let hold = expired.filter(|_| must_stop);
+        if hold.is_some() && self.storage.moving.is_some() && self.abandon == AbandonState::No {
+            self.abandon = AbandonState::Wanted;
+        }
+        let lacks_lease = is_fenced_by_storage && expired.is_some();
+        let lacked_lease = std::mem::replace(&mut self.storage.lacks_lease, lacks_lease);
+        self.handle_hold(hold) || lacks_lease != lacked_lease
+    }
+
+    /// Whether the VM must not start, because the control plane has been unreachable for too long.
+    pub(crate) fn is_past_deadline(&self) -> bool {
+        self.is_held() || self.storage.lacks_lease
+    }
+
+    /// Whether the VM is off only because a start needs the lease.
+    pub(super) fn awaits_lease(&self) -> bool {
+        let should_run = self.desired.target == TargetState::Running;
+        self.storage.lacks_lease && self.state.is_halted() && should_run
+    }
+
+    /// Whether the disks are certainly where the spec says, and used by no other host.
+    pub(super) fn owns_disks(&self) -> bool {
+        !self.storage.lacks_lease && self.desired.disk_move.is_none()
+    }
+
+    pub(super) fn storage_forbids(&self, step: VmStep) -> bool {
+        let has_switched =
+            |it: &DiskMoveOutcome| it.phase != DiskMovePhase::Cleanup && it.error.is_none();
+        let awaits_spec = self.move_outcome().is_some_and(has_switched);
+        match step {
+            VmStep::Prepare | VmStep::Define | VmStep::Start => {
+                awaits_spec || self.storage.lacks_lease
+            }
+            VmStep::Remove => awaits_spec,
+            _ => false,
+        }
+    }
+
+    pub(super) fn move_outcome(&self) -> Option<&DiskMoveOutcome> {
+        let requested = self.desired.disk_move.as_ref()?;
+        self.storage.outcome.as_ref().filter(|outcome| requested.is_answered_by(outcome))
+    }
+
+    pub(super) fn must_move_first(&self) -> bool {
+        let must_fence = self.hold == Some(StopMode::Force) && self.state.is_up();
+        self.desired.disk_move.is_some() && self.move_outcome().is_none() && !must_fence
+    }
+
+    pub(super) fn begin_move(&mut self) -> Option<VmTask> {
+        (self.state != VmPhase::Unknown).then(|| {
+            self.enter(VmPhase::InAction);
+            self.storage.moving.clone_from(&self.desired.disk_move);
+            VmTask::MoveDisk(Arc::clone(&self.desired))
+        })
+    }
+
+    pub(super) fn handle_move_ended(&mut self, now: Duration, of: &DiskMove, outcome: TaskOutcome) {
+        (self.state, self.abandon, self.retry) = (VmPhase::Unknown, AbandonState::No, None);
+        let error = match outcome {
+            TaskOutcome::Done => None,
+            TaskOutcome::Rejected(reason) => Some(truncate_reason(reason)),
+            TaskOutcome::Unavailable(reason) => {
+                return self.back_off(now, RetryKind::Waiting, None, reason);
+            }
+            _ => return self.back_off(now, RetryKind::Waiting, None, UNREACHABLE.to_owned()),
+        };
+        self.storage.outcome =
+            Some(DiskMoveOutcome { attempt: of.attempt, phase: of.phase, error });
+    }
+}

@@ -1,0 +1,113 @@
+//! The location of a disk: a file or an RBD image.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::link::{self, DiskFormat};
+use super::rbd::RbdImage;
+use super::{StorageError, StorageResult, qemu_img};
+
+/// Where QEMU finds a disk.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskLocation {
+    /// A qcow2 file, or a [link] to the disk of an adopted domain.
+    File(PathBuf),
+    /// A raw image in Ceph.
+    Rbd(RbdImage),
+}
+
+impl DiskLocation {
+    /// Returns the disk's path, if it is a file.
+    pub fn file(&self) -> Option<&Path> {
+        match self {
+            Self::File(path) => Some(path),
+            Self::Rbd(_) => None,
+        }
+    }
+
+    /// Returns the RBD image, if the disk is one.
+    pub fn image(&self) -> Option<&RbdImage> {
+        match self {
+            Self::File(_) => None,
+            Self::Rbd(image) => Some(image),
+        }
+    }
+
+    /// Returns a name that also tells apart images in Ceph clusters with equal pool names.
+    pub(crate) fn unique_name(&self) -> String {
+        self.image().map_or_else(|| self.to_string(), |image| format!("{}/{image}", image.pool.id))
+    }
+
+    /// Returns the disk's path, for an operation that works only on files.
+    ///
+    /// # Errors
+    /// If the disk is an RBD image.
+    pub fn require_file(&self) -> StorageResult<&Path> {
+        self.file().ok_or_else(|| StorageError::Refused(format!("disk {self} is not a file")))
+    }
+
+    /// Follows the link to an adopted disk. Returns what QEMU opens, and its format.
+    pub fn resolve(&self) -> (Self, DiskFormat) {
+        let Self::File(path) = self else { return (self.clone(), DiskFormat::Raw) };
+        let (file, format) = link::resolve(path);
+        (Self::File(file), format)
+    }
+
+    /// Returns the file name and format with which `qemu-img` and `qemu-nbd` open the disk.
+    pub fn qemu_name(&self) -> (OsString, DiskFormat) {
+        match self.resolve() {
+            (Self::File(path), format) => (path.into(), format),
+            (Self::Rbd(image), format) => (image.qemu_name().into(), format),
+        }
+    }
+
+    /// Creates the snapshot `name` of a disk that no guest has open.
+    ///
+    /// # Errors
+    /// If the disk is missing or its storage fails.
+    pub fn add_snapshot(&self, name: &str) -> StorageResult<()> {
+        match self {
+            Self::File(file) => qemu_img::add_snapshot(file, name),
+            Self::Rbd(image) => image.add_snapshot(name),
+        }
+    }
+
+    /// Returns a disk that no guest has open to the content of its snapshot `name`.
+    ///
+    /// # Errors
+    /// If the snapshot is missing or the storage fails.
+    pub fn revert(&self, name: &str) -> StorageResult<()> {
+        match self {
+            Self::File(file) => qemu_img::apply_snapshot(file, name),
+            Self::Rbd(image) => image.revert(name),
+        }
+    }
+
+    /// Deletes the snapshot `name`, if it exists.
+    ///
+    /// # Errors
+    /// If the storage fails, or the disk is a file that a guest has open.
+    pub fn remove_snapshot(&self, name: &str) -> StorageResult<()> {
+        match self {
+            Self::File(file) if qemu_img::has_snapshot(file, name) == Some(false) => Ok(()),
+            Self::File(file) => qemu_img::remove_snapshot(file, name),
+            Self::Rbd(image) => image.remove_snapshot(name),
+        }
+    }
+}
+
+impl From<PathBuf> for DiskLocation {
+    fn from(path: PathBuf) -> Self {
+        Self::File(path)
+    }
+}
+
+impl fmt::Display for DiskLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Rbd(image) => write!(f, "{image}"),
+        }
+    }
+}

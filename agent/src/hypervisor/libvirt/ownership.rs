@@ -1,0 +1,52 @@
+//! Gives QEMU's user the disks in shared directories.
+//!
+//! libvirt normally does this at each start, and returns a disk to root when the guest stops or
+//! fails to start. On NFS, that would take the disk away from a guest that runs on another host.
+//! Shared disks therefore opt out of libvirt's relabelling, and keep QEMU's user as their owner.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::Path;
+
+use roxmltree::Document;
+use virt::domain::Domain;
+
+use super::{CallError, CallResult};
+use crate::disk::qemu_img;
+use crate::hypervisor::domain_xml::source;
+use crate::hypervisor::xml::element;
+
+/// Prepares the shared disks in `xml`, which is a definition of `domain` or one `disk` element.
+pub(super) fn grant(domain: &Domain, xml: &str) -> CallResult<()> {
+    let document = Document::parse(xml)?;
+    let files: Vec<&Path> = document.descendants().filter_map(source::shared_file).collect();
+    if files.is_empty() {
+        return Ok(());
+    }
+    let Some(owner) = qemu_owner(&domain.connect()?.capabilities()?) else { return Ok(()) };
+    files.into_iter().try_for_each(|file| {
+        set_owner(file, owner).map_err(|error| {
+            CallError::Refused(format!("cannot make QEMU the owner of {}: {error}", file.display()))
+        })
+    })
+}
+
+/// Returns QEMU's user and group id, which libvirt's capabilities give as `+64055:+108`.
+fn qemu_owner(capabilities: &str) -> Option<(u32, u32)> {
+    let document = Document::parse(capabilities).ok()?;
+    let mut models = document.descendants().filter(|node| node.has_tag_name("secmodel"));
+    let dac = models.find(|it| element(*it, "model").and_then(|it| it.text()) == Some("dac"))?;
+    let (user, group) = element(dac, "baselabel")?.text()?.split_once(':')?;
+    user.parse().ok().zip(group.parse().ok())
+}
+
+fn set_owner(file: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+    if fs::metadata(file)?.uid() == user {
+        return Ok(());
+    }
+    // The base image comes first, so that an interrupted change is repeated.
+    let info = qemu_img::query(&["info", "--force-share"], file).map_err(io::Error::other)?;
+    let mut chain = info["full-backing-filename"].as_str().map(Path::new).into_iter().chain([file]);
+    chain.try_for_each(|path| chown(path, Some(user), Some(group)))
+}

@@ -1,0 +1,301 @@
+//! Pools of qcow2 files, in a local directory or on a shared file system.
+//!
+//! In a local pool, a clone's backing file is in the host's image cache. In a shared pool, it is
+//! `<folder>/base-<digest>.img`, a hard link to `images/<digest>.img`. The link count thus tells
+//! whether an image is in use, and deleting from `images/` can never break a disk.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use novacron_atomic_file::{AtomicFile, sync_parent};
+use novacron_protocol::ByteCount;
+use novacron_protocol::storage::pool::{LockSupport, PoolSpace};
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::lock_test::LockTest;
+use super::{CachedImage, PoolKey, StorageBackend};
+use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes, free_in, qemu_img};
+use crate::files::{self, Fsync, make_dir};
+
+const IMAGES: &str = "images";
+/// Free space needed for the header and tables of a new disk.
+const NEW_DISK_BYTES: u64 = 1 << 20;
+
+/// A pool in which each [`PoolKey`] is the file `<folder>/<file>`.
+#[derive(Debug)]
+pub struct DirectoryBackend {
+    root: PathBuf,
+    is_shared: bool,
+    /// Keeps VMs that start together from each copying the same image.
+    importing: Mutex<()>,
+    lock_test: Mutex<LockTest>,
+}
+
+impl DirectoryBackend {
+    /// Returns a pool that only this host uses.
+    pub fn local(root: PathBuf) -> Self {
+        Self { root, is_shared: false, importing: Mutex::default(), lock_test: Mutex::default() }
+    }
+
+    /// Returns a pool that all of its hosts have mounted at `root`.
+    pub fn shared(root: PathBuf) -> Self {
+        Self { is_shared: true, ..Self::local(root) }
+    }
+
+    /// Returns the path of `folder`, after refreshing the kernel's view of it. Linux's NFS client
+    /// otherwise reports another host's new file as missing for up to a minute; see "Directory
+    /// entry caching" in nfs(5).
+    fn folder(&self, folder: &str) -> PathBuf {
+        let dir = self.root.join(folder);
+        if self.is_shared {
+            let _ = File::open(&self.root).and_then(|_| File::open(&dir));
+        }
+        dir
+    }
+
+    fn path(&self, key: &PoolKey) -> PathBuf {
+        self.folder(&key.folder).join(&key.file)
+    }
+
+    /// Returns the path of `key`, creating its folder.
+    fn new_path(&self, key: &PoolKey) -> StorageResult<PathBuf> {
+        let dir = self.folder(&key.folder);
+        make_dir(&dir).map_err(failed("create", &dir))?;
+        Ok(dir.join(&key.file))
+    }
+
+    /// Fails unless the pool has room for a new disk and `data_bytes`.
+    fn require_space(&self, data_bytes: u64) -> StorageResult<()> {
+        let free = ByteCount(free_in(&self.root).map_err(failed("measure", &self.root))?);
+        let wanted = ByteCount(data_bytes + NEW_DISK_BYTES);
+        if wanted <= free {
+            return Ok(());
+        }
+        let root = self.root.display();
+        let text = format!("not enough disk space: {wanted} is needed, but {root} has {free} left");
+        Err(StorageError::Refused(text))
+    }
+
+    /// Returns the backing file for the clone at `disk`.
+    fn backing(&self, disk: &Path, (image, cached): &CachedImage) -> StorageResult<CachedImage> {
+        if !self.is_shared {
+            return Ok((image.clone(), cached.clone()));
+        }
+        let own = disk.with_file_name(format!("base-{}.img", image.digest));
+        let common = self.new_path(&PoolKey::new(IMAGES, format!("{}.img", image.digest)))?;
+        let link = || own.exists() || fs::hard_link(&common, &own).is_ok();
+        if !link() {
+            let _importing = self.importing.lock();
+            if !link() {
+                self.require_space(image.size.0)?;
+                import_base(cached, &own, &common).map_err(failed("create", &own))?;
+            }
+        }
+        Ok((image.clone(), own))
+    }
+
+    /// Hides a disk from other users. NFS 4 lacks the POSIX ACLs that do this in a local pool.
+    fn make_private(&self, path: &Path) -> io::Result<()> {
+        if self.is_shared {
+            fs::set_permissions(path, Permissions::from_mode(0o600))?;
+            files::restrict_access(path);
+        }
+        Ok(())
+    }
+}
+
+impl StorageBackend for DirectoryBackend {
+    fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    fn dir(&self) -> Option<&Path> {
+        Some(&self.root)
+    }
+
+    fn space(&self) -> StorageResult<PoolSpace> {
+        let taken = allocated_by_disks(&self.root).map_err(failed("measure", &self.root))?;
+        let free = free_in(&self.root).map_err(failed("measure", &self.root))?;
+        Ok(PoolSpace { capacity: ByteCount(free + taken), free: ByteCount(free) })
+    }
+
+    fn test_locks(&self, is_manager: bool) -> LockSupport {
+        self.lock_test.lock().step(&self.path(&PoolKey::new("pool", "lock")), is_manager)
+    }
+
+    fn locate(&self, key: &PoolKey) -> DiskLocation {
+        DiskLocation::File(self.root.join(&key.folder).join(&key.file))
+    }
+
+    fn list(&self, folder: &str) -> StorageResult<Vec<String>> {
+        let dir = self.folder(folder);
+        let paths = files::optional(entries(&dir)).map_err(failed("list", &dir))?;
+        let name = |path: PathBuf| Some(path.file_name()?.to_str()?.to_owned());
+        Ok(paths.into_iter().flatten().filter_map(name).collect())
+    }
+
+    fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>> {
+        self.exists(key)?.then(|| qemu_img::size_of(&self.path(key))).transpose()
+    }
+
+    fn exists(&self, key: &PoolKey) -> StorageResult<bool> {
+        let path = self.path(key);
+        path.try_exists().map_err(failed("access", &path))
+    }
+
+    fn is_open(&self, key: &PoolKey) -> bool {
+        qemu_img::is_open(&self.path(key))
+    }
+
+    fn create(
+        &self,
+        key: &PoolKey,
+        base: Option<&CachedImage>,
+        size: ByteCount,
+    ) -> StorageResult<()> {
+        self.require_space(0)?;
+        let path = self.new_path(key)?;
+        let base = base.map(|base| self.backing(&path, base)).transpose()?;
+        let create = |path: &Path| match &base {
+            Some((image, base)) => qemu_img::ensure(path, image, base, Some(size)),
+            None => qemu_img::ensure_empty(path, size),
+        };
+        if !self.is_shared {
+            return create(&path);
+        }
+        // Unlike a rename, a link cannot replace a disk that another host has just created.
+        let draft = path.with_file_name(format!("{}.new", Uuid::new_v4()));
+        create(&draft)?;
+        let linked = self.make_private(&draft).and_then(|()| fs::hard_link(&draft, &path));
+        linked.and(files::remove(&draft)).and(sync_parent(&path)).map_err(failed("create", &path))
+    }
+
+    fn import(
+        &self,
+        key: &PoolKey,
+        from: &DiskLocation,
+        base: Option<&CachedImage>,
+        should_abort: &dyn Fn() -> bool,
+    ) -> StorageResult<()> {
+        let path = self.new_path(key)?;
+        let base = base.map(|base| self.backing(&path, base)).transpose()?;
+        let draft = path.with_extension("draft");
+        let commit = |()| {
+            let synced = self.make_private(&draft).and_then(|()| File::open(&draft)?.sync_all());
+            let renamed = synced.and_then(|()| files::rename_durably(&draft, &path));
+            renamed.map_err(failed("create", &path))
+        };
+        let copied = qemu_img::copy(from, &draft, base.as_ref(), should_abort).and_then(commit);
+        copied.inspect_err(|_| drop(files::remove(&draft)))
+    }
+
+    fn grow(&self, key: &PoolKey, size: ByteCount) -> StorageResult<()> {
+        qemu_img::grow(&self.path(key), size)
+    }
+
+    fn flatten(&self, key: &PoolKey) -> StorageResult<()> {
+        qemu_img::flatten(&self.path(key))
+    }
+
+    fn rename(&self, from: &PoolKey, to: &PoolKey) -> StorageResult<()> {
+        let (from, to) = (self.path(from), self.new_path(to)?);
+        // NFS has no `RENAME_NOREPLACE`.
+        if files::optional(to.symlink_metadata()).map_err(failed("access", &to))?.is_some() {
+            return Err(failed("create", &to)(io::ErrorKind::AlreadyExists.into()));
+        }
+        files::rename_durably(&from, &to).map_err(failed("move", &from))
+    }
+
+    fn remove(&self, key: &PoolKey) -> StorageResult<()> {
+        let path = self.path(key);
+        files::remove(&path).map_err(failed("remove", &path))
+    }
+
+    fn remove_folder(&self, folder: &str) -> StorageResult<()> {
+        let dir = self.folder(folder);
+        files::remove_all(&dir).map_err(failed("remove", &dir))
+    }
+
+    fn remove_unused_bases(&self) -> StorageResult<()> {
+        for file in self.list(IMAGES)? {
+            // The directory may also hold files that are not ours.
+            let digest = file.strip_suffix(".img").map(str::parse::<novacron_protocol::Digest>);
+            let key = PoolKey::new(IMAGES, file);
+            // Unlike `stat`, opening the file fetches its current link count from an NFS server.
+            let found = File::open(self.path(&key)).and_then(|file| file.metadata());
+            if matches!(digest, Some(Ok(_))) && found.is_ok_and(|found| found.nlink() == 1) {
+                self.remove(&key)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_record(&self, key: &PoolKey) -> StorageResult<Option<Vec<u8>>> {
+        let path = self.path(key);
+        files::optional(fs::read(&path)).map_err(failed("read", &path))
+    }
+
+    fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()> {
+        let path = if content.is_some() { self.new_path(key)? } else { self.path(key) };
+        let written = match content {
+            Some(content) => files::replace(&path, content, Fsync::Yes),
+            None => files::remove(&path).and(files::optional(sync_parent(&path)).map(drop)),
+        };
+        written.map_err(failed("write", &path))
+    }
+}
+
+/// Copies the image `cached` to `own`, and offers it to other clones as `common`.
+fn import_base(cached: &Path, own: &Path, common: &Path) -> io::Result<()> {
+    let (pending, mut file) = AtomicFile::create(own)?;
+    io::copy(&mut File::open(cached)?, &mut file)?;
+    file.sync_all()?;
+    // Another host may have finished first.
+    if fs::hard_link(common, own).is_ok() {
+        return Ok(());
+    }
+    pending.commit(&file, Fsync::Yes)?;
+    files::restrict_access(own);
+    match fs::hard_link(own, common) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        linked => linked,
+    }
+}
+
+fn failed(verb: &str, path: &Path) -> impl Fn(io::Error) -> StorageError {
+    move |error| {
+        let text = format!("cannot {verb} {}: {error}", path.display());
+        match error.kind() {
+            io::ErrorKind::StaleNetworkFileHandle | io::ErrorKind::TimedOut => {
+                StorageError::Unavailable(text)
+            }
+            _ => StorageError::Refused(text),
+        }
+    }
+}
+
+/// Returns the bytes that the disks in the pool directory `vms` occupy.
+pub(crate) fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
+    let mut sum = 0;
+    // Search two levels: VM disks and volumes are in `vms/*/`, and replicas are in `vms/*/*/`.
+    for dir in entries(vms)? {
+        let files = entries(&dir).unwrap_or_default();
+        let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
+        for file in files.into_iter().chain(deeper) {
+            if file.extension().is_some_and(|ending| ending == "qcow2") {
+                // Count each disk only up to its virtual size. Any excess, such as internal qcow2
+                // snapshots, is not space that the scheduler can allocate to VMs.
+                let seen = qemu_img::size_of(&file).unwrap_or_default();
+                sum += allocated_bytes(&file).min(seen.0);
+            }
+        }
+    }
+    Ok(sum)
+}
+
+pub(crate) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+}

@@ -1,0 +1,158 @@
+//! The [`StorageBackend`] trait, and its implementations for directories and Ceph RBD.
+//!
+//! A pool holds disks and small records. Both are named by a [`PoolKey`].
+
+pub mod directory;
+mod lock_test;
+pub mod rbd;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use novacron_protocol::storage::image::ImageFile;
+use novacron_protocol::storage::pool::{LockSupport, PoolSpace};
+use novacron_protocol::{ByteCount, Name};
+
+use crate::disk::{DiskLocation, StorageResult};
+
+/// Name of a disk or record in a pool.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PoolKey {
+    /// A VM id or a word such as `volumes`. Only a local pool has nested folders.
+    pub folder: String,
+    /// A file name, such as `disk.qcow2`.
+    pub file: String,
+}
+
+impl PoolKey {
+    pub fn new(folder: impl fmt::Display, file: impl Into<String>) -> Self {
+        Self { folder: folder.to_string(), file: file.into() }
+    }
+}
+
+/// An image file and its path in this host's image cache.
+pub type CachedImage = (ImageFile, PathBuf);
+
+/// A disk in a pool that this host can use. The disk need not exist.
+#[derive(Debug, Clone)]
+pub struct PoolDisk {
+    /// Name of a VM's data disk; `None` for any other disk.
+    pub name: Option<Name>,
+    /// `None` for the host's default directory.
+    pub pool: Option<Name>,
+    pub backend: Arc<dyn StorageBackend>,
+    pub key: PoolKey,
+}
+
+impl PoolDisk {
+    /// Fails if the pool has no room for a copy of `from`. A full pool would stall other guests.
+    pub(crate) fn check_room_for(&self, from: &Self) -> StorageResult<()> {
+        let needed = match from.location().file() {
+            Some(path) => ByteCount(crate::disk::qemu_img::copy_bytes(path)),
+            None => from.size()?.unwrap_or_default(),
+        };
+        if needed <= self.backend.space()?.free {
+            return Ok(());
+        }
+        let text = format!("not enough disk space: the copy needs {needed}");
+        Err(crate::disk::StorageError::Refused(text))
+    }
+
+    pub fn location(&self) -> DiskLocation {
+        self.backend.locate(&self.key)
+    }
+
+    pub(crate) fn exists(&self) -> StorageResult<bool> {
+        self.backend.exists(&self.key)
+    }
+
+    /// Returns the virtual size, or `None` if the disk does not exist.
+    pub(crate) fn size(&self) -> StorageResult<Option<ByteCount>> {
+        self.backend.size(&self.key)
+    }
+}
+
+/// The storage of one pool.
+///
+/// All methods block. They fail with [`crate::disk::StorageError::Unavailable`] if a retry may
+/// succeed. Unless stated otherwise, no guest may have the disk open.
+pub trait StorageBackend: Send + Sync + fmt::Debug {
+    /// Whether other hosts see the same disks.
+    fn is_shared(&self) -> bool;
+
+    /// Returns the pool's directory, if its disks are files.
+    fn dir(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Measures the pool.
+    fn space(&self) -> StorageResult<PoolSpace>;
+
+    /// Tests whether this host sees the locks of other hosts. Every host of a shared pool calls
+    /// this regularly.
+    fn test_locks(&self, _is_manager: bool) -> LockSupport {
+        LockSupport::Working
+    }
+
+    /// Returns where QEMU finds the disk, which need not exist. Does no I/O.
+    fn locate(&self, key: &PoolKey) -> DiskLocation;
+
+    /// Lists the [`PoolKey::file`] of each disk in `folder`. The list may include records.
+    fn list(&self, folder: &str) -> StorageResult<Vec<String>>;
+
+    /// Returns the disk's virtual size, or `None` if it does not exist. It may be open.
+    fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>>;
+
+    /// Whether the disk exists, even if it is corrupt.
+    fn exists(&self, key: &PoolKey) -> StorageResult<bool> {
+        Ok(self.size(key)?.is_some())
+    }
+
+    /// Whether a guest on any host has the disk open. True if that cannot be determined.
+    fn is_open(&self, key: &PoolKey) -> bool;
+
+    /// Atomically creates a disk that does not exist: a thin clone of `base`, or an empty one. A
+    /// shared pool first imports `base`, which several hosts may do at once.
+    fn create(
+        &self,
+        key: &PoolKey,
+        base: Option<&CachedImage>,
+        size: ByteCount,
+    ) -> StorageResult<()>;
+
+    /// Atomically creates or replaces a disk with the content of `from`, without its snapshots.
+    /// If `from` is a clone of `base`, the copy may be one too.
+    fn import(
+        &self,
+        key: &PoolKey,
+        from: &DiskLocation,
+        base: Option<&CachedImage>,
+        should_abort: &dyn Fn() -> bool,
+    ) -> StorageResult<()>;
+
+    /// Grows the disk's virtual size to at least `size`.
+    fn grow(&self, key: &PoolKey, size: ByteCount) -> StorageResult<()>;
+
+    /// Makes the disk independent of its base image. Idempotent.
+    fn flatten(&self, key: &PoolKey) -> StorageResult<()>;
+
+    /// Atomically renames a disk. Fails if `to` exists. If two hosts rename the same disk, one
+    /// fails. A clone must be flattened before it moves to another folder.
+    fn rename(&self, from: &PoolKey, to: &PoolKey) -> StorageResult<()>;
+
+    /// Deletes a disk and its snapshots. Idempotent.
+    fn remove(&self, key: &PoolKey) -> StorageResult<()>;
+
+    /// Deletes all disks and records in `folder`. Idempotent.
+    fn remove_folder(&self, folder: &str) -> StorageResult<()>;
+
+    /// Deletes the imported base images that have no clones.
+    fn remove_unused_bases(&self) -> StorageResult<()>;
+
+    /// Reads a record, or returns `None` if it does not exist.
+    fn read_record(&self, key: &PoolKey) -> StorageResult<Option<Vec<u8>>>;
+
+    /// Atomically and durably replaces a record of a few MiB at most. `None` deletes it.
+    fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()>;
+}

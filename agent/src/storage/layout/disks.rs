@@ -1,0 +1,293 @@
+//! Finds, creates, clones and detaches a VM's disks, in pools of any backend.
+
+use std::path::{Path, PathBuf};
+
+use novacron_protocol::vm::{DataDisk, DesiredVm};
+use novacron_protocol::{Name, VmId};
+
+use super::{DISK, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
+use crate::disk::{DiskCopy, StorageError, StorageResult};
+use crate::storage::backend::{CachedImage, PoolDisk, PoolKey};
+use crate::storage::images::ImageStore;
+
+/// Source and destination of one disk copy.
+#[derive(Debug, Clone)]
+pub(crate) struct CopyPlan {
+    pub(crate) from: PoolDisk,
+    pub(crate) to: PoolDisk,
+    /// The backing image that both disks share.
+    pub(crate) base: Option<CachedImage>,
+}
+
+impl CopyPlan {
+    /// Plans a copy of a disk of `vm`. QEMU does not know the parent of an RBD image, so it is
+    /// copied in full.
+    pub(super) fn new(vm: &DesiredVm, images: &ImageStore, from: PoolDisk, to: PoolDisk) -> Self {
+        let image = vm.boot_disk().filter(|_| from.name.is_none() && from.backend.dir().is_some());
+        Self { from, to, base: image.map(|image| (image.clone(), images.path(image.digest))) }
+    }
+
+    pub(crate) fn locations(&self) -> DiskCopy {
+        let (from, to) = (self.from.location(), self.to.location());
+        DiskCopy { from, to, is_shared: self.to.backend.is_shared(), base: self.base.clone() }
+    }
+
+    /// Creates the destination without data, with the virtual size of the source.
+    pub(crate) fn make_empty(&self) -> StorageResult<()> {
+        let missing =
+            || StorageError::Unavailable(format!("disk {} is missing", self.from.location()));
+        let size = self.from.size()?.ok_or_else(missing)?;
+        self.to.backend.create(&self.to.key, self.base.as_ref(), size)
+    }
+}
+
+impl VmFiles {
+    /// Returns the place in `pool` of the data disk `name`, or of the root disk for `None`.
+    ///
+    /// # Errors
+    /// If the pool is unknown or unavailable.
+    pub fn disk(
+        &self,
+        vm: VmId,
+        name: Option<&Name>,
+        pool: Option<&Name>,
+    ) -> StorageResult<PoolDisk> {
+        let key = PoolKey::new(vm, name.map_or_else(|| DISK.to_owned(), data_disk_file));
+        Ok(PoolDisk { name: name.cloned(), ..self.dirs.disk(pool, key)? })
+    }
+
+    /// Lists the disks in the spec of `vm`, beginning with the root disk.
+    ///
+    /// # Errors
+    /// If one of their pools is unknown or unavailable.
+    pub fn disks(&self, vm: &DesiredVm) -> StorageResult<Vec<PoolDisk>> {
+        self.check_not_moved(vm)?;
+        let root = vm.boot_disk().map(|_| self.disk(vm.id, None, vm.spec.root.pool.as_ref()));
+        let data = vm.spec.disks.iter().map(|data| self.data_disk(vm.id, data));
+        root.into_iter().chain(data).collect()
+    }
+
+    pub(super) fn data_disk(&self, vm: VmId, data: &DataDisk) -> StorageResult<PoolDisk> {
+        self.disk(vm, Some(&data.name), data.pool.as_ref())
+    }
+
+    /// Lists the data disks of `vm` that exist in `pool`.
+    pub(super) fn data_disks_in(
+        &self,
+        vm: VmId,
+        pool: Option<&Name>,
+    ) -> StorageResult<Vec<PoolDisk>> {
+        let root = self.disk(vm, None, pool)?;
+        let named = |file: String| {
+            let name = Some(data_disk_name(&file)?);
+            Some(PoolDisk { name, key: PoolKey::new(vm, file), ..root.clone() })
+        };
+        Ok(root.backend.list(&root.key.folder)?.into_iter().filter_map(named).collect())
+    }
+
+    /// Lists the data disks of `vm` that exist in any of `pools`.
+    pub(super) fn data_disks(
+        &self,
+        vm: VmId,
+        pools: &[Option<Name>],
+    ) -> StorageResult<Vec<PoolDisk>> {
+        let lists = pools.iter().map(|pool| self.data_disks_in(vm, pool.as_ref()));
+        Ok(lists.collect::<StorageResult<Vec<_>>>()?.concat())
+    }
+
+    /// Creates the root disk as a thin clone of `base`, or grows the existing one.
+    pub(super) fn make_root_disk(&self, vm: &DesiredVm, base: &CachedImage) -> StorageResult<()> {
+        let root = self.disk(vm.id, None, vm.spec.root.pool.as_ref())?;
+        // The lookup also makes a file that another host has created visible to QEMU.
+        let exists = root.exists()?;
+        if is_incoming(vm) && root.backend.is_shared() {
+            return Ok(());
+        }
+        if exists {
+            return vm.spec.disk.map_or(Ok(()), |size| root.backend.grow(&root.key, size));
+        }
+        if vm.spec.replicate.is_some() && self.was_resident(vm.id) {
+            return Err(lost_disk(&root));
+        }
+        root.backend.create(&root.key, Some(base), vm.spec.disk.unwrap_or(base.0.virtual_size))
+    }
+
+    /// Creates a data disk as a copy of the image file `content`, unless the disk exists.
+    pub(super) fn fill_data_disk(
+        &self,
+        vm: &DesiredVm,
+        data: &DataDisk,
+        content: PathBuf,
+    ) -> StorageResult<()> {
+        let stored = self.data_disk(vm.id, data)?;
+        if stored.exists()? || is_link(&stored) {
+            return Ok(());
+        }
+        self.check_not_lost(vm, data, &stored)?;
+        stored.backend.import(&stored.key, &content.into(), None, &|| false)
+    }
+
+    /// Creates the missing data disks of `vm`. Does not modify existing disks, because the guest
+    /// may have them open.
+    ///
+    /// # Errors
+    /// If a pool or volume is unavailable, or a disk cannot be created.
+    pub fn make_new_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
+        self.register_pools(vm)?;
+        for data in &vm.spec.disks {
+            if !self.data_disk(vm.id, data)?.exists()? {
+                self.make_data_disk(vm, data)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a replicated VM once had the disk `missing` on this host.
+    fn check_not_lost(
+        &self,
+        vm: &DesiredVm,
+        data: &DataDisk,
+        missing: &PoolDisk,
+    ) -> StorageResult<()> {
+        let is_lost = vm.spec.replicate.is_some()
+            && !is_incoming(vm)
+            && self.had_data_disk(vm.id, data).map_err(disk)?;
+        if is_lost { Err(lost_disk(missing)) } else { Ok(()) }
+    }
+
+    /// Ensures that a data disk exists, by attaching its volume or creating it empty.
+    pub(super) fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
+        let stored = self.data_disk(vm.id, data)?;
+        let exists = stored.exists()?;
+        if is_incoming(vm) && stored.backend.is_shared() {
+            return Ok(());
+        }
+        if !exists && is_link(&stored) {
+            // The symlink points to a disk outside NovaCron's storage, whose file system may not be
+            // mounted yet. Return a retryable error.
+            let text = format!("disk {} is missing: {}", data.name, stored.location().resolve().0);
+            return Err(StorageError::Unavailable(text));
+        }
+        // A migration brings the data of an attached volume, and needs an empty disk to write to.
+        match data.volume.filter(|_| !is_incoming(vm)) {
+            _ if exists => {}
+            Some(volume) => self.volumes.attach(volume, &stored)?,
+            None => {
+                self.check_not_lost(vm, data, &stored)?;
+                stored.backend.create(&stored.key, None, data.size)?;
+            }
+        }
+        self.record_data_disk(vm.id, data).map_err(disk)?;
+        match stored.backend.grow(&stored.key, data.size) {
+            // The agent may lack permission to resize a file outside NovaCron's storage.
+            Err(error) if is_link(&stored) => {
+                let ((file, format), size) = (stored.location().resolve(), data.size.0);
+                let command = format!("qemu-img resize -f {} {file} {size}", format.as_str());
+                Err(StorageError::Refused(format!("{error}; resize it manually: {command}")))
+            }
+            grown => grown,
+        }
+    }
+
+    /// Lists the disk copies needed to make `vm` a clone of `source`. The list is empty if `vm`
+    /// already has disks.
+    pub(crate) fn copies(
+        &self,
+        vm: &DesiredVm,
+        source: VmId,
+        images: &ImageStore,
+    ) -> StorageResult<Vec<CopyPlan>> {
+        self.register_pools(vm)?;
+        let mut copies = Vec::new();
+        for to in self.disks(vm)? {
+            if to.exists()? {
+                return Ok(Vec::new());
+            }
+            let from = self.disk(source, to.name.as_ref(), to.pool.as_ref())?;
+            copies.push(CopyPlan::new(vm, images, from, to));
+        }
+        if !self.of(source).is_dir() {
+            let text = "cannot clone: the source VM is no longer on this host";
+            return Err(StorageError::Refused(text.to_owned()));
+        }
+        // Return a retryable error while a source disk is missing. Otherwise the clone would
+        // silently get an empty disk.
+        for CopyPlan { from, .. } in &copies {
+            if !from.exists()? {
+                let text =
+                    format!("cannot clone: the source VM has no disk {} yet", from.location());
+                return Err(StorageError::Unavailable(text));
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Turns data disks that were removed from the VM's spec into standalone volumes.
+    ///
+    /// # Errors
+    /// If the guest still has such a disk open. The disk's name cannot be reused until the guest
+    /// closes the disk.
+    pub fn release_detached(&self, vm: &DesiredVm) -> StorageResult<()> {
+        self.forget_detached_disks(vm).map_err(disk)?;
+        let mut in_use = Vec::new();
+        for stored in self.detached(vm)? {
+            let name = stored.name.as_ref().map_or("", Name::as_str);
+            match stored.backend.is_open(&stored.key) {
+                true => in_use.push(name.to_owned()),
+                false => self.volumes.detach(&stored, vm.project.as_ref(), (&vm.name, name))?,
+            }
+        }
+        match in_use.is_empty() {
+            true => self.leave_pools(vm),
+            false => {
+                Err(StorageError::Refused(format!("still in use: disk {}", in_use.join(", "))))
+            }
+        }
+    }
+
+    /// Removes the VM's folder from the pools in which it has no disks left, and forgets those
+    /// pools. Operations on a VM fail while any of its pools is unavailable.
+    pub(crate) fn leave_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
+        let (mut wanted, folder) = (pools_in(vm), vm.id.to_string());
+        wanted.extend(vm.disk_move.as_ref().and_then(|it| it.to.as_ref()));
+        for pool in self.all_pools_of(vm.id)?.iter().flatten().filter(|it| !wanted.contains(it)) {
+            let backend = self.dirs.require(Some(pool))?;
+            let is_disposable =
+                |file: &String| file == super::shared::STATE || file.starts_with("base-");
+            if backend.list(&folder)?.iter().all(is_disposable) {
+                backend.remove_folder(&folder)?;
+                self.mark_state_changed(vm.id)?;
+                self.forget_pools(vm.id, std::slice::from_ref(pool)).map_err(disk)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the VM's data disks that are no longer in its spec. Neither copy of a disk that is
+    /// moving between pools counts.
+    pub(super) fn detached(&self, vm: &DesiredVm) -> StorageResult<Vec<PoolDisk>> {
+        let mut disks = self.data_disks(vm.id, &self.all_pools_of(vm.id)?)?;
+        disks.retain(|stored| {
+            vm.disk_move.as_ref().is_none_or(|moving| moving.disk != stored.name)
+                && !vm.spec.disks.iter().any(|data| is_stored_as(data, stored))
+        });
+        Ok(disks)
+    }
+}
+
+pub(super) fn is_stored_as(data: &DataDisk, stored: &PoolDisk) -> bool {
+    stored.name.as_ref() == Some(&data.name) && stored.pool == data.pool
+}
+
+/// Whether `stored` is a link to the disk of an adopted domain.
+pub(super) fn is_link(stored: &PoolDisk) -> bool {
+    stored.location().file().is_some_and(Path::is_symlink)
+}
+
+fn lost_disk(missing: &PoolDisk) -> StorageError {
+    StorageError::Refused(format!(
+        "disk {} is missing, and a new one would overwrite its replica; restore the file, or \
+         remove `replicate` from the spec to discard the replica",
+        missing.location()
+    ))
+}

@@ -1,0 +1,121 @@
+//! Moves a detached volume to another pool, in the background.
+//!
+//! The copy becomes the volume before the original is deleted, so a crash can leave two but never
+//! none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::limits::{DISK_MOVES_PER_HOST_MAX, VOLUMES_PER_HOST_MAX};
+use novacron_protocol::storage::volume::{Volume, VolumeRequest};
+use novacron_protocol::{Name, VolumeId};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::{ENDING, VolumeStore};
+use crate::blocking;
+use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
+use crate::storage::backend::PoolKey;
+
+/// The moves that are running, or whose failure nobody has been told.
+pub(super) type VolumeMoves = Arc<Mutex<BTreeMap<VolumeId, (VolumeRequest, MoveResult)>>>;
+type MoveResult = watch::Receiver<Option<StorageResult<()>>>;
+
+/// Folder of incomplete copies.
+const DRAFTS: &str = "moving";
+/// How long a request waits for the copy. Shorter than the timeout of the call.
+const WAIT: Duration = Duration::from_secs(3);
+
+impl VolumeStore {
+    /// Starts the move that `request` describes, unless it is running. Returns `None` if it has not
+    /// ended after a few seconds.
+    pub(crate) async fn await_move(
+        &self,
+        id: VolumeId,
+        request: VolumeRequest,
+    ) -> Option<StorageResult<()>> {
+        let mut result = match self.begin_move(id, request) {
+            Ok(result) => result,
+            Err(error) => return Some(Err(error)),
+        };
+        let ended = timeout(WAIT, result.wait_for(Option::is_some)).await.ok()?.ok()?.clone();
+        self.moves.lock().retain(|_, (_, other)| !other.same_channel(&result));
+        ended
+    }
+
+    fn begin_move(&self, id: VolumeId, request: VolumeRequest) -> StorageResult<MoveResult> {
+        let mut moves = self.moves.lock();
+        let keeps_failures = moves.len() < VOLUMES_PER_HOST_MAX;
+        moves.retain(|_, (_, it)| {
+            it.borrow().as_ref().is_none_or(|end| keeps_failures && end.is_err())
+        });
+        let running = moves.values().filter(|(_, it)| it.borrow().is_none()).count();
+        match moves.get(&id) {
+            Some((same, result)) if *same == request => return Ok(result.clone()),
+            Some((_, result)) if result.borrow().is_none() => {
+                return Err(refused("it is moving to another pool"));
+            }
+            _ if running >= DISK_MOVES_PER_HOST_MAX => {
+                return Err(refused("its host is moving too many others"));
+            }
+            _ => {}
+        }
+        let ((result_tx, result), store) = (watch::channel(None), self.clone());
+        moves.insert(id, (request.clone(), result.clone()));
+        tokio::spawn(async move {
+            let ended = blocking::run_long(move || store.apply_request(&request)).await;
+            result_tx.send_replace(Some(ended.unwrap_or_else(|it| Err(refused(&it.to_string())))));
+        });
+        Ok(result)
+    }
+
+    /// Moves volume `id` between two pools. Blocks until it has moved. Idempotent.
+    pub(super) fn transfer(
+        &self,
+        id: VolumeId,
+        from: Option<&Name>,
+        to: Option<&Name>,
+    ) -> StorageResult<()> {
+        let (volume, original) = match (self.find_in(from, id)?, self.find_in(to, id)?) {
+            (Some(found), None) => found,
+            (None, Some(_)) => return Ok(()),
+            (None, None) => return Err(refused("it no longer exists")),
+            (Some(_), Some(_)) => return Err(refused("the destination has a copy of it already")),
+        };
+        let has_snapshots = match original.location() {
+            DiskLocation::File(path) => {
+                qemu_img::query(&["info"], &path).is_ok_and(|info| info.get("snapshots").is_some())
+            }
+            DiskLocation::Rbd(image) => !image.snapshots()?.is_empty(),
+        };
+        if has_snapshots {
+            return Err(refused("it holds snapshots of its former VM, which would be lost"));
+        }
+        let size = volume.size;
+        let copy = self.disk_of(&Volume { pool: to.cloned(), ..volume })?;
+        for stale in copy.backend.list(DRAFTS)?.iter().filter(|it| it.starts_with(&id.to_string()))
+        {
+            copy.backend.remove(&PoolKey::new(DRAFTS, stale))?;
+        }
+        copy.check_room_for(&original)?;
+        // Another host may be asked for the same move.
+        let draft = PoolKey::new(DRAFTS, format!("{id}.{}{ENDING}", Uuid::new_v4()));
+        copy.backend.import(&draft, &original.location(), None, &|| false)?;
+        let published = original.size().and_then(|now| match now == Some(size) {
+            true => copy.backend.rename(&draft, &copy.key),
+            false => Err(refused("it was attached, resized or deleted during the copy")),
+        });
+        published.inspect_err(|_| drop(copy.backend.remove(&draft)))?;
+        let removed = original.backend.remove(&original.key);
+        self.handle_change(to, Some(id));
+        self.handle_change(from, None);
+        removed
+    }
+}
+
+fn refused(cause: &str) -> StorageError {
+    StorageError::Refused(format!("cannot move the volume: {cause}"))
+}
