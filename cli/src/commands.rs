@@ -10,11 +10,12 @@ pub(crate) mod identity;
 pub(crate) mod image;
 pub(crate) mod member;
 pub(crate) mod metrics;
+mod network;
 pub(crate) mod operation;
 mod resource;
 mod scheduling;
+mod storage;
 pub(crate) mod vm;
-pub(crate) mod volume;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
@@ -60,9 +61,15 @@ enum Command {
     /// Run backups, snapshots and other actions at the times of a cron expression
     #[command(subcommand)]
     Schedule(backup::schedule::ScheduleCommand),
+    /// Manage storage pools: local directories, shared directories and Ceph
+    #[command(subcommand)]
+    Pool(storage::pool::PoolCommand),
     /// Manage detached volumes
     #[command(subcommand)]
-    Volume(volume::VolumeCommand),
+    Volume(storage::volume::VolumeCommand),
+    /// Manage networks, their addresses and port forwards
+    #[command(subcommand)]
+    Network(network::managed::NetworkCommand),
     /// Manage VM boot images
     #[command(subcommand)]
     Image(image::ImageCommand),
@@ -120,6 +127,9 @@ enum Command {
     /// Manage encrypted secrets
     #[command(subcommand)]
     Secret(identity::secret::SecretCommand),
+    /// Manage the firewall rules of VMs
+    #[command(subcommand)]
+    SecurityGroup(network::security_group::SecurityGroupCommand),
     /// List and rotate the keys that encrypt secrets, user-data and credentials
     #[command(subcommand)]
     Key(identity::key::KeyCommand),
@@ -206,7 +216,9 @@ impl Command {
             Self::Backup(command) => backup::run(invocation, command),
             Self::Repository(command) => backup::repository::run(invocation, command),
             Self::Schedule(command) => backup::schedule::run(invocation, command),
-            Self::Volume(command) => volume::run(invocation, command),
+            Self::Pool(command) => storage::pool::run(invocation, command),
+            Self::Volume(command) => storage::volume::run(invocation, command),
+            Self::Network(command) => network::managed::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),
             Self::Rebalance(command) => scheduling::rebalance::run(invocation, command),
@@ -227,6 +239,7 @@ impl Command {
             Self::Role(command) => identity::access::run_role(invocation, command),
             Self::Binding(command) => identity::access::run_binding(invocation, command),
             Self::Project(command) => identity::project::run(invocation, command),
+            Self::SecurityGroup(command) => network::security_group::run(invocation, command),
             Self::Secret(command) => identity::secret::run(invocation, command),
             Self::Key(command) => identity::key::run(invocation, command),
             Self::Operation(command) => operation::run(invocation, command),

@@ -34,6 +34,7 @@ resource_views! {
     api::user::UserView => "user",
     novacron_protocol::identity::secret::SecretView => "secret",
     api::vm::VmView => "vm",
+    novacron_protocol::storage::pool::StoragePoolView => "pool",
     api::volume::VolumeView => "volume",
     novacron_protocol::backup::view::BackupView => "backup",
     novacron_protocol::identity::project::ProjectView => "project",
@@ -41,6 +42,7 @@ resource_views! {
     novacron_protocol::identity::access::RoleView => "role",
     novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
     novacron_protocol::backup::schedule::ScheduleView => "schedule",
+    novacron_protocol::network::security::SecurityGroupView => "security-group",
 }
 
 /// Metadata fields common to the API responses for all resource kinds.

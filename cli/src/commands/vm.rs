@@ -12,6 +12,7 @@ mod guest;
 mod hardware;
 mod import;
 pub(crate) mod local;
+mod nic;
 mod rename;
 mod screenshot;
 mod snapshot;
@@ -31,6 +32,7 @@ use novacron_protocol::api::vm::{
     CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus,
     VmView,
 };
+use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::vm::GuestIdentity;
 use novacron_protocol::{Millis, Name};
 use serde_json::Value;
@@ -40,6 +42,7 @@ pub(super) use view::change_table;
 use super::metrics;
 use super::resource::{self, parse_label};
 use crate::client::{JsonResponse, encode};
+use crate::commands::storage::disk_move::DestinationPool;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;
@@ -174,13 +177,20 @@ pub(crate) enum VmCommand {
     #[command(after_help = "Examples:
   novacron vm migrate web1
   novacron vm migrate web1 --to rack2-b --dry-run
-  novacron vm migrate busy1 --auto-converge")]
+  novacron vm migrate busy1 --auto-converge
+  novacron vm migrate db1 --pool ceph")]
     Migrate {
         #[command(flatten)]
         vms: VmSelector,
         /// Migrate to this host [default: chosen by the scheduler]
         #[arg(long, value_name = "HOST")]
         to: Option<String>,
+        /// Stay on the host and move the disks to this pool; `-` is the host's default location
+        #[arg(long, value_name = "POOL", conflicts_with_all = ["to", "auto_converge", "dry_run"])]
+        pool: Option<DestinationPool>,
+        /// Move only this disk: a data disk's name, or `root`
+        #[arg(long, value_name = "DISK", requires = "pool")]
+        disk: Option<novacron_protocol::Name>,
         /// Throttle the guest's CPUs if it dirties memory faster than the link can transfer it
         #[arg(long)]
         auto_converge: bool,
@@ -214,6 +224,9 @@ pub(crate) enum VmCommand {
     /// Attach, detach and resize VM disks
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    /// Attach and detach NICs
+    #[command(subcommand)]
+    Nic(nic::NicCommand),
     /// Insert and eject CD images
     #[command(subcommand)]
     Cdrom(hardware::CdromCommand),
@@ -414,6 +427,10 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Start(args) => action(args, "start"),
         VmCommand::Stop(args) => stop(args, "stop"),
         VmCommand::Restart(args) => stop(args, "restart"),
+        VmCommand::Migrate { vms, pool: Some(DestinationPool(pool)), disk, detach, .. } => {
+            let request = MoveDisks { pool, disk };
+            vms.change(invocation, detach, |vm| client.post(&format!("{vm}/move-disks"), &request))
+        }
         VmCommand::Migrate { vms, to, auto_converge, dry_run: true, .. } => {
             let vm = resolve::find::<VmView>(client, &vms.vm.unwrap_or_default())?.view;
             let target = format!("/vms/{}/migrate?dry_run=true", vm.meta.id);
@@ -436,6 +453,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
         VmCommand::Cdrom(command) => hardware::cdrom(invocation, command),
         VmCommand::BootOrder(args) => hardware::boot_order(invocation, &args),
+        VmCommand::Nic(command) => nic::run(invocation, command),
         VmCommand::Disk(command) => disk::run(invocation, command),
         VmCommand::Delete { vms, keep_disks, detach } => {
             let query = if keep_disks { "?keep_disks=true" } else { "" };

@@ -156,8 +156,9 @@ fn rasd(tag: &str, value: impl std::fmt::Display) -> String {
 }
 
 fn network_name(nic: &Nic) -> String {
-    let name = nic.bridge.as_ref().or(nic.network.as_ref());
-    let name = name.map_or_else(|| "default".to_owned(), ToString::to_string);
+    let name = nic.bridge.as_ref().or(nic.libvirt_network.as_ref()).map(ToString::to_string);
+    let name = name.or_else(|| nic.network.as_ref().map(ToString::to_string));
+    let name = name.unwrap_or_else(|| "default".to_owned());
     match nic.vlan {
         Some(vlan) => format!("{name}.{vlan}"),
         None => name,

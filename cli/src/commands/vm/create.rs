@@ -35,8 +35,8 @@ pub(crate) struct CreateVmArgs {
     /// Add a CD drive with this image (repeatable); without --image, the root disk starts empty
     #[arg(long = "iso", value_name = "IMAGE")]
     isos: Vec<String>,
-    /// Add a NIC on bridge:NAME[:VLAN], network:NAME[:VLAN] or default (repeatable); none adds no
-    /// NIC
+    /// Add a NIC on NETWORK[=IP[,IP]], bridge:NAME[:VLAN], libvirt:NAME[:VLAN] or default
+    /// (repeatable); none adds no NIC
     #[arg(long = "network", value_name = "NETWORK", value_parser = parse_network)]
     networks: Vec<NetworkTarget>,
     /// Create this many VMs, named NAME-1, NAME-2 and so on
@@ -60,6 +60,9 @@ pub(crate) struct CreateVmArgs {
     /// Set the root disk size, at least that of the image [default: the image's size]
     #[arg(long, value_name = "SIZE")]
     disk: Option<ByteCount>,
+    /// Put the root disk in this storage pool
+    #[arg(long, value_name = "POOL")]
+    pool: Option<Name>,
     /// Add a label to the VM (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
@@ -150,6 +153,7 @@ fn numbered_names(prefix: &Name, count: u16, spec: &Value) -> CliResult<Vec<Name
     };
     let unique = [
         (any_has("networks", "mac"), "MAC address"),
+        (any_has("networks", "addresses"), "IP address"),
         (any_has("disks", "volume"), "volume"),
         (!spec["cloud_init"]["hostname"].is_null(), "host name"),
         (!spec["cloud_init"]["network_config"].is_null(), "network_config"),
@@ -217,6 +221,12 @@ impl CreateVmArgs {
                     .map_err(|error| CliError::new(format!("{option}: {error}")))?;
                 set(field, Some(json!(labels)));
             }
+        }
+        if let Some(pool) = &self.pool {
+            let Value::Object(root) = spec.entry("root").or_insert_with(|| json!({})) else {
+                return Err(CliError::new("root must be a table"));
+            };
+            root.insert("pool".to_owned(), json!(pool));
         }
         let cloud_init = spec.get("cloud_init").cloned().unwrap_or_else(|| json!({}));
         let Value::Object(mut cloud_init) = cloud_init else {

@@ -25,7 +25,7 @@ pub(crate) struct ImportVmArgs {
     /// Verify the file against sha256:HEX, sha512:HEX or the URL of a checksum list
     #[arg(long)]
     checksum: Option<String>,
-    /// Connect a source network to bridge:NAME[:VLAN], network:NAME[:VLAN], default or none
+    /// Connect a source network to NETWORK, bridge:NAME[:VLAN], libvirt:NAME[:VLAN] or none
     /// (repeatable)
     #[arg(long = "map-network", value_name = "SOURCE=TARGET", value_parser = parse_mapping)]
     networks: Vec<NetworkMapping>,
@@ -58,19 +58,25 @@ fn parse_mapping(text: &str) -> Result<NetworkMapping, &'static str> {
 
 /// The spec fields that connect a NIC to a network, or `None` for no NIC.
 #[derive(Debug, Clone)]
-pub(super) struct NetworkTarget(pub(super) Option<Value>);
+pub(crate) struct NetworkTarget(pub(super) Option<Value>);
 
 pub(super) fn parse_network(target: &str) -> Result<NetworkTarget, &'static str> {
+    if let Some((network, addresses)) = target.split_once('=') {
+        let addresses: Vec<&str> = addresses.split(',').collect();
+        return Ok(NetworkTarget(Some(json!({ "network": network, "addresses": addresses }))));
+    }
+    let field = |kind: &str| if kind == "bridge" { "bridge" } else { "libvirt_network" };
     let parts: Vec<&str> = target.split(':').collect();
     let nic = match parts[..] {
         ["none"] => None,
         ["default"] => Some(json!({})),
-        [kind @ ("bridge" | "network"), name] => Some(json!({ kind: name })),
-        [kind @ ("bridge" | "network"), name, vlan] => {
+        [name] => Some(json!({ "network": name })),
+        [kind @ ("bridge" | "libvirt"), name] => Some(json!({ field(kind): name })),
+        [kind @ ("bridge" | "libvirt"), name, vlan] => {
             let vlan: u16 = vlan.parse().map_err(|_| "the VLAN must be a number")?;
-            Some(json!({ kind: name, "vlan": vlan }))
+            Some(json!({ field(kind): name, "vlan": vlan }))
         }
-        _ => return Err("expected bridge:NAME[:VLAN], network:NAME[:VLAN], default or none"),
+        _ => return Err("expected NETWORK[=IP], bridge:NAME[:VLAN], libvirt:NAME[:VLAN] or none"),
     };
     Ok(NetworkTarget(nic))
 }

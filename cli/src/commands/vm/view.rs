@@ -39,10 +39,15 @@ fn restart(vm: &VmView) -> Option<&str> {
     vm.needs_restart.then_some(reason)
 }
 
-/// Lists each NIC's bridge or network, VLAN and MAC address.
+/// Lists each NIC's bridge or network, VLAN and addresses.
 fn networks(vm: &VmView) -> Option<String> {
     let nic = |(at, nic): (usize, &Nic)| {
-        let on = [nic.bridge.as_ref(), nic.network.as_ref()].into_iter().flatten().next();
+        if let Some(port) = vm.ports.iter().find(|port| Some(port.slot) == nic.slot) {
+            let words = [port.network.to_string(), port.mac.to_string()].into_iter();
+            let words = words.chain(port.addresses.iter().map(ToString::to_string));
+            return words.chain(port.dns_name.clone()).collect::<Vec<_>>().join(" ");
+        }
+        let on = [nic.bridge.as_ref(), nic.libvirt_network.as_ref()].into_iter().flatten().next();
         let on = on.map_or("default", |name| name.as_str());
         let vlan = nic.vlan.map(|vlan| format!(" VLAN {vlan}")).unwrap_or_default();
         let mac = nic.mac_address(vm.meta.id, at);

@@ -4,7 +4,8 @@ use clap::Subcommand;
 use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
-use super::resource;
+use super::disk_move;
+use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
@@ -23,6 +24,7 @@ pub(crate) enum VolumeCommand {
     /// Create an empty volume
     #[command(after_help = "Examples:
   novacron volume create pgdata --size 40GiB --host h1
+  novacron volume create uploads --size 1TiB --pool nfs
   novacron vm disk attach db1 data --volume pgdata")]
     Create {
         /// Name for the volume: lower-case letters, digits and inner hyphens
@@ -30,9 +32,9 @@ pub(crate) enum VolumeCommand {
         /// Set the size, such as 40GiB; space is allocated on demand
         #[arg(long, value_name = "SIZE")]
         size: ByteCount,
-        /// Store the volume on this host; only VMs on that host can attach it
-        #[arg(long, value_name = "HOST")]
-        host: String,
+        /// Store the volume on this host; not needed for a shared pool
+        #[arg(long, value_name = "HOST", required_unless_present = "pool")]
+        host: Option<String>,
         /// Create the volume in this storage pool
         #[arg(long, value_name = "POOL")]
         pool: Option<Name>,
@@ -44,6 +46,11 @@ pub(crate) enum VolumeCommand {
         /// New size; volumes cannot shrink
         size: ByteCount,
     },
+    /// Move a volume to another pool, even while a guest uses it
+    #[command(after_help = "Examples:
+  novacron volume move pgdata --pool ceph
+  novacron volume move db1/data --pool nfs")]
+    Move(disk_move::MoveVolumeArgs),
     /// Delete a volume and its data
     Delete {
         /// Name or ID of the volume
@@ -59,7 +66,7 @@ pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult 
             return resource::list_in(invocation, scope, &query, list);
         }
         VolumeCommand::Create { name, size, host, pool } => {
-            let host = resolve::host_reference(client, &host)?;
+            let host = host.map(|host| resolve::host_reference(client, &host)).transpose()?;
             let request = CreateVolume::new(name, VolumeSpec { size, host, pool });
             (client.post("/volumes", &request)?, "is created")
         }
@@ -70,14 +77,18 @@ pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult 
             );
             (client.post(&target, &ResizeVolume { size })?, "is resized")
         }
+        VolumeCommand::Move(args) => return disk_move::run(invocation, args),
         VolumeCommand::Delete { volume } => {
             let volume = resolve::find::<VolumeView>(client, &volume)?;
             client.delete(&format!("/volumes/{}", volume.view.id))?;
             (volume, "is deleted")
         }
     };
-    let VolumeView { name, spec: VolumeSpec { size, .. }, host, .. } = &volume.view;
-    let render = || Ok(format!("volume {name} of {size} on host {} {outcome}\n", host.name));
+    let VolumeView { name, spec: VolumeSpec { size, pool, .. }, host, .. } = &volume.view;
+    let on_host = host.as_ref().map(|host| format!(" on host {}", host.name));
+    let place =
+        on_host.or_else(|| Some(format!(" in pool {}", pool.as_ref()?))).unwrap_or_default();
+    let render = || Ok(format!("volume {name} of {size}{place} {outcome}\n"));
     invocation.output.show(&volume.value, render)
 }
 
@@ -87,7 +98,7 @@ fn list(invocation: &Invocation, volumes: &[VolumeView]) -> String {
         table.row(vec![
             Cell::new(&volume.name),
             Cell::new(volume.spec.size),
-            Cell::new(&volume.host.name),
+            Cell::or_dash(volume.host.as_ref().map(|host| &host.name)),
             Cell::or_dash(volume.spec.pool.as_ref()),
             Cell::or_dash(volume.vm.as_ref().map(|vm| &vm.name)),
             Cell::dim(volume.id),

@@ -1,0 +1,117 @@
+//! The options of `network create` and `network edit`.
+
+use std::mem;
+use std::net::IpAddr;
+
+use novacron_protocol::network::{AddressRange, Cidr, NetworkLink, NetworkSpec, Subnet};
+use novacron_protocol::vm::{GuestHostname, LocalName};
+use novacron_protocol::{Labels, Name};
+
+use crate::error::{CliError, CliResult};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NetworkSettings {
+    /// Give guests outbound access through their host; without --vxlan, hosts are not connected
+    #[arg(long)]
+    nat: bool,
+    /// Connect the hosts with a VXLAN overlay
+    #[arg(long)]
+    vxlan: bool,
+    /// Use this existing bridge of each host
+    #[arg(long, conflicts_with_all = ["nat", "vxlan", "vlan", "uplink"])]
+    bridge: Option<LocalName>,
+    /// Use this VLAN on the uplink
+    #[arg(long, value_name = "ID", conflicts_with_all = ["nat", "vxlan"])]
+    vlan: Option<u16>,
+    /// Carry the VLAN on this interface of each host
+    #[arg(long, value_name = "INTERFACE", conflicts_with_all = ["nat", "vxlan"])]
+    uplink: Option<LocalName>,
+    /// Assign addresses from this prefix (once each for IPv4 and IPv6)
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<Cidr>,
+    /// Give guests this default router (once per subnet)
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Vec<IpAddr>,
+    /// Never assign this address or range (repeatable)
+    #[arg(long, value_name = "FIRST[-LAST]")]
+    exclude: Vec<AddressRange>,
+    /// Serve DHCP and DNS, as by default; with false, cloud-init sets static addresses
+    #[arg(long, value_name = "BOOL")]
+    dhcp: Option<bool>,
+    /// Use this upstream DNS server (repeatable)
+    #[arg(long, value_name = "ADDRESS")]
+    dns: Vec<IpAddr>,
+    /// Name VMs VM.PROJECT.DOMAIN instead of VM.PROJECT.novacron.internal
+    #[arg(long)]
+    domain: Option<GuestHostname>,
+    /// Set the guests' MTU instead of 1500, or 1450 for VXLAN
+    #[arg(long, value_name = "BYTES")]
+    mtu: Option<u16>,
+    /// Use only hosts with this label (repeatable)
+    #[arg(long, value_name = "KEY=VALUE")]
+    host_label: Vec<String>,
+    /// Allow only this project (repeatable)
+    #[arg(long, value_name = "PROJECT")]
+    allow_project: Vec<Name>,
+}
+
+impl NetworkSettings {
+    pub(super) fn has_type(&self) -> bool {
+        self.nat || self.vxlan || self.bridge.is_some() || self.vlan.is_some()
+    }
+
+    /// Overwrites the settings of `spec` for which an option was given.
+    pub(super) fn apply(self, spec: &mut NetworkSpec) -> CliResult {
+        spec.link = self.link(&spec.link)?;
+        if !self.subnet.is_empty() {
+            let old = mem::take(&mut spec.subnets);
+            for cidr in self.subnet {
+                let kept = old.iter().find(|it| it.cidr == cidr).cloned();
+                spec.subnets.push(kept.unwrap_or_else(|| Subnet::new(cidr)));
+            }
+        }
+        for gateway in self.gateway {
+            subnet_of(spec, gateway)?.gateway = Some(gateway);
+        }
+        if !self.exclude.is_empty() {
+            spec.subnets.iter_mut().for_each(|subnet| subnet.excluded.clear());
+        }
+        for range in self.exclude {
+            subnet_of(spec, range.first)?.excluded.push(range);
+        }
+        spec.dhcp = self.dhcp.unwrap_or(spec.dhcp);
+        spec.domain = self.domain.or(spec.domain.take());
+        spec.mtu = self.mtu.or(spec.mtu);
+        if !self.dns.is_empty() {
+            spec.dns_servers = self.dns;
+        }
+        if !self.allow_project.is_empty() {
+            spec.projects = self.allow_project;
+        }
+        if !self.host_label.is_empty() {
+            spec.host_selector = Labels::from_pairs(self.host_label.iter().map(String::as_str))
+                .map_err(|error| CliError::new(format!("invalid --host-label: {error}")))?;
+        }
+        Ok(())
+    }
+
+    fn link(&self, old: &NetworkLink) -> CliResult<NetworkLink> {
+        use NetworkLink::{Bridge, Nat, Vlan, Vxlan};
+        Ok(match (self.bridge.clone(), self.vlan, self.uplink.clone(), old.clone()) {
+            (Some(bridge), ..) => Bridge { bridge },
+            (_, Some(vlan), Some(uplink), _)
+            | (_, Some(vlan), None, Vlan { uplink, .. })
+            | (_, None, Some(uplink), Vlan { vlan, .. }) => Vlan { uplink, vlan },
+            _ if self.vxlan || (self.nat && old.is_overlay()) => Vxlan { nat: self.nat },
+            _ if self.nat => Nat,
+            (_, None, None, old) => old,
+            _ => return Err(CliError::new("a VLAN needs both --vlan and --uplink")),
+        })
+    }
+}
+
+/// Finds the subnet that contains `address`.
+pub(super) fn subnet_of(spec: &mut NetworkSpec, address: IpAddr) -> CliResult<&mut Subnet> {
+    (spec.subnets.iter_mut().find(|subnet| subnet.cidr.contains(address)))
+        .ok_or_else(|| CliError::new(format!("{address} is in no subnet of the network")))
+}

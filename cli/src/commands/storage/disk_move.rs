@@ -1,0 +1,68 @@
+//! `novacron volume move`, and the destination argument that it shares with `vm migrate`.
+
+use std::str::FromStr;
+use std::thread;
+use std::time::Duration;
+
+use novacron_protocol::Name;
+use novacron_protocol::api::vm::{VmAccepted, VmView};
+use novacron_protocol::api::volume::VolumeView;
+use novacron_protocol::storage::disk_move::{MoveDisks, MoveVolume};
+
+use crate::client::{ApiRequest, JsonResponse};
+use crate::error::CliResult;
+use crate::invocation::Invocation;
+use crate::{resolve, wait};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The name of a pool, or `None` for a host's default location, which is written as `-`.
+#[derive(Debug, Clone)]
+pub(crate) struct DestinationPool(pub(crate) Option<Name>);
+
+impl FromStr for DestinationPool {
+    type Err = <Name as FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        (text != "-").then(|| text.parse()).transpose().map(Self)
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct MoveVolumeArgs {
+    /// Name or ID of a detached volume, or VM/DISK for an attached one
+    volume: String,
+    /// Move it to this pool; `-` is the host's default location
+    #[arg(long, value_name = "POOL")]
+    pool: DestinationPool,
+    /// Copy a detached volume out of a shared pool on this host [default: the pool's manager]
+    #[arg(long, value_name = "HOST")]
+    host: Option<String>,
+}
+
+pub(super) fn run(invocation: &Invocation, args: MoveVolumeArgs) -> CliResult {
+    let MoveVolumeArgs { volume, pool: DestinationPool(pool), host } = args;
+    let client = invocation.client()?;
+    let place = pool.as_ref().map_or("the default location".to_owned(), |it| format!("pool {it}"));
+    let render = || Ok(format!("volume {volume} is in {place}\n"));
+    if let Some((vm, Ok(disk))) = volume.split_once('/').map(|(vm, disk)| (vm, disk.parse())) {
+        let vm = resolve::find::<VmView>(client, vm)?.view.meta.id;
+        let accepted: JsonResponse<VmAccepted> =
+            client.post(&format!("/vms/{vm}/move-disks"), &MoveDisks { pool, disk: Some(disk) })?;
+        let started = wait::operation_of(&accepted.value, accepted.view.operation);
+        let ended = wait::until_end(client, started)?;
+        wait::ensure_done(&ended.view)?;
+        return invocation.output.show(&ended.value, render);
+    }
+    let id = resolve::find::<VolumeView>(client, &volume)?.view.id;
+    let host = host.map(|host| resolve::host_reference(client, &host)).transpose()?;
+    let body = MoveVolume { pool, host };
+    let request = ApiRequest::post_json(&format!("/volumes/{id}/move"), &body);
+    loop {
+        let moved: JsonResponse<VolumeView> = client.execute(&request)?.json()?;
+        if moved.view.spec.pool == body.pool {
+            return invocation.output.show(&moved.value, render);
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,249 @@
+//! `novacron pool`: manages storage pools.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use novacron_protocol::api::resource::ResourceManifest;
+use novacron_protocol::storage::pool::{
+    CephKey, PoolBackend, PoolHealth, PoolSettings, PoolState, StoragePoolView,
+};
+use novacron_protocol::vm::LocalName;
+use novacron_protocol::{Labels, Name};
+
+use crate::client::ApiRequest;
+use crate::commands::resource::{self, parse_label};
+use crate::error::{CliError, CliResult};
+use crate::invocation::Invocation;
+use crate::output::table::{Cell, Fields, Table};
+use crate::{output, resolve};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long `pool create` waits for the hosts to check the pool.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum PoolCommand {
+    /// Create a pool and wait until the hosts have checked it
+    #[command(after_help = "Examples:
+  novacron pool create fast --dir /var/lib/novacron/pools/fast --host-label disk=nvme
+  novacron pool create nfs --shared /var/lib/novacron/pools/nfs
+  novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
+    Create(Box<CreateArgs>),
+    /// Change a pool's hosts, projects, overcommit or Ceph credentials
+    Update(Box<UpdateArgs>),
+    /// List pools
+    List,
+    /// Show a pool and the hosts that cannot use it
+    Show {
+        /// Name or ID of the pool
+        pool: String,
+    },
+    /// Remove an unused pool from the cluster, without deleting any data
+    Delete {
+        /// Name or ID of the pool
+        pool: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("backend").required(true))]
+pub(crate) struct CreateArgs {
+    /// Name for the pool: lower-case letters, digits and inner hyphens
+    name: Name,
+    /// Use this directory, which is separate on each host
+    #[arg(long = "dir", value_name = "DIR", group = "backend")]
+    local_dir: Option<String>,
+    /// Use this directory, which all hosts have mounted from the same storage
+    #[arg(long, value_name = "DIR", group = "backend")]
+    shared: Option<String>,
+    /// Use this Ceph pool
+    #[arg(long, value_name = "CEPH_POOL", group = "backend")]
+    #[arg(requires_all = ["monitors", "user", "key_file"])]
+    rbd: Option<LocalName>,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpdateArgs {
+    /// Name or ID of the pool
+    pool: String,
+    #[command(flatten)]
+    settings: SettingsArgs,
+    /// Put the pool on all hosts
+    #[arg(long, conflicts_with = "host_labels")]
+    all_hosts: bool,
+    /// Allow all projects
+    #[arg(long, conflicts_with = "projects")]
+    allow_all: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct SettingsArgs {
+    /// Connect to this Ceph monitor (repeatable)
+    #[arg(long = "monitor", value_name = "HOST[:PORT]")]
+    monitors: Vec<String>,
+    /// Connect as this Ceph user, without `client.`
+    #[arg(long, value_name = "USER")]
+    user: Option<LocalName>,
+    /// Read the Ceph user's key, as `ceph auth get-key` prints it, from this file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Put the pool only on hosts with this label (repeatable)
+    #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    host_labels: Vec<String>,
+    /// Allow only this project to use the pool (repeatable)
+    #[arg(long = "allow-project", value_name = "PROJECT")]
+    projects: Vec<Name>,
+    /// Accept disks up to this percentage of a shared pool's capacity [default: 100]
+    #[arg(long, value_name = "PERCENT")]
+    overcommit: Option<u32>,
+}
+
+impl SettingsArgs {
+    fn apply(self, mut spec: PoolSettings) -> CliResult<PoolSettings> {
+        if let PoolBackend::Rbd { monitors, user, .. } = &mut spec.backend {
+            if !self.monitors.is_empty() {
+                *monitors = self.monitors;
+            }
+            if let Some(new) = self.user {
+                *user = new;
+            }
+        } else if self.user.is_some() || !self.monitors.is_empty() {
+            return Err(CliError::new("--monitor and --user apply only to Ceph pools"));
+        }
+        if let Some(path) = self.key_file {
+            let text = fs::read_to_string(&path).map_err(|error| {
+                CliError::new(format!("cannot read {}: {error}", path.display()))
+            })?;
+            spec.key = Some(CephKey(text.trim().to_owned()));
+        }
+        if !self.host_labels.is_empty() {
+            spec.host_labels = Labels::from_pairs(self.host_labels.iter().map(String::as_str))
+                .map_err(|error| CliError::new(format!("--host-label: {error}")))?;
+        }
+        if !self.projects.is_empty() {
+            spec.projects = self.projects;
+        }
+        spec.overcommit_percent = self.overcommit.or(spec.overcommit_percent);
+        Ok(spec)
+    }
+}
+
+pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
+    match command {
+        PoolCommand::Create(args) => create(invocation, *args),
+        PoolCommand::Update(args) => update(invocation, *args),
+        PoolCommand::List => resource::list(invocation, "", list),
+        PoolCommand::Show { pool } => resource::show(invocation, &pool, show),
+        PoolCommand::Delete { pool } => resource::delete::<StoragePoolView>(invocation, &pool),
+    }
+}
+
+fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
+    let CreateArgs { name, local_dir, shared, rbd, settings } = args;
+    let backend = match (rbd.zip(settings.user.clone()), shared) {
+        (Some((pool, user)), _) => PoolBackend::Rbd { monitors: Vec::new(), pool, user },
+        (None, Some(path)) => PoolBackend::SharedDirectory { path },
+        (None, None) => PoolBackend::LocalDirectory { path: local_dir.unwrap_or_default() },
+    };
+    let manifest = ResourceManifest::new(name.clone(), settings.apply(PoolSettings::new(backend))?);
+    let (client, started) = (invocation.client()?, Instant::now());
+    let mut pool = client.post::<StoragePoolView>("/pools", &manifest)?;
+    while is_being_checked(&pool.view) && started.elapsed() < CHECK_TIMEOUT {
+        thread::sleep(POLL_INTERVAL);
+        pool = client.get(&format!("/pools/{}", pool.view.meta.id))?;
+    }
+    let StoragePoolView { hosts, hosts_ready, problems, .. } = &pool.view;
+    let problems: Vec<String> =
+        problems.iter().map(|it| format!("host {}: {}", it.host.name, it.message)).collect();
+    if let (0, Some(first)) = (*hosts_ready, problems.first()) {
+        let error =
+            CliError::new(format!("pool {name} is created, but no host can use it: {first}"));
+        return Err(error.hint(format!("the hosts keep trying; see `novacron pool show {name}`")));
+    }
+    output::warn(problems);
+    let text = format!("pool {name} is created; {hosts_ready} of {hosts} host(s) can use it\n");
+    invocation.output.print(&pool.value, text)
+}
+
+fn is_being_checked(pool: &StoragePoolView) -> bool {
+    let is_unmeasured = pool.spec.backend.is_shared() && pool.free.is_none();
+    let has_pending_host = pool.problems.iter().any(|it| it.health == PoolHealth::Pending);
+    pool.state != PoolState::Unavailable && (is_unmeasured || has_pending_host)
+}
+
+fn update(invocation: &Invocation, args: UpdateArgs) -> CliResult {
+    let client = invocation.client()?;
+    let StoragePoolView { meta, mut spec, .. } = resolve::find(client, &args.pool)?.view;
+    if args.all_hosts {
+        spec.host_labels = Labels::default();
+    }
+    if args.allow_all {
+        spec.projects.clear();
+    }
+    let spec = args.settings.apply(spec)?;
+    let body = ResourceManifest { name: meta.name, labels: meta.labels, spec };
+    let request = ApiRequest::replace(&format!("/pools/{}", meta.id), &body, meta.etag);
+    let pool = client.execute(&request)?.json::<StoragePoolView>()?;
+    invocation.output.print(&pool.value, format!("pool {} is updated\n", body.name))
+}
+
+fn list(invocation: &Invocation, pools: &[StoragePoolView]) -> String {
+    let mut table = Table::new(&[
+        "NAME",
+        "TYPE",
+        "STATE",
+        ">HOSTS",
+        ">VMS",
+        ">ALLOCATED",
+        ">CAPACITY",
+        "FENCES",
+    ]);
+    for pool in pools {
+        table.row(vec![
+            Cell::new(&pool.meta.name),
+            Cell::new(pool.spec.backend.kind()),
+            Cell::new(pool.state),
+            Cell::new(format!("{}/{}", pool.hosts_ready, pool.hosts)),
+            Cell::new(pool.vms),
+            Cell::new(pool.allocated),
+            Cell::new(pool.capacity),
+            Cell::new(if pool.fences { "yes" } else { "no" }),
+        ]);
+    }
+    invocation.output.table_or(&table, "no pools")
+}
+
+fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
+    let spec = &pool.spec;
+    let projects = spec.projects.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+    let mut fields = Fields::default();
+    fields
+        .push("name", Cell::new(&pool.meta.name))
+        .push("id", Cell::new(pool.meta.id))
+        .push("type", Cell::new(spec.backend.kind()))
+        .push("location", Cell::new(&spec.backend))
+        .push("state", Cell::new(pool.state))
+        .push("hosts", Cell::new(format!("{} of {} ready", pool.hosts_ready, pool.hosts)))
+        .push("host labels", Cell::or_dash(Some(&spec.host_labels).filter(|it| !it.is_empty())))
+        .push("projects", Cell::new(if projects.is_empty() { "all" } else { &projects }))
+        .push("vms", Cell::new(pool.vms))
+        .push("allocated", Cell::new(pool.allocated))
+        .push("capacity", Cell::new(pool.capacity));
+    if spec.backend.is_shared() {
+        fields
+            .push("free", Cell::or_dash(pool.free))
+            .push("overcommit", Cell::or_dash(spec.overcommit_percent.map(|it| format!("{it} %"))))
+            .push("fences", Cell::new(if pool.fences { "yes" } else { "no" }))
+            .push("manager", Cell::or_dash(pool.manager.as_ref().map(|host| &host.name)))
+            .push("pending removals", Cell::new(pool.pending_removals));
+    }
+    let mut table = Table::new(&["HOST", "HEALTH", "PROBLEM"]);
+    for it in &pool.problems {
+        table.row(vec![Cell::new(&it.host.name), Cell::new(it.health), Cell::new(&it.message)]);
+    }
+    let output = &invocation.output;
+    format!("{}\n{}", output.fields(&fields), output.table_or(&table, "no host reports a problem"))
+}
