@@ -9,7 +9,8 @@ const vm = { project: "default", name: "accessible" };
 
 // The type makes a new page a compile error until it is listed here.
 // A backup has a generated name, so backups/catalog.spec.ts checks its page.
-const PAGES: Record<Exclude<keyof typeof paths, "login" | "backup"> | "notFound", string> = {
+// networks.spec.ts checks the page of the network that it creates.
+const PAGES: Record<Exclude<keyof typeof paths, "login" | "backup" | "network"> | "notFound", string> = {
   overview: paths.overview(),
   vms: paths.vms(),
   vmCreate: paths.vmCreate(),
@@ -22,9 +23,12 @@ const PAGES: Record<Exclude<keyof typeof paths, "login" | "backup"> | "notFound"
   schedule: paths.schedule(vm),
   scheduleEdit: paths.scheduleEdit(vm),
   images: paths.images(),
+  pools: paths.pools(),
+  networks: paths.networks(),
   volumes: paths.volumes(),
   backups: paths.backups(),
   secrets: paths.secrets(),
+  securityGroups: paths.securityGroups(),
   hosts: paths.hosts(),
   scheduling: paths.scheduling(),
   cluster: paths.cluster(),

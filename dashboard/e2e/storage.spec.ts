@@ -1,6 +1,7 @@
-// Images and volumes.
+// Images, pools and volumes.
 
 import { execFileSync } from "node:child_process";
+import { mkdirSync } from "node:fs";
 import type { Page } from "@playwright/test";
 import { expect, test } from "./harness";
 
@@ -61,4 +62,38 @@ test("a volume is created, grown and deleted", { tag: "@long" }, async ({ admin 
   await dialog.getByRole("button", { name: "Grow" }).click();
   await expect(admin.getByRole("row", { name: "spare" })).toContainText("32 MiB");
   await remove(admin, "volume", "spare");
+});
+
+test("a pool shows its problem and recovers", { tag: "@long" }, async ({ admin }, info) => {
+  const [dialog, row] = [admin.getByRole("dialog"), admin.getByRole("row", { name: "nas" })];
+  const path = info.outputPath("nas");
+  await admin.goto("/pools");
+  await admin.getByRole("button", { name: "Create pool" }).click();
+  await dialog.getByLabel("Name").fill("nas");
+  await dialog.getByLabel("Path").fill(path);
+  await dialog.getByRole("button", { name: "Save" }).click();
+  await expect(row).toContainText("unavailable");
+  await expect(admin.getByText("hosts cannot use nas")).toBeVisible();
+  mkdirSync(`${path}/.novacron`, { recursive: true });
+  await expect(row).toContainText("ready");
+  await remove(admin, "pool", "nas");
+});
+
+test("a disk and a volume move to another pool", { tag: "@long" }, async ({ admin, fleet }) => {
+  await fleet.cli("pool create second --dir second");
+  await fleet.cli("volume create loose --size 1MiB --host h1");
+  await fleet.cli("vm create mover --image shell --memory 128MiB --stopped");
+  await fleet.cli("vm disk attach mover extra --size 1MiB");
+  const pages = { loose: "/volumes", extra: "/vms/default/mover/devices" };
+  for (const [name, url] of Object.entries(pages)) {
+    await admin.goto(url);
+    await admin.getByRole("button", { name: `Actions for ${name}` }).click();
+    await admin.getByRole("menuitem", { name: "Move" }).click();
+    await admin.getByLabel("Storage pool").fill("second");
+    await admin.getByRole("button", { name: "Move", exact: true }).click();
+    await expect(admin.getByRole("row", { name })).toContainText("second");
+  }
+  await fleet.cli("vm delete mover");
+  await fleet.cli("volume delete loose");
+  await fleet.cli("pool delete second");
 });

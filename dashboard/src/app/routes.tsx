@@ -22,6 +22,7 @@ const shellPages: RouteObject[] = [
   page("groups/:project/:group", () => import("~/pages/scheduling/groups/GroupPage")),
   page("groups/:project/:group/edit", () => import("~/pages/scheduling/groups/GroupFormPage")),
   page("images", () => import("~/pages/images/ImagesPage")),
+  page("pools", () => import("~/pages/volumes/PoolsPage")),
   page("volumes", () => import("~/pages/volumes/VolumesPage")),
   page("backups", () => import("~/pages/backups/BackupListPage")),
   page("backups/repositories", () => import("~/pages/backups/repositories/RepositoriesPage")),
@@ -34,7 +35,10 @@ const shellPages: RouteObject[] = [
     "schedules/:project/:schedule/edit",
     () => import("~/pages/backups/schedules/ScheduleFormPage"),
   ),
+  page("security-groups", () => import("~/pages/networks/SecurityGroupsPage")),
   page("secrets", () => import("~/pages/access/SecretsPage")),
+  page("networks", () => import("~/pages/networks/NetworkListPage")),
+  page("networks/:network", () => import("~/pages/networks/NetworkPage")),
   page("hosts", () => import("~/pages/hosts/HostListPage")),
   page("hosts/:host/:tab?", () => import("~/pages/hosts/HostPage")),
   page("scheduling/:tab?", () => import("~/pages/scheduling/SchedulingPage")),
@@ -60,7 +64,7 @@ export const routes: RouteObject[] = [
   {
     Component: SessionGate,
     children: [
-      page("console/:project/:vm/:kind", () => import("~/pages/console/ConsoleWindow")),
+      page("console/:project/:vm/:kind", () => import("~/pages/vm/ConsoleWindow")),
       { Component: Shell, children: shellPages },
     ],
   },

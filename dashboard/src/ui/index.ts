@@ -13,6 +13,7 @@ export * from "./form/Form";
 export * from "./form/fields";
 export * from "./form/filters";
 export * from "./form/LabelsField";
+export * from "./form/ListField";
 export * from "./Logo";
 export * from "./layout";
 export * from "./Meter";

@@ -17,17 +17,20 @@ const TOPICS: Record<string, string[]> = {
   logins: ["login", "user"],
   members: ["member", "cluster"],
   metrics: [],
+  networks: ["network", "host", "vm"],
   "openapi.json": [],
+  "project-networks": ["network"],
   roles: ACCESS,
   "schedule-preview": [],
   schedules: ["schedule"],
   "scheduling-policies": ["scheduling-policy"],
   secrets: ["secret"],
+  "security-groups": ["security-group", "vm"],
   tokens: ["token", "host", "member"],
   users: ACCESS,
   "vm-search": ["vm", "host", "operation"],
   vms: ["vm", "host", "operation"],
-  volumes: ["host", "vm", "operation"],
+  volumes: ["host", "pool", "vm", "operation"],
 };
 
 /**

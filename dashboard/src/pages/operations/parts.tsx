@@ -15,6 +15,7 @@ const CANCEL_EFFECTS: Record<string, { text: string; deletes?: boolean }> = {
   "clone-vm": { text: "This deletes the clone. The original VM is not affected.", deletes: true },
   "start-vm": { text: "The VM returns to its previous state." },
   "migrate-vm": { text: "The VM stays on its current host, unless the switchover has happened." },
+  "move-disks": { text: "The copy stops. Disks that have moved stay in the new pool." },
   "create-backup": { text: "The backup stops. Earlier backups are not affected." },
   "restore-vm": {
     text: "Unless the disks are already replaced, the VM keeps them. A new VM is deleted.",

@@ -2,9 +2,9 @@
 
 import { Plus, X } from "lucide-react";
 import type { ReactNode } from "react";
-import { type Schema, useList, usePermissions } from "~/api";
+import { type Schema, useApi, useList, usePermissions } from "~/api";
 import { formatBytes } from "~/lib/format";
-import { Button, Card, NumberField, SelectField, SizeField, TextField } from "~/ui";
+import { Button, Card, ListField, NumberField, SelectField, SizeField, TextField } from "~/ui";
 import { Binding, type SpecProps } from "./binding";
 
 interface DeviceListProps<Device> {
@@ -173,25 +173,39 @@ export function StorageFields({ spec, project, vm }: SpecProps) {
 }
 
 /** The NICs. */
-export function NetworkFields({ spec }: SpecProps) {
+export function NetworkFields({ spec, project }: SpecProps) {
+  const networks = useApi("/api/v1/project-networks", { query: { project } }).data ?? [];
   return (
     <Card title="Network">
       <div className="stack">
         <p className="muted small">
-          A NIC without a bridge or libvirt network uses the host's default network.
+          A NIC that names no network or bridge uses the default network.
         </p>
         <DeviceList noun="NIC" initial={{}} {...spec.field<Schema<"Nic">[]>("networks", [{}])}>
           {(nic) => (
             <div className="vm-form-fields">
+              <SelectField
+                label="Managed network"
+                disabled={Boolean(nic.value.bridge || nic.value.libvirt_network)}
+                {...nic.choice(
+                  "network",
+                  networks.map((it) => it.name),
+                )}
+              />
+              <ListField
+                label="IP addresses"
+                placeholder="Automatic"
+                {...nic.field<string[]>("addresses", [])}
+              />
               <TextField
                 label="Bridge"
-                disabled={Boolean(nic.value.network)}
+                disabled={Boolean(nic.value.network || nic.value.libvirt_network)}
                 {...nic.text("bridge")}
               />
               <TextField
                 label="libvirt network"
-                disabled={Boolean(nic.value.bridge)}
-                {...nic.text("network")}
+                disabled={Boolean(nic.value.network || nic.value.bridge)}
+                {...nic.text("libvirt_network")}
               />
               <NumberField label="VLAN" min={1} max={4094} {...nic.number("vlan")} />
               <SelectField

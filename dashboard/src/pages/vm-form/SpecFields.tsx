@@ -112,7 +112,7 @@ function PolicyFields({ spec }: SpecProps) {
         {...spec.field<string>("ha", "none")}
         options={[
           { value: "none", label: "Wait for the host" },
-          { value: "restart", label: "Restart from the replica" },
+          { value: "restart", label: "Restart from shared disks or the replica" },
           { value: "restore", label: "Restore from its latest backup" },
           { value: "recreate", label: "Recreate without its data" },
         ]}

@@ -1,8 +1,10 @@
 // A VM's virtual hardware, as its spec defines it.
 
+import { useState } from "react";
 import { type Schema, useList, usePermissions } from "~/api";
 import { formatByteRate, formatBytes, MISSING } from "~/lib/format";
 import { Card, EmptyState, Properties, Section, Table } from "~/ui";
+import { MoveDiskDialog } from "./migration/MoveDiskDialog";
 import type { Vm } from "./vm";
 
 const DEFAULT = "default";
@@ -24,7 +26,9 @@ function formatLimits({ iops, bytes_per_second: rate }: Schema<"IoLimits"> = {})
 }
 
 /** Lists a VM's disks, NICs, CD drives and platform settings. */
-export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
+export function DevicesTab({ vm }: { vm: Vm }) {
+  const { spec, pin, ports, project } = vm;
+  const [moving, setMoving] = useState<string>();
   const enabled = usePermissions(project).can("read", "images");
   const images = useList("/api/v1/images", { project }, { all: true, enabled });
   const imageName = (id?: string | null) => images.items.find((it) => it.id === id)?.name ?? id;
@@ -32,6 +36,7 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
     spec.image || spec.disk ? [{ ...spec.root, name: "Root disk", size: spec.disk }] : [];
   const nics = (spec.networks ?? []).map((nic, index) => ({
     ...nic,
+    ...ports?.find((port) => port.slot === nic.slot),
     name: `NIC ${index + 1}`,
   }));
   return (
@@ -55,7 +60,15 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
               { header: "Cache", secondary: true, cell: (it) => it.cache ?? DEFAULT },
               { header: "Limits", secondary: true, cell: (it) => formatLimits(it.limits) },
             ]}
+            actions={(disk) => [
+              {
+                label: "Move",
+                needs: ["write", "vms", project],
+                onSelect: () => setMoving(disk === root[0] ? "root" : disk.name),
+              },
+            ]}
           />
+          {moving && <MoveDiskDialog vm={vm} disk={moving} onClose={() => setMoving(undefined)} />}
         </Section>
         <Section title="NICs">
           <Table
@@ -65,8 +78,12 @@ export function DevicesTab({ vm: { spec, pin, project } }: { vm: Vm }) {
             empty={<EmptyState title="No NICs">Edit the VM to add one.</EmptyState>}
             columns={[
               { header: "Name", secondary: true, cell: (it) => it.name },
-              { header: "Network", cell: (it) => it.bridge ?? it.network ?? DEFAULT },
-              { header: "VLAN", width: 70, cell: (it) => it.vlan ?? MISSING },
+              {
+                header: "Network",
+                cell: (it) => it.network ?? it.bridge ?? it.libvirt_network ?? DEFAULT,
+              },
+              { header: "Addresses", cell: (it) => it.addresses?.join(", ") || MISSING },
+              { header: "VLAN", width: 70, secondary: true, cell: (it) => it.vlan ?? MISSING },
               {
                 header: "MAC address",
                 width: 160,

@@ -91,7 +91,7 @@ function Charts({ vm }: { vm: Vm }) {
 
 const ON_HOST_FAILURE = {
   none: "Wait for the host",
-  restart: "Restart from the replica",
+  restart: "Restart from shared disks or the replica",
   recreate: "Recreate from the image",
   restore: "Restore from the latest backup",
 };

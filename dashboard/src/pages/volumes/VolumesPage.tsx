@@ -6,7 +6,12 @@ import { type Schema, useList, useProject } from "~/api";
 import { formatBytes, MISSING } from "~/lib/format";
 import { useUrlState } from "~/lib/url-state";
 import { Button, CopyButton, EmptyState, Page, SearchInput, Table } from "~/ui";
-import { CreateVolumeDialog, DeleteVolumeDialog, GrowVolumeDialog } from "./dialogs";
+import {
+  CreateVolumeDialog,
+  DeleteVolumeDialog,
+  GrowVolumeDialog,
+  MoveVolumeDialog,
+} from "./dialogs";
 
 /** Lists the disks that no VM uses. */
 export default function VolumesPage() {
@@ -19,7 +24,7 @@ export default function VolumesPage() {
   }>();
   const list = useList("/api/v1/volumes", scope, { all: true });
   const rows = list.items.filter((it) =>
-    [it.name, it.host.name, it.vm?.name].join(" ").includes(search.toLowerCase()),
+    [it.name, it.host?.name, it.spec.pool, it.vm?.name].join(" ").includes(search.toLowerCase()),
   );
   return (
     <Page
@@ -58,8 +63,8 @@ export default function VolumesPage() {
           {
             header: "Host",
             secondary: true,
-            cell: (it) => it.host.name,
-            sortBy: (it) => it.host.name,
+            cell: (it) => it.host?.name ?? "any",
+            sortBy: (it) => it.host?.name ?? "",
           },
           { header: "Pool", secondary: true, cell: (it) => it.spec.pool ?? "default" },
           { header: "Last VM", secondary: true, cell: (it) => it.vm?.name ?? MISSING },
@@ -78,6 +83,11 @@ export default function VolumesPage() {
             label: "Grow",
             needs: ["write", "volumes", volume.project],
             onSelect: () => setOpen({ View: GrowVolumeDialog, volume }),
+          },
+          {
+            label: "Move",
+            needs: ["write", "volumes", volume.project],
+            onSelect: () => setOpen({ View: MoveVolumeDialog, volume }),
           },
           {
             label: "Delete",

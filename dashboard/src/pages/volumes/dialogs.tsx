@@ -1,4 +1,4 @@
-// Dialogs that create, grow and delete volumes.
+// Dialogs that create, grow, move and delete volumes.
 
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
@@ -21,12 +21,12 @@ export function CreateVolumeDialog({ onClose }: Pick<Props, "onClose">) {
   const hostField = {
     label: "Host",
     name: "/spec/host",
-    hint: "Only VMs on this host can use the volume",
-    required: true,
+    hint: "Only VMs on this host can use the volume, unless the pool is shared",
+    required: !pool,
     value: host,
     onChange: setHost,
   };
-  const body = { name, spec: { host, size, pool: pool || undefined } };
+  const body = { name, spec: { host: host || undefined, size, pool: pool || undefined } };
   const create = () =>
     unwrap(api.POST("/api/v1/volumes", { params: { query: { project } }, body }));
   return (
@@ -80,6 +80,47 @@ export function GrowVolumeDialog({ volume, onClose }: Props) {
   );
 }
 
+/** Moves a volume to another pool, and stays open until the copy has ended. */
+export function MoveVolumeDialog({ volume, onClose }: Props) {
+  const [pool, setPool] = useState("");
+  const [host, setHost] = useState("");
+  async function move() {
+    const body = { pool: pool || null, host: host || null };
+    const headers = { "Idempotency-Key": crypto.randomUUID() };
+    const request = { params: target(volume), body, headers };
+    for (;;) {
+      const { spec } = await unwrap(api.POST("/api/v1/volumes/{volume}/move", request));
+      if ((spec.pool ?? "") === pool) return;
+      await new Promise((resolve) => setTimeout(resolve, 500));
+    }
+  }
+  return (
+    <FormDialog
+      title={`Move volume ${volume.name}`}
+      submitLabel="Move"
+      onSubmit={move}
+      onClose={onClose}
+    >
+      <TextField
+        label="Storage pool"
+        name="/pool"
+        hint="Leave empty for the default pool"
+        value={pool}
+        onChange={setPool}
+      />
+      {!volume.host && (
+        <TextField
+          label="Host"
+          name="/host"
+          hint="Stores the volume, unless the new pool is shared"
+          value={host}
+          onChange={setHost}
+        />
+      )}
+    </FormDialog>
+  );
+}
+
 /** Deletes a volume after the user has typed its name. */
 export function DeleteVolumeDialog({ volume, onClose }: Props) {
   const remove = () => unwrap(api.DELETE("/api/v1/volumes/{volume}", { params: target(volume) }));
@@ -91,7 +132,7 @@ export function DeleteVolumeDialog({ volume, onClose }: Props) {
       onConfirm={remove}
       onClose={onClose}
     >
-      This permanently deletes the volume and its data from host {volume.host.name}.
+      This permanently deletes the volume and its data.
     </ConfirmDialog>
   );
 }

@@ -1,0 +1,120 @@
+// The form that creates or edits a storage pool.
+
+import { api, type Schema, unwrap } from "~/api";
+import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
+import { ListField } from "~/pages/metrics/fields";
+import { FormDialog, LabelsField, NumberField, SelectField, TextField } from "~/ui";
+
+export type Pool = Schema<"StoragePoolView">;
+type Backend = Schema<"PoolBackend">;
+
+export const BACKENDS: Record<Backend["kind"], string> = {
+  "shared-directory": "Shared directory",
+  rbd: "Ceph RBD",
+  "local-directory": "Local directory",
+};
+
+const blank = (kind: Backend["kind"]): Backend =>
+  kind === "rbd" ? { kind, monitors: [], pool: "", user: "" } : { kind, path: "" };
+
+type BackendProps = { value: Backend; onChange: (to: Backend) => void; exists: boolean };
+
+function BackendFields({ value, onChange, exists }: BackendProps) {
+  if (value.kind !== "rbd")
+    return (
+      <TextField
+        label="Path"
+        name="/spec/backend/path"
+        hint="Mount the storage there on each host first"
+        required
+        disabled={exists}
+        value={value.path}
+        onChange={(path) => onChange({ ...value, path })}
+      />
+    );
+  const bind = (key: "pool" | "user") => ({
+    name: `/spec/backend/${key}`,
+    required: true,
+    value: value[key],
+    onChange: (text: string) => onChange({ ...value, [key]: text }),
+  });
+  return (
+    <>
+      <ListField
+        label="Monitors"
+        name="/spec/backend/monitors"
+        hint="HOST or HOST:PORT, separated by commas"
+        value={value.monitors}
+        onChange={(monitors) => onChange({ ...value, monitors })}
+      />
+      <TextField label="Ceph pool" disabled={exists} {...bind("pool")} />
+      <TextField label="Ceph user" hint="Without “client.”" {...bind("user")} />
+    </>
+  );
+}
+
+/** Creates a pool, or edits `old`. */
+export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }) {
+  const { body, nameField, bind, setSpec } = useDraft(old, { backend: blank("shared-directory") });
+  const { spec } = body;
+  const save = () =>
+    old
+      ? unwrap(
+          api.PUT("/api/v1/pools/{pool}", {
+            params: { path: { pool: old.id }, header: ifUnchanged(old) },
+            body,
+          }),
+        )
+      : unwrap(api.POST("/api/v1/pools", { body }));
+  function setKind(kind: string) {
+    const backend = blank(kind as Backend["kind"]);
+    setSpec({ ...spec, backend, key: null, overcommit_percent: null });
+  }
+  return (
+    <FormDialog
+      title={old ? `Edit pool ${old.name}` : "Create pool"}
+      submitLabel="Save"
+      onSubmit={save}
+      onClose={onClose}
+    >
+      <TextField {...nameField} />
+      <SelectField
+        label="Type"
+        disabled={Boolean(old)}
+        options={Object.entries(BACKENDS).map(([value, label]) => ({ value, label }))}
+        value={spec.backend.kind}
+        onChange={setKind}
+      />
+      <BackendFields {...bind("backend")} exists={Boolean(old)} />
+      {spec.backend.kind === "rbd" && (
+        <TextField
+          label="Ceph key"
+          name="/spec/key"
+          type="password"
+          autoComplete="new-password"
+          placeholder={old && "Unchanged"}
+          required={!old}
+          value={spec.key ?? ""}
+          onChange={(key) => setSpec({ ...spec, key: key || null })}
+        />
+      )}
+      <LabelsField
+        label="Host labels"
+        hint="Empty for all hosts"
+        {...bind("host_labels")}
+        value={spec.host_labels ?? {}}
+      />
+      <ListField label="Projects" hint="Separated by commas; empty for all" {...bind("projects")} />
+      {spec.backend.kind !== "local-directory" && (
+        <NumberField
+          label="Overcommit (%)"
+          name="/spec/overcommit_percent"
+          hint="Above 100, the disks can outgrow the storage"
+          min={1}
+          value={spec.overcommit_percent ?? Number.NaN}
+          onChange={(percent) => setSpec({ ...spec, overcommit_percent: percent || null })}
+        />
+      )}
+    </FormDialog>
+  );
+}
