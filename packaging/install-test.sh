@@ -53,7 +53,7 @@ host_is_connected() { nc host list | grep -q ' connected'; }
 eventually 30 host_is_connected
 
 step "a VM runs"
-must nc image import tiny --kernel "$GUEST/vmlinuz" --initrd "$GUEST/initrd.img" --cmdline 'console=ttyS0 quiet panic=-1'
+must nc image import tiny --kernel "$GUEST/vmlinuz" --initrd "$GUEST/initrd.img" --cmdline 'console=ttyS0 quiet panic=-1 dhcp=1'
 must nc vm create web1 --image tiny --memory 128MiB
 vm_is_running() { nc vm list | grep -q 'web1.*running'; }
 eventually 60 vm_is_running
@@ -63,6 +63,8 @@ if [ "$1" = qemu:///system ]; then
     must nc vm create disk1 --image disk --memory 64MiB
     booted() { nc vm console web1 | grep -q 'NOVACRON GUEST READY'; }
     eventually 120 booted
+    has_lease() { nc vm console web1 | grep -q 'NOVACRON ADDRESS'; }
+    eventually 60 has_lease
     disk_booted() { nc vm console disk1 | grep -q 'NOVACRON DISK READY'; }
     eventually 120 disk_booted
     qemu=$(pgrep qemu-system | sort | tr '\n' ' ')

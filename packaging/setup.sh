@@ -19,10 +19,11 @@ set -eu
 
 BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
-     qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
+     qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps"
 TEST="e2fsprogs fdisk mtools ntfs-3g xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
-INTEGRATIONS="curl lvm2 pebble python3-venv rsyslog"
+INTEGRATIONS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra
+              curl lvm2 pebble python3-venv rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
@@ -58,9 +59,10 @@ apt() {
 }
 
 # Before QEMU 9.0, emulated guests lose writes during live migration. Installs a newer QEMU from
-# backports if there is one, without changing the system's APT sources.
+# backports if there is one, without changing the system's APT sources. The argument is a further
+# package that must have QEMU's version.
 install_newer_qemu() {
-    offered=$(apt-cache policy qemu-system-x86 | awk '/Candidate:/ { print $2 }')
+    offered=$(apt-cache policy "${1:-qemu-system-x86}" | awk '/Candidate:/ { print $2 }')
     if dpkg --compare-versions "$offered" ge 1:9.0; then return 0; fi
     release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
     mirror=$(apt-get indextargets --format '$(REPO_URI)' "Created-By: Packages" \
@@ -72,7 +74,7 @@ install_newer_qemu() {
     {
         apt -o "Dir::Etc::SourceParts=$sources" update &&
             apt -o "Dir::Etc::SourceParts=$sources" install -y --no-install-recommends \
-                -t "$release-backports" qemu-system-x86 qemu-utils
+                -t "$release-backports" qemu-system-x86 qemu-utils "$@"
     } || say "no newer QEMU in $release-backports: emulated guests will be paused while they migrate"
     rm -rf "$sources"
 }
@@ -111,7 +113,10 @@ install_packages() {
         # shellcheck disable=SC2086
         say "installing" $missing
         apt update || say "could not refresh the package lists; using the cached lists"
-        case "$missing" in *qemu*) install_newer_qemu ;; esac
+        case "$missing" in
+        *qemu-block-extra*) install_newer_qemu qemu-block-extra ;;
+        *qemu*) install_newer_qemu ;;
+        esac
         # shellcheck disable=SC2086 # a list of words on purpose
         apt install -y --no-install-recommends $missing || die "could not install:$missing"
     done

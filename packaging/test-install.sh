@@ -14,7 +14,7 @@ HYPERVISOR=${1:-qemu:///system}
 BASE=target/nspawn/base
 # Time limit of the test, in seconds.
 LIMIT=${LIMIT:-1800}
-PACKAGES=apparmor,ca-certificates,systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base
+PACKAGES=apparmor,ca-certificates,systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base,nftables
 LIBVIRT=libnbd0,libvirt-daemon,libvirt-daemon-system,libvirt-daemon-driver-qemu,libvirt-clients,qemu-system-x86,ovmf,swtpm-tools
 
 [ "$(id -u)" -eq 0 ] || { echo "test-install: needs root" >&2; exit 1; }
@@ -103,7 +103,7 @@ boot() {
         mkdir "$cgroup/$name-$1"
         echo $BASHPID >"$cgroup/$name-$1/cgroup.procs"
     done
-    # libvirt's default network needs to write to the container's /proc/sys/net.
+    # The network service needs to write to the container's /proc/sys/net.
     export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
     exec timeout $((LIMIT + 60)) systemd-nspawn --quiet --bind-ro="$PWD/$GUEST:/novacron-test/guest" \
         --bind="$run/shared:/novacron-test/shared" --directory="$run/$1" --boot --register=no --keep-unit \
