@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use novacron_protocol::api::vm::VmStatus;
 
-use crate::lab::fleet::Fleet;
+use crate::lab::fleet::{Fleet, SMALL};
 use crate::lab::guest::{self, Guest};
 use crate::lab::hypervisor::{self, Acceleration, Driver};
 use crate::lab::{Lab, Plan, binaries, privilege, teardown};
@@ -43,6 +43,9 @@ pub fn run(ending: Ending) -> Result<()> {
     lab.add_repository()?;
     let fleet = lab.fleet();
     run_vms(&mut narrator, &fleet, &lab.guest, driver)?;
+    if driver == Driver::Qemu {
+        show_network(&mut narrator, &lab)?;
+    }
     kill_leader(&mut narrator, &mut lab, &fleet, driver)?;
     show_fleet(&mut narrator, &fleet)?;
     restart_leader(&mut narrator, &mut lab, &fleet)?;
@@ -105,6 +108,7 @@ fn build_lab(narrator: &mut Narrator, driver: Driver) -> Result<Lab> {
     if driver == Driver::Qemu {
         narrator.step("libvirt", "starting a libvirtd on each host");
         lab.start_hypervisors()?;
+        lab.hosts.iter_mut().try_for_each(|host| host.network.start())?;
         narrator.done("libvirtd is running on each host");
     }
     Ok(lab)
@@ -130,12 +134,20 @@ fn start_fleet(narrator: &mut Narrator, lab: &mut Lab) -> Result<()> {
 
 fn run_vms(narrator: &mut Narrator, fleet: &Fleet, guest: &Guest, driver: Driver) -> Result<()> {
     narrator.step("image", "importing the image");
-    fleet.import_linux(IMAGE, guest)?;
+    fleet.import_with_disk(IMAGE, guest, guest::WITH_DHCP)?;
     narrator.done("image `tiny` imported and replicated to the members");
+
+    let mut options = [SMALL.as_slice(), &["--image", IMAGE, "--detach"]].concat();
+    if driver == Driver::Qemu {
+        narrator.step("network", "creating an overlay network");
+        fleet.cli.run(&["network", "create", NETWORK, "--vxlan", "--nat", "--subnet", SUBNET])?;
+        narrator.done(&format!("VXLAN network `{NETWORK}` with subnet {SUBNET} on all hosts"));
+        options.extend(["--network", NETWORK]);
+    }
 
     narrator.step("vms", "creating four VMs");
     for vm in VMS {
-        fleet.create_detached(vm, IMAGE)?;
+        fleet.cli.run(&[&["vm", "create", vm], options.as_slice()].concat())?;
     }
     for (at, vm) in VMS.iter().enumerate() {
         narrator.progress(&format!("{at} of {} running", VMS.len()));
@@ -162,6 +174,26 @@ fn show_consoles(narrator: &mut Narrator, fleet: &Fleet) -> Result<()> {
     }
     narrator.done("all four guests booted and printed their UUID");
     narrator.shows("novacron vm console NAME", &text);
+    Ok(())
+}
+
+/// Shows the guests' addresses, and has one guest ping another on a different host by its name.
+fn show_network(narrator: &mut Narrator, lab: &Lab) -> Result<()> {
+    narrator.step("network", "waiting for the DHCP leases");
+    let fleet = lab.fleet();
+    let mut hosts = Vec::new();
+    for vm in VMS {
+        fleet.wait_address(vm, LIMIT)?;
+        hosts.push((vm, fleet.vm(vm)?.host.context("a running VM has a host")?.name));
+    }
+    let (from, here) = &hosts[0];
+    let (to, there) = hosts.iter().find(|it| it.1 != *here).context("all VMs are on one host")?;
+    wait::for_true("a ping across hosts", LIMIT, || {
+        lab.guest_shell(from, &format!("ping -c 1 {to}")).map(|_| true)
+    })?;
+    narrator.done(&format!("{from} on {here} resolved and pinged {to} on {there}"));
+    let addresses = fleet.cli.run(&["network", "addresses", NETWORK])?;
+    narrator.shows(&format!("novacron network addresses {NETWORK}"), &addresses);
     Ok(())
 }
 
@@ -277,6 +309,8 @@ fn seconds(time: Duration) -> String {
 /// Name of the demo's test fleet.
 pub const NAME: &str = "demo";
 const IMAGE: &str = "tiny";
+const NETWORK: &str = "apps";
+const SUBNET: &str = "10.20.0.0/24";
 const VMS: [&str; 4] = ["web-1", "web-2", "db-1", "cache-1"];
 const AFTER: &str = "after-1";
 /// Timeout of each demo step, long enough for a loaded machine with two cores.

@@ -16,9 +16,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use novacron_protocol::storage::pool::{PoolState, StoragePoolView};
 
 pub mod agent;
 pub mod binaries;
+pub mod ceph;
 pub mod cli;
 pub mod fleet;
 pub mod guest;
@@ -224,6 +226,15 @@ impl Lab {
         self.hosts[at].agent.start()
     }
 
+    /// Starts the network service of every QEMU host, and waits for the network `default`.
+    ///
+    /// # Errors
+    /// If a service fails to start or to set up the network.
+    pub fn start_network_services(&mut self) -> Result<()> {
+        self.hosts.iter_mut().try_for_each(|host| host.network.start())?;
+        self.fleet().wait_network("default", self.plan.hosts, START_LIMIT)
+    }
+
     /// Returns a handle that runs the `novacron` CLI against this test fleet as the admin user.
     pub fn cli(&self) -> Cli {
         let context = self.dir.join("admin.toml");
@@ -267,6 +278,16 @@ impl Lab {
         self.cli().run(&["vm", "create", "-f", &file.to_string_lossy()]).map(drop)
     }
 
+    /// Runs `script` with `sh -e` in the Linux test guest `vm`, and returns its output.
+    ///
+    /// # Errors
+    /// If the VM does not run, or the script fails.
+    pub fn guest_shell(&self, vm: &str, script: &str) -> Result<String> {
+        let vm = self.fleet().vm(vm)?;
+        let host = vm.host.context("the VM has no host")?;
+        self.host(host.name.as_str())?.guest_shell(&vm.meta.id.to_string(), script)
+    }
+
     /// Looks up a host of the test fleet by name.
     ///
     /// # Errors
@@ -298,6 +319,22 @@ impl Lab {
             &dir.to_string_lossy(),
             "--default",
         ])?;
+        Ok(dir)
+    }
+
+    /// Creates a pool in a directory that all hosts share, and returns the directory. With several
+    /// hosts, waits until they have proven that locks work.
+    ///
+    /// # Errors
+    /// If a host cannot use the pool.
+    pub fn add_shared_pool(&self, name: &str) -> Result<PathBuf> {
+        let (cli, dir) = (self.cli(), self.dir().join(format!("pool-{name}")));
+        fs::create_dir_all(dir.join(".novacron"))?;
+        cli.run(&["pool", "create", name, "--shared", &dir.to_string_lossy()])?;
+        crate::wait::for_true("the pool to be ready", Duration::from_secs(60), || {
+            let pool: StoragePoolView = cli.json(&["pool", "show", name])?;
+            Ok(pool.state == PoolState::Ready && (pool.fences || pool.hosts == 1))
+        })?;
         Ok(dir)
     }
 
@@ -347,7 +384,7 @@ impl Lab {
         fs::create_dir_all(&kept)?;
         let names = self.members.iter().map(Member::name).chain(self.hosts.iter().map(Host::name));
         for name in names {
-            for log in ["member.log", "agent.log", "libvirtd.log"] {
+            for log in ["member.log", "agent.log", "network.log", "libvirtd.log"] {
                 let _ =
                     fs::copy(self.dir.join(&name).join(log), kept.join(format!("{name}-{log}")));
             }

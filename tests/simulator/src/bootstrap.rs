@@ -4,15 +4,19 @@ use novacron_controlplane::raft::{HardState, StoredSnapshot};
 use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::command::{ClusterCommand, ImageCommand, NewImage, Redemption};
 use novacron_controlplane_core::resources::member::MemberSpec;
+use novacron_controlplane_core::resources::pool::StoragePoolSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::storage::pool::{
+    LockSupport, PoolBackend, PoolHealth, PoolReport, PoolSettings,
+};
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, ClusterId, Digest, HostId, ImageId, Labels, MemberId, Name, OperationId, Term,
-    Timestamp, TokenId, UserId,
+    ByteCount, ClusterId, Digest, HostId, ImageId, Labels, MemberId, Name, ObjectId, OperationId,
+    Term, Timestamp, TokenId, UserId,
 };
 use uuid::Uuid;
 
@@ -21,7 +25,11 @@ use crate::env::release;
 const SECRET: Digest = Digest([1; 32]);
 
 /// The snapshot and hard state with which the first member starts.
-pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardState) {
+pub fn first_snapshot(
+    members: usize,
+    hosts: usize,
+    has_shared_pool: bool,
+) -> (StoredSnapshot, HardState) {
     let mut state = State::default();
     let mut apply = |command| {
         let index = state.applied().next();
@@ -46,6 +54,9 @@ pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardStat
         let number = u8::try_from(100 + node).expect("there are a few hosts");
         apply(redeem(JoinRole::Host, number, host_name(node), host_id(node), None));
     }
+    if has_shared_pool {
+        apply(Command::create(pool()));
+    }
     StoredSnapshot::single_voter(&state, MemberId(1), Term(1)).expect("the initial state is small")
 }
 
@@ -60,6 +71,20 @@ pub fn host_name(node: usize) -> Name {
 /// Returns the labels of a host. Each rack has two hosts.
 pub fn host_labels(node: usize) -> Labels {
     Labels::from_pairs(["site=a", &format!("rack=r{}", node / 2)]).expect("the labels are valid")
+}
+
+/// The shared pool of test cases that have one.
+pub fn pool() -> Manifest<StoragePoolSpec> {
+    let settings = PoolSettings::new(PoolBackend::SharedDirectory { path: "/shared".to_owned() });
+    let name = "shared".parse().expect("the name is valid");
+    let id = ObjectId::from_uuid(Uuid::from_u128(1));
+    Manifest::new(id, name, StoragePoolSpec { settings, key: None })
+}
+
+/// What every host reports about the shared pool.
+pub fn pool_report() -> PoolReport {
+    let ready = PoolReport::new(pool().id, PoolHealth::Ready);
+    PoolReport { token: Some(ready.id), locks: LockSupport::Working, ..ready }
 }
 
 pub fn image_id() -> ImageId {

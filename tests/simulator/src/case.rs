@@ -28,6 +28,8 @@ pub struct TestCase {
     /// Whether this test case may create high-availability VMs (`ha = recreate`). If so, the
     /// simulator keeps clock drift small, because these VMs rely on time-based host leases.
     pub has_leases: bool,
+    /// Whether the high-availability VMs have their disks in a shared pool that fences.
+    pub has_shared_pool: bool,
     /// Whether the number of clients or the list of faults was changed, so that the seed alone does
     /// not reproduce this test case.
     pub is_altered: bool,
@@ -54,13 +56,29 @@ impl TestCase {
         let mut faults = faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts);
         let has_leases =
             !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
+        let has_shared_pool = has_leases && seed % 5 == 4;
+        for fault in faults.iter_mut().filter(|it| has_shared_pool && it.number.is_multiple_of(2)) {
+            if let FaultKind::HostPartition { host } | FaultKind::AgentStops { host } = fault.kind {
+                fault.kind = FaultKind::HostFrozen { host };
+            }
+        }
         if let Some(kept) = &limits.faults {
             faults.retain(|fault| kept.contains(&fault.number));
         }
         let length = limits.length.max(WARM_UP + QUIET_PERIOD);
         let clients = limits.clients.unwrap_or(clients);
         let is_altered = limits.clients.is_some() || limits.faults.is_some();
-        let case = Self { seed, members, hosts, clients, length, faults, has_leases, is_altered };
+        let case = Self {
+            seed,
+            members,
+            hosts,
+            clients,
+            length,
+            faults,
+            has_leases,
+            has_shared_pool,
+            is_altered,
+        };
         case.within_length()
     }
 

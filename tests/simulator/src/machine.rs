@@ -8,12 +8,14 @@ mod hypervisor;
 mod migration;
 mod reporter;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use novacron_agent_core::{
     HostAction, HostReconciler, JournalState, JournalUpdate, TaskOutcome, VmTask,
 };
 use novacron_protocol::host::{HostCapacity, HostInventory};
+use novacron_protocol::vm::{TargetState, lease};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{ByteCount, Generation, HostId, MemberId, VcpuCount, VmId};
 
@@ -31,6 +33,8 @@ pub struct Machine {
     journal: JournalState,
     pub hypervisor: Hypervisor,
     fencer: Fencer,
+    /// VMs whose start ended after the deadline of the lease.
+    late_starts: BTreeSet<VmId>,
     rng: SimRng,
     /// Number of times that the agent has started.
     pub incarnation: u32,
@@ -80,7 +84,7 @@ pub struct AgentTurn {
 }
 
 impl Machine {
-    pub fn new(node: usize, mut rng: SimRng) -> Self {
+    pub fn new(node: usize, has_shared_pool: bool, mut rng: SimRng) -> Self {
         // Give the simulated hosts few CPUs and little memory, so that a VM sometimes fits on no
         // host.
         let capacity = HostCapacity {
@@ -92,6 +96,7 @@ impl Machine {
         // CPUs are overcommitted, so that a host can be overloaded.
         inventory.cpu.threads = capacity.cpus.0 / 2;
         inventory.labels = bootstrap::host_labels(node);
+        inventory.pool_reports.extend(has_shared_pool.then(bootstrap::pool_report));
         inventory.address = Some(([10, 0, 1, node as u8], 1).into());
         Self {
             id: bootstrap::host_id(node),
@@ -99,6 +104,7 @@ impl Machine {
             journal: JournalState::default(),
             hypervisor: Hypervisor::default(),
             fencer: Fencer::default(),
+            late_starts: BTreeSet::new(),
             rng,
             incarnation: 0,
             turns: 0,
@@ -171,8 +177,13 @@ impl Machine {
 
     /// Returns whether the host may stop `vm` without a client request. This is allowed if the
     /// host's lease to run the VM is about to expire, or if the VM has failed over to another host.
+    /// The lease is no reason to stop a running VM with shared disks.
     pub fn may_halt(&self, now: Duration, vm: VmId) -> bool {
-        self.fencer.may_halt(now, vm)
+        if self.hypervisor.epoch(vm).is_none() {
+            return self.fencer.may_halt(now, vm);
+        }
+        let desired = self.journal.desired.vms.iter().find(|it| it.id == vm);
+        self.late_starts.contains(&vm) || desired.is_some_and(|it| it.target == TargetState::Absent)
     }
 
     /// Returns the version of the agent's desired state, or `None` if the agent is stopped.
@@ -281,6 +292,10 @@ impl Machine {
             }
             AgentWork::Task { vm, task } => {
                 let outcome = self.hypervisor.execute(vm, &task);
+                let expiry = lease::expiry(self.fencer.lease_start(), None);
+                if task == VmTask::Start && now + lease::FENCE_MARGIN >= expiry {
+                    self.late_starts.insert(vm);
+                }
                 if matches!(task, VmTask::Shutdown) && outcome == TaskOutcome::Done {
                     // Some guests ignore the ACPI shutdown request.
                     let reacts = self.rng.chance(850);

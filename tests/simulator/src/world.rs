@@ -6,6 +6,7 @@ mod faults;
 mod machines;
 mod members;
 pub mod queue;
+mod storage;
 
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,7 @@ pub struct World {
     members: Vec<Member>,
     machines: Vec<Machine>,
     sessions: Sessions,
+    shared_disks: storage::SharedDisks,
     clients: Vec<Client>,
     /// Active faults, each with the member that it affects.
     active: Vec<(usize, usize)>,
@@ -125,6 +127,8 @@ pub struct RunSummary {
     pub partitions: u64,
     pub failovers: u64,
     pub migrations: u64,
+    /// Number of running guests that lost their shared disks to another host.
+    pub fenced_guests: u64,
     /// Number of VMs that instance groups created.
     pub instances: u64,
     pub trace: u64,
@@ -137,7 +141,9 @@ impl World {
         let members = members::create(&case, &mut rng);
         let client = |node| Client::new(node, &case, rng.fork());
         let clients = (0..case.clients).map(client).collect();
-        let machines = (0..case.hosts).map(|node| Machine::new(node, rng.fork())).collect();
+        let machines = (0..case.hosts)
+            .map(|node| Machine::new(node, case.has_shared_pool, rng.fork()))
+            .collect();
         let mut queue = EventQueue::default();
         for node in 0..case.members {
             queue.schedule(Duration::from_millis(node as u64), Event::Start(node));
@@ -164,6 +170,7 @@ impl World {
             members,
             machines,
             sessions: Sessions::default(),
+            shared_disks: storage::SharedDisks::default(),
             clients,
             active: Vec::new(),
             trace_log,
@@ -274,6 +281,7 @@ impl World {
             return broken("the cluster version was never raised".to_owned());
         }
         self.checks.conclude(&states[0])?;
+        self.check_fenced_guests_are_gone()?;
         Ok(RunSummary {
             events: self.events,
             entries: states[0].applied().0,
@@ -288,6 +296,7 @@ impl World {
             partitions: self.case.faults.iter().filter(|it| it.kind.is_partition()).count() as u64,
             failovers: self.checks.fleet.failovers(),
             migrations: self.checks.fleet.migrations(),
+            fenced_guests: self.shared_disks.fenced_guests,
             instances: self.checks.fleet.instances(),
             trace: self.trace,
         })

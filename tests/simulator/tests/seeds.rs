@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use novacron_simulator::case::{CaseLimits, TestCase};
+use novacron_simulator::env::disk::SurvivingWrites;
 use novacron_simulator::env::faults::{Fault, FaultKind, FaultTarget};
 use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
@@ -39,6 +40,32 @@ fn rolling_upgrade_keeps_all_invariants() {
     let faults = (0..3).map(upgrade).collect();
     let case = TestCase { members: 3, faults, ..TestCase::new(1, &limits(LENGTH)) };
     assert_eq!(run(&case, TraceLog::default()).err(), None);
+}
+
+#[test]
+fn shared_pool_fences_a_frozen_host_and_outlasts_the_members() {
+    let fault = |number, at_s, until_s, kind| {
+        let [at, until] = [at_s, until_s].map(Duration::from_secs);
+        Fault { number, at, until, kind }
+    };
+    let faults = vec![
+        fault(0, 20, 80, FaultKind::Blackout(SurvivingWrites::Everything)),
+        fault(1, 90, 125, FaultKind::HostFrozen { host: 0 }),
+        fault(2, 90, 125, FaultKind::HostFrozen { host: 1 }),
+    ];
+    // In some runs, the frozen hosts have no running HA VM.
+    let fences_a_guest = (0..40).step_by(2).any(|seed| {
+        let case = TestCase {
+            members: 3,
+            hosts: 4,
+            has_leases: true,
+            has_shared_pool: true,
+            faults: faults.clone(),
+            ..TestCase::new(seed, &limits(Duration::from_secs(165)))
+        };
+        run(&case, TraceLog::default()).expect("no violation").fenced_guests > 0
+    });
+    assert!(fences_a_guest);
 }
 
 #[test]

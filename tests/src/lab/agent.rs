@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::binaries::Binaries;
 use super::cli::Cli;
@@ -11,6 +12,7 @@ use super::guest;
 use super::hypervisor::{self, Acceleration, Domain, Driver, Libvirtd};
 use super::namespace::{HostNamespace, NetNamespace};
 use super::process::{self, Daemon};
+use crate::wait;
 
 /// The name of a VM's boot disk in [`Host::vm_dir`].
 pub const BOOT_DISK: &str = "disk.qcow2";
@@ -24,6 +26,8 @@ pub struct Host {
     /// The host's libvirtd; `None` unless the lab uses QEMU.
     pub libvirtd: Option<Libvirtd>,
     pub agent: Daemon,
+    /// The network service, which only tests of managed networks start.
+    pub network: Daemon,
     binary: PathBuf,
     config: PathBuf,
     data: PathBuf,
@@ -48,12 +52,15 @@ impl Host {
         let space = HostNamespace::create(net, &dir, &cache)?;
         let config = dir.join("agent.toml");
         fs::write(&config, agent_config(number, &data, hypervisor))?;
-        let mut argv = space.entry()?;
-        let run = [&binaries.agent, Path::new("run"), Path::new("--config"), &config];
-        argv.extend(run.map(|part| part.to_string_lossy().into_owned()));
-        let agent = Daemon::new(&host_name(number), argv, &dir.join("agent.log"));
+        let daemon = |command: &str, log: &str| {
+            let mut argv = space.entry()?;
+            let run = [&binaries.agent, Path::new(command), Path::new("--config"), &config];
+            argv.extend(run.map(|part| part.to_string_lossy().into_owned()));
+            anyhow::Ok(Daemon::new(&host_name(number), argv, &dir.join(log)))
+        };
+        let (agent, network) = (daemon("run", "agent.log")?, daemon("network", "network.log")?);
         let binary = binaries.agent.clone();
-        Ok(Self { number, space, libvirtd: None, agent, binary, config, data })
+        Ok(Self { number, space, libvirtd: None, agent, network, binary, config, data })
     }
 
     /// Starts the host's libvirtd, configuring it on first use.
@@ -110,7 +117,7 @@ impl Host {
     ///
     /// # Errors
     /// If the file cannot be updated or the agent cannot be restarted.
-    pub fn set_metrics_interval(&mut self, interval: std::time::Duration) -> Result<()> {
+    pub fn set_metrics_interval(&mut self, interval: Duration) -> Result<()> {
         let old = fs::read_to_string(&self.config)?;
         let kept = old.split_inclusive('\n').filter(|it| !it.starts_with("metrics_interval_ms"));
         let (kept, ms) = (kept.collect::<String>(), interval.as_millis());
@@ -129,26 +136,37 @@ impl Host {
         self.agent.start()
     }
 
-    /// Simulates power loss by killing the guests, libvirtd and the agent.
+    /// Simulates power loss by killing the host's processes and removing its managed networks.
     ///
     /// # Errors
     /// If a process cannot be killed.
     pub fn power_off(&mut self) -> Result<()> {
         self.space.kill_all()?;
         self.agent.kill()?;
+        if self.has_networks() {
+            self.network.kill()?;
+            self.space.shell("nft flush ruleset; ip link delete group 20035 || true")?;
+        }
         // Delete the host's lease file to mimic a reboot. A real reboot changes the kernel's boot
         // ID, which invalidates the file.
         let _ = fs::remove_file(self.data.join("lease.bin"));
         self.libvirtd.as_mut().map_or(Ok(()), Libvirtd::kill)
     }
 
-    /// Restarts libvirtd and the agent after [`Self::power_off`].
+    /// Restarts the daemons after [`Self::power_off`].
     ///
     /// # Errors
-    /// If either daemon fails to start.
+    /// If a daemon fails to start.
     pub fn power_on(&mut self) -> Result<()> {
+        if self.has_networks() {
+            self.network.start()?;
+        }
         self.start_libvirtd()?;
         self.agent.start()
+    }
+
+    fn has_networks(&self) -> bool {
+        self.data.join("network").exists()
     }
 
     pub fn name(&self) -> String {
@@ -161,6 +179,28 @@ impl Host {
     /// If `virsh` fails.
     pub fn domains(&self) -> Result<Vec<Domain>> {
         hypervisor::domains(&self.space)
+    }
+
+    /// Runs `script` with `sh -e` in the Linux test guest `uuid`, and returns its output.
+    ///
+    /// # Errors
+    /// If the guest's agent does not respond, or the script fails.
+    pub fn guest_shell(&self, uuid: &str, script: &str) -> Result<String> {
+        let ask = |request: &str| {
+            hypervisor::virsh(&self.space, &["qemu-agent-command", uuid, "--timeout=60", request])
+        };
+        wait::for_true("the guest agent", Duration::from_secs(60), || {
+            ask(r#"{"execute":"guest-get-osinfo"}"#).map(|_| true)
+        })?;
+        let hex = script.bytes().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        let response = ask(&format!(r#"{{"execute":"test-shell","script":"{hex}"}}"#))?;
+        let mut response: serde_json::Value = serde_json::from_str(&response)?;
+        let (status, hex): (u8, String) = serde_json::from_value(response["return"].take())?;
+        let digits: Vec<u32> = hex.chars().filter_map(|digit| digit.to_digit(16)).collect();
+        let output: String =
+            digits.chunks_exact(2).filter_map(|it| char::from_u32(it[0] * 16 + it[1])).collect();
+        ensure!(status == 0, "`{script}` exited with status {status} in the guest: {output}");
+        Ok(output)
     }
 
     /// Returns the agent's data directory.

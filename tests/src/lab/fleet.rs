@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use novacron_protocol::api::member::{MemberRole, MemberView};
 use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::network::view::NetworkView;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -236,6 +238,30 @@ impl Fleet {
         let uuid = self.vm(vm)?.meta.id.to_string();
         wait::until(&format!("the boot marker of {vm}"), limit, || {
             Ok(Some(self.console(vm)?).filter(|console| guest::boots(console, &uuid) > 0))
+        })
+    }
+
+    /// Waits until `hosts` hosts have set up the managed network `name`.
+    ///
+    /// # Errors
+    /// If they have not within `limit`.
+    pub fn wait_network(&self, name: &str, hosts: u8, limit: Duration) -> Result<()> {
+        wait::for_true(&format!("network {name}"), limit, || {
+            let NetworkView { status, .. } = self.cli.json(&["network", "show", name])?;
+            ensure!(status.hosts_ready == u32::from(hosts), "{status:?}");
+            Ok(true)
+        })
+    }
+
+    /// Waits until a guest booted with [`guest::WITH_DHCP`] has a lease, and returns its address.
+    ///
+    /// # Errors
+    /// If the guest gets no lease within `limit`.
+    pub fn wait_address(&self, vm: &str, limit: Duration) -> Result<Ipv4Addr> {
+        let address =
+            |line: &str| line.strip_suffix('\n')?.strip_prefix(guest::ADDRESS)?.trim().parse().ok();
+        wait::until(&format!("the DHCP lease of {vm}"), limit, || {
+            Ok(self.console(vm)?.split_inclusive('\n').rev().find_map(address))
         })
     }
 

@@ -56,6 +56,11 @@ pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr
 /// Kernel argument that makes the test guest continuously write and verify its disk and 24 MiB of
 /// memory.
 pub const AT_WORK: &str = "work=24";
+/// Kernel argument that makes the test guest configure its first NIC by DHCP, and echo TCP
+/// connections on port 7.
+pub const WITH_DHCP: &str = "dhcp=1";
+/// Console marker printed for each DHCP lease, followed by the address.
+pub const ADDRESS: &str = "NOVACRON ADDRESS";
 
 impl Guest {
     /// Returns the guest files in `cache`, rebuilding them if they are missing or outdated.
@@ -67,7 +72,8 @@ impl Guest {
         let _turn = process::lock(&cache.join("lock"))?;
         let guest = Self::in_dir(cache);
         let stamp = cache.join("stamp");
-        let recipe = format!("{INIT}{WORK}{AGENT}{POWER_BUTTON}{}", include_str!("guest.rs"));
+        let recipe =
+            format!("{INIT}{WORK}{AGENT}{NETWORK}{POWER_BUTTON}{}", include_str!("guest.rs"));
         if fs::read_to_string(&stamp).is_ok_and(|built| built == recipe) {
             return Ok(guest);
         }
@@ -175,6 +181,7 @@ fn build_initrd(work: &Path, modules: &Path, initrd: &Path) -> Result<()> {
         ("init", INIT),
         ("bin/work", WORK),
         ("bin/agent", AGENT),
+        ("bin/network", NETWORK),
         ("etc/acpi/PWRF/00000080", POWER_BUTTON),
     ] {
         fs::write(root.join(path), text)?;
@@ -271,6 +278,7 @@ const MODULES: [&str; 22] = [
 ];
 const WORK: &str = include_str!("../../guest/work");
 const AGENT: &str = include_str!("../../guest/agent");
+const NETWORK: &str = include_str!("../../guest/network");
 const INIT: &str = include_str!("../../guest/init");
 const POWER_BUTTON: &str = include_str!("../../guest/power-button");
 

@@ -33,7 +33,7 @@ disks = [
     { name = "data", size = "3MiB", cache = "none", pool = "fast" },
     { name = "logs", size = "5MiB", bus = "scsi" },
 ]
-networks = [{ bridge = "br0", mac = "52:54:00:12:34:56" }, { network = "lan" }, {}]
+networks = [{ bridge = "br0", mac = "52:54:00:12:34:56" }, { libvirt_network = "lan" }, {}]
 
 [cloud_init]
 user_data = '''
@@ -88,7 +88,7 @@ fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
         found("h2 with vda vdb sda")?;
         let id = fleet.vm(VM)?.meta.id.to_string();
         let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
-        ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
+        ensure!(files.matches("/fast/").count() == 2, "two disks belong in the pool: {files}");
 
         // The console log migrates with the VM, so it must still show the boot on the source host.
         let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
@@ -168,12 +168,15 @@ fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
         net.ip(&["link", "add", bridge, "up", "type", "bridge"])?;
         net.ip(&["address", "add", &format!("10.0.{nic}.{}/24", host.number), "dev", bridge])?;
     }
-    let (lan, pool) = (host.space.dir().join("lan.xml"), host.space.dir().join("fast"));
+    let lan = host.space.dir().join("lan.xml");
     let xml = "<network><name>lan</name><forward mode='bridge'/><bridge name='br1'/></network>";
     fs::write(&lan, xml)?;
     virsh(&host.space, &["net-define", &lan.to_string_lossy()])?;
-    fs::create_dir(&pool)?;
-    host.configure(&format!("bridge = '{default}'\npools = {{ fast = '{}' }}", pool.display()))?;
+    match host.number {
+        1 => fleet.cli.run(&["pool", "create", "fast", "--dir=fast", "--host-label=rack=r1"])?,
+        _ => fleet.cli.run(&["pool", "update", "fast", "--all-hosts"])?,
+    };
+    host.configure(&format!("bridge = '{default}'"))?;
     wait::for_true("the host to report its bridge, network and pool", LIMIT, || {
         let shown = fleet.cli.run(&["host", "show", &host.name()])?;
         Ok(["br0", "lan", "fast"].iter().all(|it| shown.contains(it)))

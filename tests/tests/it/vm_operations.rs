@@ -496,7 +496,7 @@ const TEXTS: &[(&str, &str)] = &[
     ("disks = [{ name = 'd', size = 1, pool = @ }]", "spec.disks.0.pool"),
     ("disks = [{ name = 'd', size = 1, volume = @ }]", "spec.disks.0.volume"),
     ("networks = [{ bridge = @ }]", "spec.networks.0.bridge"),
-    ("networks = [{ network = @ }]", "spec.networks.0.network"),
+    ("networks = [{ libvirt_network = @ }]", "spec.networks.0.libvirt_network"),
     ("networks = [{ mac = @ }]", "spec.networks.0.mac"),
     ("networks = [{ model = @ }]", "spec.networks.0.model"),
     ("cloud_init = { hostname = @ }", "spec.cloud_init.hostname"),
@@ -514,7 +514,7 @@ fn invalid_specs(fleet: &Fleet) -> Result<()> {
         ("disk = '99999TiB'", "spec.disk"),
         ("cpus = 100000", "spec.cpus"),
         ("cloud_init = { ssh_keys = [\"a\\nroot:x\"] }", "spec.cloud_init.ssh_keys.0"),
-        ("root = { pool = 'nowhere' }", "no host has a pool nowhere"),
+        ("root = { pool = 'nowhere' }", "there is no pool nowhere"),
     ];
     let absurd = absurd.map(|(line, why)| (line.to_owned(), why));
     let injected = [r#""x'/><evil a='\"""#, "'../../etc'"].into_iter().flat_map(|evil| {

@@ -7,7 +7,7 @@ use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, NewVm, OperationCommand, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::{Command, Outcome};
-use novacron_protocol::vm::{HaPolicy, OnDrift, StopMode, VmSpec};
+use novacron_protocol::vm::{DataDisk, HaPolicy, OnDrift, StopMode, VmSpec};
 use novacron_protocol::{ByteCount, OperationId, VcpuCount, VmId};
 
 use super::{ClientIntent, ClientReply};
@@ -24,6 +24,7 @@ pub(super) struct FleetWorkload {
     hosts: usize,
     has_leases: bool,
     has_rules: bool,
+    has_shared_pool: bool,
     created: u32,
     vms: Vec<VmId>,
     /// The VM operation that this client requested most recently.
@@ -36,7 +37,18 @@ impl FleetWorkload {
     pub(super) fn new(node: usize, case: &TestCase) -> Self {
         let (hosts, has_leases, has_rules) = (case.hosts, case.has_leases, case.has_scheduling());
         let (vms, last, creating, deleting) = (Vec::new(), None, None, None);
-        Self { node, hosts, has_leases, has_rules, created: 0, vms, last, creating, deleting }
+        Self {
+            node,
+            hosts,
+            has_leases,
+            has_rules,
+            has_shared_pool: case.has_shared_pool,
+            created: 0,
+            vms,
+            last,
+            creating,
+            deleting,
+        }
     }
 
     pub(super) fn next_request(&mut self, rng: &mut SimRng) -> (ClientIntent, Option<Command>) {
@@ -102,6 +114,12 @@ impl FleetWorkload {
         spec.stop_timeout = "10s".parse().expect("a valid duration");
         if self.has_leases && rng.chance(600) {
             spec.ha = HaPolicy::Recreate;
+            if self.has_shared_pool {
+                let pool = bootstrap::pool().name;
+                let disk = DataDisk::new(pool.clone(), ByteCount::gib(1));
+                (spec.ha, spec.disks) =
+                    (HaPolicy::Restart, vec![DataDisk { pool: Some(pool), ..disk }]);
+            }
         }
         if self.has_rules {
             super::scheduling::add_random_rules(&mut spec, rng);

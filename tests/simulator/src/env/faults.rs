@@ -102,6 +102,10 @@ pub enum FaultKind {
     HypervisorUnreachable {
         host: usize,
     },
+    /// A host does nothing, and later continues where it was.
+    HostFrozen {
+        host: usize,
+    },
     /// A host loses power permanently.
     HostLost {
         host: usize,
@@ -287,6 +291,7 @@ impl fmt::Display for FaultKind {
             Self::HypervisorUnreachable { host } => {
                 write!(f, "the hypervisor of host {} does not answer", host + 1)
             }
+            Self::HostFrozen { host } => write!(f, "host {} is frozen", host + 1),
             Self::HostLost { host } => write!(f, "host {} is permanently lost", host + 1),
         }
     }

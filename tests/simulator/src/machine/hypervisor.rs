@@ -16,6 +16,10 @@ pub struct Hypervisor {
     /// VMs that migrated away and whose files have not been removed yet.
     migrated: BTreeSet<VmId>,
     erased: Vec<VmId>,
+    /// The epoch with which each domain with shared disks was defined.
+    epochs: BTreeMap<VmId, u64>,
+    /// Domains whose shared disks a later epoch has claimed.
+    fenced: BTreeSet<VmId>,
     is_unreachable: bool,
 }
 
@@ -26,10 +30,24 @@ impl Hypervisor {
         (!self.is_unreachable).then(|| self.domains.iter().map(domain).collect())
     }
 
-    /// Returns the domains that are powered on. Unlike [`Self::domains`], this also works during a
+    /// Returns the domains that can write. Unlike [`Self::domains`], this also works during a
     /// simulated hypervisor outage.
     pub fn running(&self) -> impl Iterator<Item = VmId> {
-        self.domains.iter().filter(|(_, state)| **state != DomainState::Off).map(|(id, _)| *id)
+        self.domains.keys().copied().filter(|vm| self.is_on(*vm) && !self.fenced.contains(vm))
+    }
+
+    /// Returns the epoch of the domain, if its disks are shared.
+    pub fn epoch(&self, vm: VmId) -> Option<u64> {
+        self.epochs.get(&vm).copied()
+    }
+
+    /// Takes the shared disks from a domain older than `epoch`. Returns whether it was writing.
+    pub fn fence_before(&mut self, vm: VmId, epoch: u64) -> bool {
+        self.epoch(vm).is_some_and(|own| own < epoch) && self.fenced.insert(vm) && self.is_on(vm)
+    }
+
+    pub fn has_fenced_guest(&self) -> bool {
+        self.fenced.iter().any(|vm| self.is_on(*vm))
     }
 
     /// Returns the VMs whose disks held guest writes and were deleted since the last call.
@@ -67,9 +85,15 @@ impl Hypervisor {
         }
         match task {
             VmTask::Prepare(_) => TaskOutcome::Done,
-            VmTask::Define(_) => {
+            VmTask::Define(desired) => {
+                if desired.spec.disks.iter().any(|disk| disk.pool.is_some()) {
+                    self.epochs.insert(vm, desired.epoch);
+                }
                 self.domains.entry(vm).or_insert(DomainState::Off);
                 TaskOutcome::Done
+            }
+            VmTask::Start if self.fenced.contains(&vm) => {
+                TaskOutcome::Rejected("another host has taken over".to_owned())
             }
             VmTask::Start => {
                 self.written.insert(vm);
@@ -84,7 +108,7 @@ impl Hypervisor {
             }
             VmTask::Pause => self.switch(vm, DomainState::Paused),
             VmTask::Action(..) => TaskOutcome::Done,
-            VmTask::Migrate(_) | VmTask::Confirm(_) => {
+            VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
                 TaskOutcome::Rejected("the VM is not migrating".to_owned())
             }
             VmTask::Shutdown if self.domains.contains_key(&vm) => TaskOutcome::Done,
@@ -99,6 +123,8 @@ impl Hypervisor {
                 }
                 self.domains.remove(&vm);
                 self.migrated.remove(&vm);
+                self.epochs.remove(&vm);
+                self.fenced.remove(&vm);
                 TaskOutcome::Done
             }
         }
@@ -115,6 +141,7 @@ impl Hypervisor {
         self.migrated.insert(vm);
         destination.domains.insert(vm, DomainState::Paused);
         destination.written.insert(vm);
+        destination.epochs.extend(self.epochs.remove_entry(&vm));
         true
     }
 

@@ -82,6 +82,7 @@ impl World {
                 }
             }
             FaultKind::FullDisk(_) => member.disk.set_full(false),
+            FaultKind::HostFrozen { host } => self.turn_agent(host)?,
             FaultKind::ClockRate { .. } => member.clock.set_rate(now, 1000),
             FaultKind::WallClock { .. } => member.clock.set_wall(0),
             FaultKind::OlderRelease(_) => {
@@ -100,6 +101,13 @@ impl World {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns when `host` wakes, if it is frozen.
+    pub(super) fn frozen_until(&self, host: usize) -> Option<Duration> {
+        let active = self.active.iter().map(|(number, _)| self.case.faults[*number]);
+        let freezes = active.filter(|fault| fault.kind == FaultKind::HostFrozen { host });
+        freezes.map(|fault| fault.until).max().filter(|until| *until > self.now)
     }
 
     /// The member that a fault affects, or 0 if it targets no single member.
@@ -151,7 +159,7 @@ impl World {
                 FaultKind::Duplicated { permille } => {
                     conditions.doubled_permille = conditions.doubled_permille.max(permille);
                 }
-                FaultKind::HostPartition { host } => {
+                FaultKind::HostPartition { host } | FaultKind::HostFrozen { host } => {
                     conditions.partitioned_hosts.push((host, None));
                 }
                 FaultKind::HostPartitionFrom { host, .. } => {

@@ -39,6 +39,9 @@ impl World {
     }
 
     pub(super) fn turn_agent(&mut self, machine: usize) -> Result<(), Violation> {
+        if self.frozen_until(machine).is_some() {
+            return Ok(());
+        }
         let sessions = &self.sessions;
         let session =
             |member: novacron_protocol::MemberId| sessions.number((machine, member.0 as usize - 1));
@@ -49,6 +52,9 @@ impl World {
             self.queue.schedule(next.max(self.now), Event::Agent { machine, turn });
         }
         for (takes, work) in started {
+            if let AgentWork::Task { vm, task: VmTask::Start } = &work {
+                self.check_start(machine, *vm)?;
+            }
             if let AgentWork::Task { vm, task: VmTask::Shutdown | VmTask::Destroy } = &work
                 && !self.machines[machine].may_halt(self.now, *vm)
             {
@@ -71,6 +77,13 @@ impl World {
         incarnation: u32,
         work: AgentWork,
     ) -> Result<(), Violation> {
+        if let Some(until) = self.frozen_until(machine) {
+            self.queue.schedule(until, Event::Done { machine, incarnation, work });
+            return Ok(());
+        }
+        if let AgentWork::Task { vm, task: VmTask::Start } = &work {
+            self.claim_disks(machine, *vm)?;
+        }
         self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
         let follows = match work {
             AgentWork::Migrate(work) if self.machines[machine].incarnation == incarnation => {

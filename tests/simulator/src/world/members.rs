@@ -56,7 +56,8 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
         keep_entries,
         nonce: 0,
     };
-    let (first, hard_state) = bootstrap::first_snapshot(case.members, case.hosts);
+    let (first, hard_state) =
+        bootstrap::first_snapshot(case.members, case.hosts, case.has_shared_pool);
     let mut create = |node: usize| {
         let mut member = Member::new(node, options(node), sizes, rng.fork());
         member.clock.set_rate(Duration::ZERO, rng.within(DRIFT) as u32);

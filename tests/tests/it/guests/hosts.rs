@@ -10,21 +10,20 @@ use novacron_tests::lab::{process, testing};
 fn check_passes_on_a_working_host_and_names_a_missing_pool_and_bridge() -> Result<()> {
     testing::TWO_HOSTS.run(|lab| {
         let host = &lab.hosts[0];
-        let check = |overrides: &[(&str, &str)]| -> Result<(bool, String)> {
+        let check = |options: &[&str], overrides: &[(&str, &str)]| -> Result<(bool, String)> {
             let agent = lab.binaries.agent.to_string_lossy();
             let mut command = host.space.command(&agent, &["check", "--config"])?;
-            command.arg(host.data().with_file_name("agent.toml"));
+            command.arg(host.data().with_file_name("agent.toml")).args(options);
             process::without_our_variables(&mut command).envs(overrides.iter().copied());
             let output = command.output()?;
             let text = String::from_utf8([output.stdout, output.stderr].concat())?;
             Ok((output.status.success(), text))
         };
-        let (passed, text) = check(&[])?;
+        let (passed, text) = check(&[], &[])?;
         assert!(passed && text.contains("ok    storage") && text.contains("ok    UEFI"), "{text}");
 
         let pool = lab.dir().join("unmounted").display().to_string();
-        let (passed, text) =
-            check(&[("NOVACRON_POOLS__FAST", pool.as_str()), ("NOVACRON_BRIDGE", "absent0")])?;
+        let (passed, text) = check(&["--pool", &pool], &[("NOVACRON_BRIDGE", "absent0")])?;
         assert!(!passed && text.contains("no bridge absent0"), "{text}");
         assert!(text.contains(&format!("cannot run a guest with a disk in {pool}")), "{text}");
 

@@ -17,16 +17,17 @@ fn host_with_100_bridges_and_20_pools_reports_all_and_placement_checks_them() ->
     let plan = Plan { name: "inventory".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::Low, |lab| {
         let fleet = lab.fleet();
-        let mut pools = Vec::new();
         for number in 1..=20 {
             let dir = lab.dir().join(format!("pool{number}"));
             fs::create_dir(&dir)?;
-            pools.push(format!("pool{number} = '{}'", dir.display()));
+            let name = format!("pool{number}");
+            fleet.cli.run(&["pool", "create", &name, "--dir", &dir.to_string_lossy()])?;
         }
         let host = &mut lab.hosts[0];
         host.space.show_own_interfaces()?;
         host.space.shell("seq -f 'link add br%g type bridge' 100 | ip -batch -")?;
-        host.configure(&format!("pools = {{ {} }}", pools.join(", ")))?;
+        host.agent.kill()?;
+        host.agent.start()?;
         wait::for_true("the host to report all bridges and pools", LIMIT, || {
             let host = fleet.host("h1")?;
             Ok(host.pools.len() == 20 && host.networks.is_some_and(|all| all.bridges.len() == 100))

@@ -1,7 +1,11 @@
 //! Host networks: inventory, placement, VLANs, and hosts that are cut off.
 
+mod addresses;
+mod connectivity;
+mod host_safety;
 mod inventory;
 mod offline;
 mod partition;
 mod rejoin;
+mod security;
 mod vlan;

@@ -23,7 +23,7 @@ const SPEC: &str = r#"
 name = "tagged"
 image = "tiny"
 memory = "128MiB"
-networks = [{ bridge = "trunk", vlan = 12 }, { network = "lan", vlan = 13 }, {}]
+networks = [{ bridge = "trunk", vlan = 12 }, { libvirt_network = "lan", vlan = 13 }, {}]
 
 [cloud_init]
 user_data = '''

@@ -57,6 +57,7 @@ pub(super) struct Snapshot {
     pub(super) disks: Disks,
     /// `None` if the VM was stopped.
     pub(super) booted: Option<Hardware>,
+    pub(super) power: VmStatus,
 }
 
 pub(super) struct Volume {

@@ -136,11 +136,19 @@ impl Model<'_> {
 
     /// Runs a command that changes disks, which needs no restart unless one was needed before.
     fn change_live(&mut self, line: &str) -> Result<()> {
-        if self.booted.revision == self.spec.revision {
+        self.record_live_change();
+        self.cli(line)
+    }
+
+    /// Every live change also plugs and unplugs NICs, unless the guest is paused.
+    fn record_live_change(&mut self) {
+        if self.power == Running {
+            self.booted.macs.clone_from(&self.spec.macs);
+        }
+        if self.booted.revision == self.spec.revision && self.booted.macs == self.spec.macs {
             self.booted.revision = self.step;
         }
         self.spec.revision = self.step;
-        self.cli(line)
     }
 
     fn resize_disk(&mut self) -> Result<()> {
@@ -204,7 +212,7 @@ impl Model<'_> {
             ensure!(!self.spec.macs.contains(&added), "two NICs have the address {added}");
             self.spec.macs.push(added);
         }
-        self.spec.revision = self.step;
+        self.record_live_change();
         Ok(())
     }
 
@@ -212,7 +220,12 @@ impl Model<'_> {
         let name = format!("s{}", self.step);
         self.cli(&format!("vm snapshot create box {name}"))?;
         let booted = (self.power != Stopped).then(|| self.booted.clone());
-        self.snapshots.push(Snapshot { name, disks: self.disks.clone(), booted });
+        self.snapshots.push(Snapshot {
+            name,
+            disks: self.disks.clone(),
+            booted,
+            power: self.power,
+        });
         Ok(())
     }
 
@@ -235,6 +248,9 @@ impl Model<'_> {
             return self.apply(Verb::Stop);
         }
         self.booted = snapshot.booted.unwrap_or_else(|| self.spec.clone());
+        if snapshot.power == Running {
+            self.booted.macs.clone_from(&self.spec.macs);
+        }
         Ok(())
     }
 

@@ -1,0 +1,10 @@
+//! Storage pools and their backends.
+
+mod ceph;
+mod conformance;
+mod counter;
+mod failover;
+mod guest;
+mod moves;
+mod pools;
+mod replication;
