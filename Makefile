@@ -237,10 +237,10 @@ bench-hde: ## Compare adaptive compression with fixed levels; QUICK=1
 	target/release/novacron-bench hde $(if $(QUICK),--quick)
 
 .PHONY: bench-migration
-bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK=1
+bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK=1 SHARED=1
 	@packaging/setup.sh build lab
 	$(BUILD_RELEASE)
-	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick) $(if $(SHARED),--shared)
 
 .PHONY: bench-telemetry
 bench-telemetry: ## Compare metrics with Prometheus, VictoriaMetrics and node_exporter (root); DATA=PATH, QUICK=1
@@ -248,6 +248,12 @@ bench-telemetry: ## Compare metrics with Prometheus, VictoriaMetrics and node_ex
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release tests/scripts/monitoring.sh target/release/novacron-bench telemetry \
 		$(if $(DATA),--data "$(DATA)") $(if $(CASES),--only $(CASES)) $(if $(QUICK),--quick)
+
+.PHONY: bench-firewall
+bench-firewall: dashboard ## Measure a change of one security group with 5 and 500 NICs (root)
+	@packaging/setup.sh build lab
+	$(BUILD_RELEASE)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench firewall
 
 .PHONY: bench-link
 bench-link: ## Measure the accuracy of the link emulator (root)

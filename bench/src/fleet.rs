@@ -17,6 +17,7 @@ pub(crate) mod cluster;
 mod creation;
 pub(crate) mod dashboard;
 pub(crate) mod failover;
+pub(crate) mod firewall;
 mod footprint;
 pub(crate) mod import;
 pub(crate) mod peer;

@@ -44,6 +44,8 @@ enum Benchmark {
     Dwcp(dwcp::DwcpArguments),
     /// Measure how closely three hosts stay to their site's bandwidth cap
     Site,
+    /// Measure a change of one security group on hosts with 5 and 500 NICs
+    Firewall,
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
     /// Compare `novacron image import` of a VMDK with `qemu-img convert`
@@ -81,6 +83,7 @@ fn main() -> ExitCode {
         Benchmark::Dashboard => fleet::dashboard::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Site => fleet::site::run(),
+        Benchmark::Firewall => fleet::firewall::run(),
         Benchmark::Hde(arguments) => hde::run(arguments),
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),

@@ -20,6 +20,7 @@ use crate::harness::samples::median;
 
 mod load;
 mod peer;
+mod shared;
 mod testbed;
 
 use load::GuestWorkload;
@@ -31,6 +32,9 @@ pub(crate) struct MigrationArguments {
     /// Run fewer migrations, and skip migrating the busy guest over the emulated WAN
     #[arg(long)]
     quick: bool,
+    /// Measure only the migration of a guest whose disk is in a shared pool
+    #[arg(long, conflicts_with_all = ["only", "guest"])]
+    shared: bool,
     /// Measure migrations only over the given kind of network link
     #[arg(long, value_enum)]
     only: Option<LinkProfile>,
@@ -71,6 +75,15 @@ pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
     let out = arguments.out.unwrap_or_else(|| binaries.target.join("bench/migration.jsonl"));
     let mut report = Report::default();
     progress(&machine::description());
+    if arguments.only.is_none() && arguments.guest.is_none() {
+        let runs = arguments.runs.map_or(if arguments.quick { 3 } else { 7 }, usize::from);
+        shared::run(&mut report, runs).context("measure migration on a shared pool")?;
+        report.write(&out)?;
+    }
+    if arguments.shared {
+        print!("{}", report.table());
+        return Ok(());
+    }
     let _allowed =
         CongestionAllowlist::widen().context("allow CUBIC and BBR in network namespaces")?;
     for (wire, load, runs, quick_runs) in CASES {
