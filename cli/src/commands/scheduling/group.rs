@@ -95,6 +95,12 @@ pub(crate) struct GroupSettings {
     /// Give each instance this much memory
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteCount>,
+    /// Give each instance a NIC on this managed network (repeatable)
+    #[arg(long = "network", value_name = "NETWORK")]
+    networks: Vec<Name>,
+    /// Put the root disks in this storage pool
+    #[arg(long)]
+    pool: Option<Name>,
     /// Spread the instances over these failure domains
     #[arg(long, value_parser = ["host", "rack", "site"])]
     spread: Option<String>,
@@ -121,10 +127,13 @@ impl GroupSettings {
             "" => Vec::new(),
             _ => vec!["/bin/sh", "-c", script],
         });
+        let nics = Vec::from_iter(self.networks.iter().map(|name| json!({ "network": name })));
         for (path, value) in [
             ("template/image", json!(self.image)),
             ("template/cpus", json!(self.cpus)),
             ("template/memory", json!(self.memory)),
+            ("template/networks", json!((!nics.is_empty()).then_some(nics))),
+            ("template/root/pool", json!(self.pool)),
             ("spread/topology", json!(self.spread)),
             ("health/command", json!(command)),
             ("update/max_surge", json!(self.max_surge)),

@@ -80,9 +80,9 @@ pub(crate) struct CreateVmArgs {
     /// Pass the value of this secret to the guest as user-data
     #[arg(long, value_name = "SECRET", conflicts_with = "user_data")]
     user_data_secret: Option<Name>,
-    /// Start the VM on another host if its host fails: `restart` (the default) uses the disk
-    /// replica and requires --replicate; `recreate` starts from the image, without the VM's data;
-    /// `restore` uses the latest backup
+    /// Start the VM on another host if its host fails: `restart` (the default) needs a shared
+    /// --pool or --replicate; `recreate` starts from the image, without the VM's data; `restore`
+    /// uses the latest backup
     #[arg(long, value_name = "POLICY", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "restart", value_parser = ["restart", "recreate", "restore"])]
     ha: Option<String>,
