@@ -187,8 +187,9 @@ mod long {
         testing::as_root(CpuLoad::High, || {
             let (binaries, dir) = (Binaries::obtain()?, tempfile::tempdir()?);
             let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/lab/firewall.sh");
-            process::output(Command::new(script).arg(&binaries.agent).arg(kernel).current_dir(&dir))
-                .map(drop)
+            let mut command = Command::new(script);
+            command.arg(&binaries.agent).arg(kernel).current_dir(&dir);
+            process::output(process::without_our_variables(&mut command)).map(drop)
         })
     }
 

@@ -98,7 +98,9 @@ mod long {
         wait_for(lab, "host list", "disconnected")?;
         run(lab, "vm delete db --detach")?;
         ensure!(disks.exists(), "the disks were deleted while the guest could be running");
-        run(lab, "host remove h1 --lost")?;
+        wait::until("the host's lease to expire", LIMIT, || {
+            run(lab, "host remove h1 --lost").map(Some)
+        })?;
         wait::for_true("h2 to remove the disks", LIMIT, || Ok(!disks.exists()))?;
         run(lab, "volume delete logs").map(drop)
     }
