@@ -19,6 +19,7 @@ export PATH=/sbin:/bin
 mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 ln -s /proc/self/fd/0 /dev/stdin
+hostname host
 modprobe -a $(cat /drivers)
 sh /firewall-checks.sh /sbin/ip && echo CHECKS PASSED
 reboot -f

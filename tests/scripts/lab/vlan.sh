@@ -21,6 +21,7 @@ ip() { /sbin/ip "$@"; }
 mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 ln -s /proc/self/fd/0 /dev/stdin
+hostname host
 modprobe -a $(cat /drivers)
 ip link add switch up type bridge vlan_filtering 1 vlan_default_pvid 0
 for n in 1 2; do
