@@ -15,8 +15,9 @@
 //! A journal that fails a check is rejected, never repaired or reset. Acting on stale VM
 //! assignments would undo user requests.
 //!
-//! VM assignments contain user-data, so they are encrypted. The key is the local file
-//! `journal.key`, because the agent must start VMs without the control plane.
+//! VM assignments contain user-data and the keys of repositories and Ceph pools, so they are
+//! encrypted. The key is the local file `journal.key`, because the agent must start VMs without the
+//! control plane.
 //!
 //! [`Ballast`] reserves disk space, so that the journal stays writable on a full disk.
 
@@ -228,7 +229,8 @@ impl JournalStore {
         let mut batch = RecordBatch::default();
         let persisted = &self.persisted;
         if signed.header != self.signed.header {
-            batch.insert(SET_HEADER, record::encode(FORMAT, &signed.header)?);
+            let encrypted = encryption::encrypt(&self.secret, SET_HEADER, &signed.header);
+            batch.insert(SET_HEADER, record::encode(FORMAT, &encrypted)?);
         }
         put_encoded_changes(&mut batch, VM, &self.signed.vms, &signed.vms, |vm, plain| {
             record::encode(FORMAT, &encryption::encrypt(&self.secret, vm.as_bytes(), plain))
@@ -313,7 +315,13 @@ fn load(
         let vm = key.get(1..).and_then(|id| Uuid::from_slice(id).ok()).map(VmId::from_uuid);
         match (&*key, vm) {
             (HEADER, _) => header = Some(decode(dir, &value)?),
-            (SET_HEADER, _) => signed.header = decode(dir, &value)?,
+            (SET_HEADER, _) => {
+                let bytes: Vec<u8> = decode(dir, &value)?;
+                signed.header =
+                    encryption::decrypt(secret, SET_HEADER, &bytes).ok_or_else(|| {
+                        damaged(dir, format!("{KEY_FILE} does not decrypt the host's settings"))
+                    })?;
+            }
             ([VM, ..], Some(vm)) => {
                 let bytes: Vec<u8> = decode(dir, &value)?;
                 let plain = encryption::decrypt(secret, vm.as_bytes(), &bytes)
@@ -479,11 +487,19 @@ mod tests {
     }
 
     #[test]
-    fn user_data_is_readable_only_with_the_journal_key() {
+    fn user_data_and_keys_are_readable_only_with_the_journal_key() {
+        use novacron_protocol::ObjectId;
+        use novacron_protocol::storage::pool::{CephKey, DesiredPool, PoolBackend};
+
         let dir = tempfile::tempdir().unwrap();
         let mut change = set(1, &[1]);
         let desired = Arc::make_mut(change.desired.as_mut().unwrap());
         desired.vms[0].spec.cloud_init.user_data = Some("root-password".to_owned());
+        let backend = PoolBackend::SharedDirectory { path: "/mnt".to_owned() };
+        let pool =
+            DesiredPool::new(ObjectId::from_uuid(Uuid::nil()), "a".parse().unwrap(), backend);
+        desired.pools =
+            vec![DesiredPool { key: Some(CephKey("root-password".to_owned())), ..pool }];
         persist(&mut open(dir.path()).unwrap().0, &change, SIGNATURE);
         let stored = fs::read(dir.path().join("store/db")).unwrap();
         assert!(!String::from_utf8_lossy(&stored).contains("root-password"));
