@@ -205,6 +205,10 @@ impl VmFiles {
     }
 
     pub(crate) fn add_pools(&self, vm: VmId, pools: &BTreeSet<&Name>) -> io::Result<()> {
+        // A restore and the VM's own task both get here. If one found the other's new directory
+        // without its list, it would record every local pool.
+        static ADDING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _adding = ADDING.lock();
         let recorded = self.pools_of(vm)?;
         let is_recorded = pools.iter().all(|pool| recorded.contains(*pool));
         if is_recorded && self.of(vm).join(POOLS).exists() {
