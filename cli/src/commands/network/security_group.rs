@@ -113,7 +113,11 @@ fn change(
         edit(&mut spec.ingress, rule)?;
     }
     for rule in rules.egress {
-        edit(spec.egress.get_or_insert_default(), rule)?;
+        let egress = spec.egress.get_or_insert_default();
+        edit(egress, rule)?;
+        output::warn(egress.is_empty().then_some(
+            "the group now allows no outgoing connections; `allow --egress any` allows all",
+        ));
     }
     let path = format!("/security-groups/{}", meta.id);
     let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });
