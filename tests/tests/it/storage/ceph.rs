@@ -80,7 +80,7 @@ mod integrations {
             run(lab, "vm migrate db")?;
             expect(lab, "vda", "second")?;
             expect(lab, "vdb", "changed")?;
-            run(lab, "vm snapshot revert db mixed; vm snapshot delete db mixed; vm start db")?;
+            run(lab, "vm snapshot revert db mixed; vm start db; vm snapshot delete db mixed")?;
             expect(lab, "vda", "first")?;
             expect(lab, "vdb", "local")?;
             ensure!(ceph.shell(&format!("rbd snap ls vms/novacron.{id}.disk.raw"))?.is_empty());
