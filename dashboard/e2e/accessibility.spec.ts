@@ -10,7 +10,10 @@ const vm = { project: "default", name: "accessible" };
 // The type makes a new page a compile error until it is listed here.
 // A backup has a generated name, so backups/catalog.spec.ts checks its page.
 // networks.spec.ts checks the page of the network that it creates.
-const PAGES: Record<Exclude<keyof typeof paths, "login" | "backup" | "network"> | "notFound", string> = {
+const PAGES: Record<
+  Exclude<keyof typeof paths, "login" | "backup" | "network"> | "notFound",
+  string
+> = {
   overview: paths.overview(),
   vms: paths.vms(),
   vmCreate: paths.vmCreate(),

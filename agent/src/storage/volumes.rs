@@ -144,7 +144,7 @@ impl VolumeStore {
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => {}
                 Err(why) => {
-                    error = StorageError::Unavailable(format!("cannot find volume {id}; {why}"))
+                    error = StorageError::Unavailable(format!("cannot find volume {id}; {why}"));
                 }
             }
         }
@@ -202,7 +202,7 @@ impl VolumeStore {
             }
         }
         self.publish(|all| {
-            drop(all.insert(pool.cloned(), PoolVolumes { volumes, is_complete, ..old }))
+            drop(all.insert(pool.cloned(), PoolVolumes { volumes, is_complete, ..old }));
         });
         Ok(is_complete)
     }

@@ -196,7 +196,7 @@ impl Transaction<'_> {
             }
             CatalogChange::ProtectionSaved { backup } => {
                 self.modify::<BackupSpec, _>(backup, |spec, it| {
-                    it.protection_saved = spec.protected
+                    it.protection_saved = spec.protected;
                 });
             }
             CatalogChange::Expired { backup } => _ = self.mark_backup_deleting(backup),
