@@ -50,6 +50,7 @@ pub(crate) struct Machine {
     reported: Option<(usize, u32, u64)>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "the size does not matter in a test")]
 enum Received {
     Lease(Duration),
     Desired(DesiredSet),

@@ -93,6 +93,7 @@ struct Leader {
 }
 
 /// A message in flight.
+#[expect(clippy::large_enum_variant, reason = "the size does not matter in a test")]
 pub(crate) enum Packet {
     Heartbeat { to: usize, from: usize, incarnation: u32, heartbeat: Heartbeat },
     Report { to: usize, from: usize, report: HostReport },
