@@ -20,8 +20,9 @@ check() {
 
 # Needs only network access.
 check 1.1 novacron-controlplane.service
-# Runs as root, with access to the network, /dev/kvm and /proc, and can read any disk file.
-check 2.3 novacron-agent.service
+# Runs as root, with access to the network, /dev/kvm and /proc, and can read any disk file and
+# change the owner of disks in shared directories.
+check 2.6 novacron-agent.service
 # Can kill any process and feed a watchdog; has no network access.
 check 1.5 novacron-fencer.service
 # Can configure the network, and start and signal dnsmasq as another user.
