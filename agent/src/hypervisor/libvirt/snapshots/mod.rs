@@ -3,6 +3,8 @@
 mod bitmaps;
 mod disk_only;
 
+use std::collections::BTreeMap;
+use std::iter::successors;
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::vm::VmSnapshot;
@@ -32,13 +34,21 @@ const PFLASH: &str = "type='pflash'";
 
 impl Connection {
     pub(super) fn snapshots(&self, vm: VmId) -> CallResult<Vec<VmSnapshot>> {
-        let mut snapshots = Vec::new();
-        // libvirt records whole seconds. Within one second, a parent is older than its children.
-        let all = self.domain(vm)?.list_all_snapshots(sys::VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)?;
-        for snapshot in all {
-            snapshots.push(summary(snapshot.name()?, &snapshot.xml_desc(0)?));
+        let (mut snapshots, mut parents) = (Vec::new(), BTreeMap::new());
+        // libvirt's topological order fails while a snapshot is being taken
+        // (findings/libvirt-topological-snapshot-list.sh).
+        for snapshot in self.domain(vm)?.list_all_snapshots(0)? {
+            let (name, xml) = (snapshot.name()?, snapshot.xml_desc(0)?);
+            if let Some((_, parent)) = xml.split_once("<parent>") {
+                parents.insert(name.clone(), leaf(parent, "name").to_owned());
+            }
+            snapshots.push(summary(name, &xml));
         }
-        snapshots.sort_by_key(|snapshot| snapshot.taken_at);
+        // libvirt records whole seconds. Within one second, a parent is older than its children.
+        snapshots.sort_by_cached_key(|snapshot| {
+            let ancestors = successors(parents.get(&snapshot.name), |name| parents.get(*name));
+            (snapshot.taken_at, ancestors.take(parents.len()).count())
+        });
         Ok(snapshots)
     }
 
