@@ -1,6 +1,6 @@
 #!/bin/bash
 # Tests the packages in a Debian 12 container with its own systemd and network, by running
-# install-test.sh there. Needs root, debootstrap and systemd-nspawn.
+# tests/install.sh there. Needs root, debootstrap and systemd-nspawn.
 #
 #   packaging/test-install.sh [URI]     hypervisor URI: qemu:///system (the default), sim://
 #   packaging/test-install.sh --tutorial   runs the commands of docs/tutorial.md instead
@@ -19,7 +19,7 @@ elif [ "${1:-}" = --tutorial ]; then
     SCRIPT=tests/scripts/tutorial.sh GUEST=target/lab/debian
     tests/scripts/debian-guest.sh $GUEST
 else
-    SCRIPT=packaging/install-test.sh GUEST=target/lab/guest
+    SCRIPT=packaging/tests/install.sh GUEST=target/lab/guest
 fi
 [ -e $GUEST/vmlinuz ] || { echo "test-install: run 'make demo ONCE=1' first, for its tiny guest" >&2; exit 1; }
 
