@@ -302,6 +302,46 @@ tutorial-test: package ## Run every command of docs/tutorial.md in a Debian 12 c
 	@packaging/setup.sh debian
 	packaging/test-install.sh --tutorial
 
+.PHONY: release
+release: ## Build and sign all release files into target/dist; SIGNING_KEY=FILE, ARCHES=amd64
+	@packaging/setup.sh build dashboard package release
+	packaging/release/release.sh
+
+.PHONY: release-programs
+release-programs: ## Compile only the programs of a release, into target/programs; ARCHES=amd64
+	@packaging/setup.sh build dashboard package release
+	packaging/release/build-programs.sh
+
+.PHONY: release-test
+release-test: ## Verify the files in target/dist, and form a cluster on each architecture (root)
+	@packaging/setup.sh dashboard release
+	packaging/release/test.sh
+
+.PHONY: release-publish
+release-publish: ## Upload target/dist as a draft GitHub release
+	@packaging/setup.sh publish
+	packaging/release/publish.sh
+
+.PHONY: check-compatibility
+check-compatibility: ## Check encodings and the API against the previous release; BASE=REVISION
+	@packaging/setup.sh dashboard
+	packaging/release/check-compatibility.sh
+
+.PHONY: bench-compare
+bench-compare: ## Compare benchmarks with the previous release; BASE=REVISION, BENCH=fleet, RUNS=3
+	@packaging/setup.sh dashboard
+	packaging/release/bench-compare.sh
+
+.PHONY: check-pipeline
+check-pipeline: ## Lint the workflows and release scripts, and test the comparisons (micromamba)
+	@packaging/setup.sh dashboard pipeline
+	packaging/release/check-pipeline.sh
+
+.PHONY: coverage
+coverage: dashboard ## Measure the line coverage of the Rust tests into target/coverage; FILTER=name
+	@packaging/setup.sh build lab test coverage
+	tests/scripts/coverage.sh $(FILTER)
+
 .PHONY: fresh-test
 fresh-test: ## Run the demo and every test in a fresh Debian 12; REVISION=HEAD
 	@packaging/setup.sh debian

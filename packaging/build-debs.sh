@@ -1,36 +1,61 @@
 #!/bin/bash
-# Builds the Debian packages novacron, novacron-agent and novacron-controlplane into target/debian.
-# PROFILE=dev packages the debug build, for testing.
+# Builds the Debian packages listed in release/common.sh into target/debian. Arguments go to cargo-deb.
+#
+#   PROFILE=dev           packages the debug build, for testing
+#   NOVACRON_BIN_DIR=DIR  packages the programs in DIR instead of compiling them
+#   OUT=DIR               writes the packages to DIR
+#   ARCH=arm64            packages programs of another architecture; OUT must hold the native packages
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. packaging/release/common.sh
 
-PROFILE=${PROFILE:-release}
-export PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
+arch=${ARCH:-$NATIVE} out=${OUT:-target/debian} programs=${NOVACRON_BIN_DIR:-}
+cpu=$(cpu_of "$arch")
 
-if ! command -v cargo-deb >/dev/null; then
-    echo "package: building cargo-deb (about a minute)" >&2
-    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=false \
-        cargo install --quiet --locked cargo-deb
+if [ -z "$programs" ]; then
+    [ "$arch" = "$NATIVE" ] || die "cannot package $arch programs without NOVACRON_BIN_DIR"
+    # The control plane embeds the dashboard.
+    make --no-print-directory dashboard
+    packaging/release/cross-env.sh "$arch" cargo build --locked --profile "$PROFILE" \
+        --features novacron-controlplane/jemalloc "${PACKAGES[@]/#*:/--package=}"
+    programs=${CARGO_TARGET_DIR:-target}/${PROFILE/#dev/debug}
 fi
 
-# Arm systems use 4, 16 or 64 KiB pages, and jemalloc supports page sizes up to this power of two.
-if [ "$(uname -m)" = aarch64 ]; then
-    export JEMALLOC_SYS_WITH_LG_PAGE=16
-fi
+mkdir -p "$out" target
+work=$(mktemp -d -p "$PWD/target" debs.XXXXXX)
+trap 'rm -rf "$work"' EXIT
+# cargo-deb takes the programs from this place in its target directory.
+staged=$work/$cpu-unknown-linux-gnu/release
+mkdir -p "$staged"
 
-# The control plane embeds the dashboard.
-make --no-print-directory dashboard
-cargo build --locked --profile "$PROFILE" --features novacron-controlplane/jemalloc \
-    --package novacron-cli --package novacron-agent --package novacron-controlplane
+# dpkg-shlibdeps knows only installed libraries, so the foreign package $1 takes its dependencies from
+# the native package $2.
+copy_dependencies() {
+    local depends
+    depends=$(dpkg-deb --field "$2" Depends)
+    dpkg-deb --raw-extract "$1" "$work/unpacked"
+    sed -i "s/^Depends:.*/Depends: $depends/" "$work/unpacked/DEBIAN/control"
+    if [ "$arch" = arm64 ]; then
+        sed -i '/^Recommends:/ { s/qemu-system-x86/qemu-system-arm/; s/ovmf/qemu-efi-aarch64/ }' \
+            "$work/unpacked/DEBIAN/control"
+    fi
+    dpkg-deb --root-owner-group ${fast:+-z1} --build "$work/unpacked" "$1" >/dev/null
+    rm -r "$work/unpacked"
+}
 
-dir=target/$([ "$PROFILE" = dev ] && echo debug || echo "$PROFILE")
-mkdir -p target/completions
-"$dir/novacron" completions bash >target/completions/novacron
-"$dir/novacron" completions zsh >target/completions/_novacron
-"$dir/novacron" completions fish >target/completions/novacron.fish
-
-rm -f target/debian/novacron*.deb
-for package in novacron-cli novacron-agent novacron-controlplane; do
-    cargo deb --quiet --no-build --strip --profile "$PROFILE" --package "$package" >/dev/null
+fast=
+[ "$PROFILE" != dev ] || fast=--fast
+for entry in "${PACKAGES[@]}"; do
+    package=${entry%:*}
+    [ -x "$programs/$package" ] || die "cannot package $package: $programs has no such program"
+    "$cpu-linux-gnu-strip" -o "$staged/$package" "$programs/$package"
+    if [ "$arch" = "$NATIVE" ]; then
+        rm -rf "target/manual/$package"
+        "$staged/$package" --write-manual "target/manual/$package"
+    fi
+    rm -f "$out/${package}_"*"_$arch.deb"{,.minisig}
+    deb=$(CARGO_TARGET_DIR=$work cargo deb --quiet --no-build --no-strip $fast \
+        --target "$cpu-unknown-linux-gnu" --package "${entry#*:}" --output "$out/" "$@")
+    [ "$arch" = "$NATIVE" ] || copy_dependencies "$deb" "${deb%_*}_$NATIVE.deb"
+    echo "$deb"
 done
-ls -l target/debian/*.deb

@@ -8,8 +8,14 @@
 #   packaging/setup.sh browser    Chromium, fonts, and tools that build the boot disk of the browser tests
 #   packaging/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
 #   packaging/setup.sh package    cargo-deb
+#   packaging/setup.sh release    cross compilers, and tools that build and verify the release files
+#   packaging/setup.sh publish    GitHub's CLI
+#   packaging/setup.sh pipeline   ShellCheck
+#   packaging/setup.sh coverage   cargo-llvm-cov
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
 #   packaging/setup.sh debian     tools that build a Debian guest image
+#   packaging/setup.sh kubernetes tools that build, unpack and run the image for the Helm chart's test
+#   packaging/setup.sh ansible    SSH and Python, for the Ansible role's test
 #   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
 #   packaging/setup.sh backup-peers   restic and borg, for the backup benchmark
 #   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs

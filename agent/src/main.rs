@@ -89,7 +89,7 @@ struct ConfigFile {
 fn main() -> ExitCode {
     allocator::limit_arenas();
     log::start();
-    match run(Arguments::parse()) {
+    match run(novacron_manual::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("novacron-agent: {error:#}");

@@ -26,7 +26,7 @@ use clap::Parser as _;
 use commands::CommandLine;
 
 fn main() -> ExitCode {
-    let line = CommandLine::parse();
+    let line: CommandLine = novacron_manual::parse();
     match line.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

@@ -105,7 +105,7 @@ enum ConfigCommand {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments: Arguments = novacron_manual::parse();
     match execute(&arguments.config, arguments.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
