@@ -8,7 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 CARGO=${CARGO:-cargo}
-export NOVACRON_BIN_DIR=$PWD/target/debug
+export NOVACRON_BIN_DIR=${CARGO_TARGET_DIR:-$PWD/target}/debug
 # Many tests mostly wait for timers or other processes.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 2))}
 # A fixed seed makes property tests reproducible. `make test-long` uses random seeds.

@@ -1,0 +1,79 @@
+# Runs the checks that are too slow for every change, or that can fail without one.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  CARGO_INCREMENTAL: 0
+  # The checkout belongs to the runner's user, and the container runs as root.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make advisories
+
+  coverage:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make coverage
+      - uses: actions/upload-artifact@v4
+        with:
+          name: coverage
+          path: |
+            target/coverage/lcov.info
+            target/coverage/html
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make fuzz FUZZ_SECONDS=300
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: fuzz-crashes
+          path: tests/fuzz/artifacts
+
+  benchmarks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - run: make bench-compare
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: benchmarks
+          path: target/bench-compare/results
