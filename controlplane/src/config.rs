@@ -55,6 +55,25 @@ pub struct Config {
     pub traces: Option<TracesConfig>,
     #[serde(default)]
     pub secrets: SecretsConfig,
+    /// Unattended cluster formation. Disabled if absent.
+    pub bootstrap: Option<BootstrapConfig>,
+}
+
+/// The `[bootstrap]` section: lets `run` create or join a cluster if the data directory is empty.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BootstrapConfig {
+    /// Bootstrap addresses of all members, including this one, in the same order on each.
+    pub members: Vec<DialAddress>,
+    /// File with the secret that the members share.
+    pub secret_file: PathBuf,
+    /// TCP listen address for the requests of other members.
+    pub listen: SocketAddr,
+    /// Name of the cluster, if this member creates it.
+    pub cluster_name: Name,
+    /// Time in seconds since the Unix epoch until which the first member may create the cluster.
+    #[serde(default)]
+    pub create_until_unix_s: u64,
 }
 
 /// The `[raft]` section: election, heartbeat and snapshot timing.

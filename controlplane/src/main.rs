@@ -74,6 +74,8 @@ enum MemberCommand {
         #[arg(long, default_value = "admin")]
         user: Name,
     },
+    /// Print the admin's context file, which `init`, `restore` or `recover-admin` wrote here
+    AdminContext,
     /// Restore a lost control plane from a backup, as its first member
     ///
     /// Stop all remaining members of the old control plane first. Hosts reconnect automatically if
@@ -130,6 +132,7 @@ fn execute(config_path: &Path, command: MemberCommand) -> anyhow::Result<()> {
         MemberCommand::Restore { backup, key_file, to_index } => {
             restore(config_path, &backup, key_file.as_deref(), to_index)
         }
+        MemberCommand::AdminContext => admin_context(config_path),
         MemberCommand::Run => run(config_path),
         MemberCommand::Config { command: ConfigCommand::Check } => {
             let config = Config::load(config_path)?;
@@ -192,6 +195,15 @@ fn recover_admin(config_path: &Path, user: &Name) -> anyhow::Result<()> {
     println!("context  {}", context.display());
     println!();
     println!("Next: novacron --config {} user list", context.display());
+    Ok(())
+}
+
+fn admin_context(config_path: &Path) -> anyhow::Result<()> {
+    let path = bootstrap::admin_context_path(&Config::load(config_path)?.data_dir);
+    let text = std::fs::read_to_string(&path).with_context(|| {
+        format!("cannot read {} (`{PROGRAM} recover-admin` writes a new one)", path.display())
+    })?;
+    print!("{text}");
     Ok(())
 }
 

@@ -145,7 +145,7 @@ pub(super) fn save_admin_context(
         "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
          endpoints = [\"https://{api}\"]\ntoken = \"{token}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
     );
-    let context = dir.join("admin.toml");
+    let context = admin_context_path(dir);
     write_file(&context, text.as_bytes())?;
     Ok(context)
 }
@@ -184,6 +184,11 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
     save_contacts(&dir, &welcome.members)?;
     identity.save(&dir)?;
     Ok(welcome.member)
+}
+
+/// Returns the path of the admin's CLI context file within the data directory `dir`.
+pub fn admin_context_path(dir: &Path) -> PathBuf {
+    dir.join("admin.toml")
 }
 
 /// Returns the Raft log directory within the data directory `dir`.

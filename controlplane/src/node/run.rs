@@ -34,8 +34,10 @@ use crate::leader::group::GroupService;
 use crate::leader::rebalance::RebalanceService;
 use crate::leader::resync::resync;
 use crate::leader::schedule::{ClusterActions, run_schedules};
+use crate::leader::upgrade::UpgradeService;
 use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
 use crate::node::bootstrap::{self, BootstrapError};
+use crate::node::formation::{Formation, FormationError};
 use crate::node::recover_admin::AdminRecovery;
 use crate::node::removal::{self, MemberRemoved};
 use crate::peers::PeerSessions;
@@ -80,6 +82,8 @@ pub enum MemberError {
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     #[error(transparent)]
+    Formation(#[from] FormationError),
+    #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
     Driver(#[from] DriverError),
@@ -116,6 +120,13 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let clock = Clock::start();
     let dir = config.data_dir.clone();
     removal::check(&dir)?;
+    let formation = Formation::start(&config).await?;
+    if let Some(formation) = &formation {
+        tokio::select! {
+            enrolled = Box::pin(formation.enrol(&config, clock)) => enrolled?,
+            () = systemd::stop_requested() => return Ok(()),
+        }
+    }
     let identity = Identity::load(&dir).map_err(MemberError::NoIdentity)?;
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = AuthorityStore::new(ClusterAuthority::load(&dir)?);
@@ -192,6 +203,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         raft_runtime,
     });
     tokio::spawn(Arc::clone(&sessions).run(endpoint.clone()));
+    if let Some(formation) = formation {
+        formation.admit_with(own, admission.clone());
+    }
     let contacts = bootstrap::contacts(&dir)?;
     let contacts = contacts.into_iter().map(|member| (member.id, member.cluster)).collect();
     let links = maintain_links(endpoint.clone(), Arc::clone(&sessions), own, contacts);

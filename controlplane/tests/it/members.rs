@@ -2,6 +2,7 @@
 
 mod audit;
 mod fixture;
+mod formation;
 mod quota;
 
 use std::time::Duration;

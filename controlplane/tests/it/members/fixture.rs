@@ -58,6 +58,47 @@ impl MemberFleet {
         fleet
     }
 
+    /// Starts three members that share `secret` and form a cluster by themselves.
+    pub(crate) fn form(secret: &str) -> Self {
+        let (ports, dir) = (Ports::free(), tempfile::tempdir().unwrap());
+        let address = |number| ports.quic(number + 3).to_string();
+        let start = |number| {
+            let mut member = MemberProcess::prepare(&dir, ports, number);
+            let secret_file = member.config.with_extension("secret");
+            fs::write(&secret_file, secret).unwrap();
+            let section = format!(
+                "[bootstrap]\nmembers = {:?}\nsecret_file = {secret_file:?}\nlisten = {:?}\n\
+                 cluster_name = 'lab'\ncreate_until_unix_s = {}\n",
+                [1, 2, 3].map(address),
+                address(number),
+                i64::MAX
+            );
+            let text = fs::read_to_string(&member.config).unwrap();
+            fs::write(&member.config, text + &section).unwrap();
+            member.start();
+            (number, member)
+        };
+        let members = BTreeMap::from([1, 2, 3].map(start));
+        let token = eventually("the admin's context", || {
+            let context = String::from_utf8(members[&1].run(&["admin-context"]).stdout).unwrap();
+            let token = context.lines().find_map(|line| line.strip_prefix("token = "))?;
+            Some(token.trim_matches('"').to_owned())
+        });
+        let authority = ClusterAuthority::load(&members[&1].data).unwrap();
+        let fleet = Self { dir, ports, members, client: RetryingClient::new(&authority, &token) };
+        fleet.client.add(fleet.api(1));
+        fleet
+    }
+
+    pub(crate) fn set_bootstrap_secret(&self, number: u8, secret: &str) {
+        fs::write(self.members[&number].config.with_extension("secret"), secret).unwrap();
+    }
+
+    /// Deletes the data directory of a stopped member.
+    pub(crate) fn erase(&self, number: u8) {
+        fs::remove_dir_all(&self.members[&number].data).unwrap();
+    }
+
     /// Joins member `number`, optionally replacing another, and waits until it is a voter.
     pub(crate) fn add(&mut self, number: u8, replaces: Option<u8>) {
         let old = replaces.map(|old| self.id_of(old).unwrap());
