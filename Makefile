@@ -297,6 +297,21 @@ package-test: ## Install and test the packages in Debian 12 containers with syst
 	packaging/test-install.sh
 	packaging/test-install.sh --migration
 
+.PHONY: upgrade-test
+upgrade-test: ## Upgrade, roll back and reboot 8 containers with systemd, between two builds (root); PROFILE=dev
+	@packaging/setup.sh build package test debian
+	packaging/tests/upgrade.sh
+
+.PHONY: kubernetes-test
+kubernetes-test: package ## Test the Helm chart and the image with a Kubernetes API server (root, micromamba)
+	@packaging/setup.sh kubernetes
+	packaging/kubernetes/test/run.sh
+
+.PHONY: ansible-test
+ansible-test: package ## Test the Ansible role in Debian 12 containers with systemd (root)
+	@packaging/setup.sh debian ansible
+	packaging/ansible/test.sh
+
 .PHONY: tutorial-test
 tutorial-test: package ## Run every command of docs/tutorial.md in a Debian 12 container (root)
 	@packaging/setup.sh debian

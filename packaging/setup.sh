@@ -178,9 +178,11 @@ for mode in $MODES; do
         have npm || packages="$packages nodejs npm"
         ;;
     backup-peers) packages="$packages borgbackup e2fsprogs mtools restic syslinux" ;;
+    kubernetes) packages="$packages curl iproute2 openssl procps python3 qemu-utils skopeo umoci" ;;
+    ansible) packages="$packages iproute2 openssh-client procps python3-venv" ;;
     hbal) packages="$packages ganeti-htools" ;;
-    tools) ;;
-    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, fuzz, debian, hbal, backup-peers, integrations" ;;
+    tools | coverage) ;;
+    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, release, publish, pipeline, coverage, fuzz, debian, kubernetes, ansible, hbal, backup-peers, integrations" ;;
     esac
 done
 
