@@ -13,8 +13,10 @@ use super::config::NetworkConfig;
 pub enum NetworkFault {
     /// VMs must not start on the network.
     Unusable(String),
-    /// The network works in part, for example without one of its port forwards.
+    /// The network is set up, but no longer fits the host, for example because its uplink is down.
     Degraded(String),
+    /// The network works, except for one of its port forwards.
+    Forward(String),
 }
 
 /// The faults of the networks that have one.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_protocol::limits::NETWORK_ERROR_LEN_MAX;
 use novacron_protocol::network::{DesiredNetwork, NetworkHealth, NetworkReport};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::TrafficClass;
@@ -18,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::config::NetworkConfig;
-use super::reconciler::{ServiceStatus, TRIAL_TIMEOUT};
+use super::reconciler::{ServiceStatus, TRIAL_TIMEOUT, shortened};
 use super::service::{self, ServiceRequest};
 use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::watched;
@@ -92,16 +91,9 @@ impl NetworkClient {
     pub(crate) fn report(&self, has_default_bridge: bool) -> Option<NetworkReport> {
         let (applied, desired) = (self.applied_rx.borrow(), self.desired_tx.borrow());
         let status = &applied.as_ref()?.status;
-        let failed = |error: &String| {
-            let end = (0..=NETWORK_ERROR_LEN_MAX).rfind(|at| error.is_char_boundary(*at));
-            NetworkHealth::Failed(error[..end.unwrap_or(0)].to_owned())
-        };
         let health = |network: &DesiredNetwork| match status {
-            Err(error) => Some(failed(error)),
-            Ok(status) => {
-                let ready = status.usable.contains(&network.id).then_some(NetworkHealth::Ready);
-                status.errors.get(&network.id).map(failed).or(ready)
-            }
+            Err(error) => Some(NetworkHealth::Failed(shortened(error))),
+            Ok(status) => status.health(network.id),
         };
         let networks = desired.1.networks.iter().filter_map(|it| Some((it.id, health(it)?)));
         Some(NetworkReport { endpoint: None, has_default_bridge, networks: networks.collect() })

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::ObjectId;
-use novacron_protocol::network::{DesiredNetwork, DesiredSubnet, NetworkLink};
+use novacron_protocol::limits::NETWORK_ERROR_LEN_MAX;
+use novacron_protocol::network::{DesiredNetwork, DesiredSubnet, NetworkHealth, NetworkLink};
 use serde::{Deserialize, Serialize};
 
 use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
@@ -31,8 +32,30 @@ pub struct ServiceStatus {
     pub usable: BTreeSet<ObjectId>,
     /// The networks that do not work as specified, with the cause.
     pub errors: BTreeMap<ObjectId, String>,
+    /// The networks that lack a port forward, with the cause.
+    #[serde(default)]
+    pub forward_errors: BTreeMap<ObjectId, String>,
     /// Whether a change is waiting for its trial.
     pub needs_trial: bool,
+}
+
+impl ServiceStatus {
+    /// Returns what to report about `network`, or `None` while it is being set up.
+    pub(super) fn health(&self, network: ObjectId) -> Option<NetworkHealth> {
+        if let Some(error) = self.errors.get(&network) {
+            return Some(NetworkHealth::Failed(shortened(error)));
+        }
+        self.usable.contains(&network).then(|| match self.forward_errors.get(&network) {
+            Some(error) => NetworkHealth::ForwardFailed(shortened(error)),
+            None => NetworkHealth::Ready,
+        })
+    }
+}
+
+/// Cuts `error` to the length that a report allows.
+pub(super) fn shortened(error: &str) -> String {
+    let end = (0..=NETWORK_ERROR_LEN_MAX).rfind(|at| error.is_char_boundary(*at));
+    error[..end.unwrap_or(0)].to_owned()
 }
 
 /// Applies the desired configuration through a backend. All times count from boot.
@@ -176,7 +199,14 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
             {
                 status.usable.insert(network.id);
             }
-            let fault = fault.map(|(NetworkFault::Unusable(it) | NetworkFault::Degraded(it))| it);
+            let fault = match fault {
+                Some(NetworkFault::Unusable(it) | NetworkFault::Degraded(it)) => Some(it),
+                Some(NetworkFault::Forward(it)) => {
+                    status.forward_errors.insert(network.id, it.clone());
+                    None
+                }
+                None => None,
+            };
             if let Some(reason) = self.rejected.get(&network.id).map(|it| &it.reason).or(fault) {
                 status.errors.insert(network.id, reason.clone());
             }
@@ -319,8 +349,21 @@ mod tests {
         assert_eq!(host.backend.0, [vlan(10), vlan(20)]);
         let errors = [(id(1), ROLLED_BACK.to_owned())].into();
         let usable = [id(1), id(2)].into();
-        assert_eq!(host.status(now), ServiceStatus { usable, errors, needs_trial: false });
+        assert_eq!(host.status(now), ServiceStatus { usable, errors, ..ServiceStatus::default() });
         assert!(host.status(now + RETRY_DELAYS.0).needs_trial);
+    }
+
+    #[test]
+    fn a_failed_forward_leaves_the_network_ready() {
+        let mut host = trying(&[10], &[10]);
+        host.faults.insert(id(1), NetworkFault::Forward("port 22".to_owned()));
+        let health = host.status(START).health(id(1));
+        assert_eq!(health, Some(NetworkHealth::ForwardFailed("port 22".to_owned())));
+        host.faults.insert(id(1), NetworkFault::Degraded("down".to_owned()));
+        assert_eq!(
+            host.status(START).health(id(1)),
+            Some(NetworkHealth::Failed("down".to_owned()))
+        );
     }
 
     #[test]

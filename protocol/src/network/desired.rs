@@ -118,4 +118,6 @@ pub enum NetworkHealth {
     Ready,
     /// The cause, in at most [`NETWORK_ERROR_LEN_MAX`](crate::limits::NETWORK_ERROR_LEN_MAX) bytes.
     Failed(String),
+    /// The network is ready, but a port forward is not. The cause is bounded as for `Failed`.
+    ForwardFailed(String),
 }

@@ -33,6 +33,9 @@ pub struct NetworkStatus {
     pub hosts_failed: u32,
     /// The errors of up to 20 failed hosts.
     pub failures: Vec<NetworkFailure>,
+    /// Up to 20 problems that do not keep VMs from starting, such as a port forward without effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The use of a subnet's addresses.

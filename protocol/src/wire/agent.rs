@@ -131,7 +131,9 @@ fn check_managed_networks(report: &NetworkReport) -> Result<(), FromAgentError> 
     check_count("managed networks", report.networks.len(), MANAGED_NETWORKS_MAX)?;
     report.networks.values().try_for_each(|health| match health {
         NetworkHealth::Ready => Ok(()),
-        NetworkHealth::Failed(it) => check_count("error bytes", it.len(), NETWORK_ERROR_LEN_MAX),
+        NetworkHealth::Failed(it) | NetworkHealth::ForwardFailed(it) => {
+            check_count("error bytes", it.len(), NETWORK_ERROR_LEN_MAX)
+        }
     })
 }
 

@@ -49,7 +49,7 @@ fn nat_chains(
             let DesiredForward { protocol, host_port, address, port } = *forward;
             if used.contains(&(protocol.to_string(), host_port)) {
                 let text = format!("cannot forward {protocol} port {host_port}: the host uses it");
-                faults.insert(network.id, NetworkFault::Degraded(text));
+                faults.insert(network.id, NetworkFault::Forward(text));
                 continue;
             }
             let (version, family) = if address.is_ipv4() { (4, "ip") } else { (6, "ip6") };

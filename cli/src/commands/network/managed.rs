@@ -12,7 +12,7 @@ use novacron_protocol::network::{
 };
 use serde_json::json;
 
-use super::settings::{NetworkSettings, subnet_of};
+use super::settings::{NetworkList, NetworkSettings, check_reservations, subnet_of};
 use super::view;
 use crate::client::ApiRequest;
 use crate::commands::resource;
@@ -44,6 +44,9 @@ pub(crate) enum NetworkCommand {
         network: String,
         #[command(flatten)]
         settings: Box<NetworkSettings>,
+        /// Empty the list of this option (repeatable)
+        #[arg(long, value_name = "OPTION", value_delimiter = ',')]
+        clear: Vec<NetworkList>,
     },
     /// List networks
     List {
@@ -111,7 +114,10 @@ pub(crate) fn run(invocation: &Invocation, command: NetworkCommand) -> CliResult
     use NetworkCommand as C;
     match command {
         C::Create { name, settings } => create(invocation, &name, *settings),
-        C::Edit { network, settings } => update(invocation, &network, |it| settings.apply(it)),
+        C::Edit { network, settings, clear } => update(invocation, &network, |spec| {
+            clear.iter().for_each(|list| list.clear(spec));
+            settings.apply(spec)
+        }),
         C::List { usable: false } => resource::list(invocation, "", view::list),
         C::List { usable: true } => {
             let found = invocation.client()?.get::<Vec<ProjectNetwork>>("/project-networks")?;
@@ -190,7 +196,7 @@ fn create(invocation: &Invocation, name: &Name, settings: NetworkSettings) -> Cl
         ))
         .hint(format!("the network exists; correct it with `novacron network edit {name}`")));
     }
-    output::warn(errors);
+    output::warn(errors.iter().chain(&status.warnings));
     let text = format!("network {name} is created, and ready on {} host(s)\n", status.hosts_ready);
     invocation.output.print(&found.value, text)
 }
@@ -203,8 +209,10 @@ fn update(
     let client = invocation.client()?;
     let NetworkView { meta, mut spec, .. } = resolve::find(client, reference)?.view;
     change(&mut spec)?;
+    check_reservations(&spec)?;
     let body = ResourceManifest { name: meta.name, labels: meta.labels, spec };
     let request = ApiRequest::replace(&format!("/networks/{}", meta.id), &body, meta.etag);
     let updated = client.execute(&request)?.json::<NetworkView>()?;
+    output::warn(&updated.view.status.warnings);
     invocation.output.print(&updated.value, format!("network {} is updated\n", body.name))
 }

@@ -3,7 +3,9 @@
 use std::mem;
 use std::net::IpAddr;
 
-use novacron_protocol::network::{AddressRange, Cidr, NetworkLink, NetworkSpec, Subnet};
+use novacron_protocol::network::{
+    AddressRange, AddressReservation, Cidr, NetworkLink, NetworkSpec, Subnet,
+};
 use novacron_protocol::vm::{GuestHostname, LocalName};
 use novacron_protocol::{Labels, Name};
 
@@ -53,6 +55,30 @@ pub(crate) struct NetworkSettings {
     /// Allow only this project (repeatable)
     #[arg(long, value_name = "PROJECT")]
     allow_project: Vec<Name>,
+}
+
+/// A repeatable option whose list `network edit --clear` empties.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(crate) enum NetworkList {
+    Subnet,
+    Gateway,
+    Exclude,
+    Dns,
+    HostLabel,
+    AllowProject,
+}
+
+impl NetworkList {
+    pub(super) fn clear(self, spec: &mut NetworkSpec) {
+        match self {
+            Self::Subnet => spec.subnets.clear(),
+            Self::Gateway => spec.subnets.iter_mut().for_each(|it| it.gateway = None),
+            Self::Exclude => spec.subnets.iter_mut().for_each(|it| it.excluded.clear()),
+            Self::Dns => spec.dns_servers.clear(),
+            Self::HostLabel => spec.host_selector = Labels::default(),
+            Self::AllowProject => spec.projects.clear(),
+        }
+    }
 }
 
 impl NetworkSettings {
@@ -114,4 +140,18 @@ impl NetworkSettings {
 pub(super) fn subnet_of(spec: &mut NetworkSpec, address: IpAddr) -> CliResult<&mut Subnet> {
     (spec.subnets.iter_mut().find(|subnet| subnet.cidr.contains(address)))
         .ok_or_else(|| CliError::new(format!("{address} is in no subnet of the network")))
+}
+
+/// Refuses an address that is both reserved and excluded, in the terms of the options.
+pub(super) fn check_reservations(spec: &NetworkSpec) -> CliResult {
+    for subnet in &spec.subnets {
+        for AddressReservation { address, project, vm } in &subnet.reservations {
+            if let Some(range) = subnet.excluded.iter().find(|range| range.contains(*address)) {
+                let cause = format!("cannot both exclude {range} and reserve {address}");
+                return Err(CliError::new(format!("{cause} for VM {project}/{vm}"))
+                    .hint("change --exclude, or use `novacron network reserve --remove`"));
+            }
+        }
+    }
+    Ok(())
 }

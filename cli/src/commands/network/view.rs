@@ -66,6 +66,9 @@ pub(super) fn show(invocation: &Invocation, network: &NetworkView) -> String {
     for failure in &status.failures {
         fields.push("error", Cell::new(format!("host {}: {}", failure.host, failure.error)));
     }
+    for warning in &status.warnings {
+        fields.push("warning", Cell::new(warning));
+    }
     invocation.output.fields(&fields)
 }
 

@@ -30,7 +30,7 @@ pub(super) fn unready(vm: &Vm, host: &Host) -> Option<NetworkMismatch> {
     vm.status.ports.iter().find_map(|port| {
         let name = || port.network_name.clone();
         match host.network_health(port.network) {
-            Some(NetworkHealth::Ready) => None,
+            Some(NetworkHealth::Ready | NetworkHealth::ForwardFailed(_)) => None,
             Some(NetworkHealth::Failed(error)) => {
                 Some(NetworkMismatch::Failed { network: name(), error: error.clone() })
             }

@@ -124,6 +124,11 @@ export default function NetworkPage() {
                 {error}
               </Notice>
             ))}
+            {it.status.warnings?.map((text) => (
+              <Notice key={text} tone="warn" title="Check the network's settings">
+                {text}
+              </Notice>
+            ))}
             <Settings {...it} />
             <Addresses key={it.id} network={it.id} />
           </>

@@ -246,7 +246,7 @@ fn health_event(
         NetworkHealth::Failed(error) if !had_failed => {
             Some((EventKind::NetworkFailed, id, format!("{new} cannot set up {network}: {error}")))
         }
-        NetworkHealth::Ready if had_failed => {
+        NetworkHealth::Ready | NetworkHealth::ForwardFailed(_) if had_failed => {
             Some((EventKind::NetworkRecovered, id, format!("{network} is ready on {new}")))
         }
         _ => None,

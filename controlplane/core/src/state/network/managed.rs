@@ -13,7 +13,7 @@ use crate::resources::vm::migration::Phase;
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
 
-/// Number of failed hosts that the status of a network names.
+/// Number of failed hosts, and of warnings, that the status of a network lists.
 const FAILURES_SHOWN: usize = 20;
 const ID_BOUNDS: [Uuid; 2] = [Uuid::nil(), Uuid::max()];
 
@@ -141,6 +141,10 @@ impl State {
             match host.network_health(id) {
                 None => status.hosts_pending += 1,
                 Some(NetworkHealth::Ready) => status.hosts_ready += 1,
+                Some(NetworkHealth::ForwardFailed(error)) => {
+                    status.hosts_ready += 1;
+                    status.warnings.push(format!("host {}: {error}", host.meta.name));
+                }
                 Some(NetworkHealth::Failed(error)) => {
                     status.hosts_failed += 1;
                     if status.failures.len() < FAILURES_SHOWN {
@@ -150,6 +154,21 @@ impl State {
                 }
             }
         }
+        let selector = &network.spec.host_selector;
+        if !selector.is_empty() && !self.hosts().any(|host| network.selects(host)) {
+            status.warnings.insert(0, format!("no host has the labels {selector}"));
+        }
+        for PortForward { protocol, host_port, project, vm, .. } in &network.spec.forwards {
+            let cause = match self.resources.vms.by_name(project.as_str(), vm) {
+                None => "does not exist",
+                Some(vm) if vm.ports_on(id).next().is_none() => "has no NIC on this network",
+                Some(_) => continue,
+            };
+            status.warnings.push(format!(
+                "{protocol} port {host_port} is not forwarded: VM {project}/{vm} {cause}"
+            ));
+        }
+        status.warnings.truncate(FAILURES_SHOWN);
         status
     }
 

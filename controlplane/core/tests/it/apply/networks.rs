@@ -221,6 +221,28 @@ fn vm_waits_until_a_wrong_mtu_is_corrected() {
 }
 
 #[test]
+fn bad_forwards_and_host_labels_are_only_warnings() {
+    let mut spec = overlay(&["10.1.0.0/24"]);
+    let (protocol, project) = (ForwardProtocol::Tcp, name("default"));
+    spec.forwards =
+        vec![PortForward { protocol, host_port: 22, project, vm: name("vm1"), port: 22 }];
+    let mut lab = fleet(spec.clone());
+    let status = |lab: &Fixture| lab.state.network_status(lab.state.networks().next().unwrap());
+    let missing = "tcp port 22 is not forwarded: VM default/vm1 does not exist";
+    assert_eq!(status(&lab).warnings, [missing]);
+
+    report(&mut lab, 1, &NetworkHealth::ForwardFailed("port in use".to_owned()));
+    create(&mut lab, 1, nic(&[])).unwrap();
+    place(&mut lab, 1, 1).unwrap();
+    assert_eq!((status(&lab).hosts_ready, status(&lab).hosts_failed), (3, 0));
+    assert!(matches!(&status(&lab).warnings[..], [it] if it.ends_with(": port in use")));
+
+    spec.host_selector = Labels::from_pairs(["site=nowhere"]).unwrap();
+    lab.apply(Command::update(manifest(1, spec), None)).unwrap();
+    assert_eq!(status(&lab).warnings[0], "no host has the labels site=nowhere");
+}
+
+#[test]
 fn networks_count_against_the_size_of_a_desired_set() {
     let mut lab = fleet(overlay(&["10.1.0.0/24"]));
     let refusal = (2..12).find_map(|n| {
