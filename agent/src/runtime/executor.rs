@@ -229,7 +229,8 @@ impl Executor {
                     let live =
                         if adjusted.is_ok() { LiveState::Settled } else { LiveState::Lagging };
                     drift_check::record(&vms, hypervisor, vm, live);
-                    adjusted.and(vms.release_detached(&desired).map_err(HypervisorError::from))
+                    let grown = adjusted.and_then(|()| Ok(vms.grow_closed_disks(&desired)?));
+                    grown.and(vms.release_detached(&desired).map_err(HypervisorError::from))
                 });
             }
             OneShotKind::TakeSnapshot(name) => {

@@ -142,6 +142,26 @@ impl VmFiles {
         Ok(())
     }
 
+    /// Grows the data disks that no guest has open to the size in the spec. A disk that is detached
+    /// before the next start would otherwise keep its old size.
+    ///
+    /// # Errors
+    /// If a pool is unavailable, or a disk cannot be resized.
+    pub fn grow_closed_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
+        for data in &vm.spec.disks {
+            let stored = self.data_disk(vm.id, data)?;
+            if !stored.exists()? || stored.backend.is_open(&stored.key) {
+                continue;
+            }
+            match stored.backend.grow(&stored.key, data.size) {
+                // The next start explains how to resize a file outside NovaCron's storage.
+                Err(_) if is_link(&stored) => {}
+                grown => grown?,
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if a replicated VM once had the disk `missing` on this host.
     fn check_not_lost(
         &self,

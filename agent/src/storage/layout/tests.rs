@@ -45,6 +45,20 @@ fn flushed_disk_leaves_the_page_cache() {
 }
 
 #[test]
+fn disk_of_a_stopped_vm_keeps_its_new_size_when_detached() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    let mib = novacron_protocol::ByteCount::mib;
+    vm.spec.disks = vec![DataDisk::new("data".parse().unwrap(), mib(1))];
+    vms.make_on(&vm, None).unwrap();
+    vm.spec.disks[0].size = mib(2);
+    vms.grow_closed_disks(&vm).unwrap();
+    vm.spec.disks.clear();
+    vms.release_detached(&vm).unwrap();
+    assert_eq!(vms.volumes().watch().borrow()[0].size, mib(2));
+}
+
+#[test]
 fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
         eprintln!("skipped: qemu-img is not installed");
