@@ -163,7 +163,43 @@ pub(crate) struct ScheduleOptions {
 }
 
 impl ScheduleOptions {
-    fn apply(&self, spec: &mut Value) -> CliResult {
+    /// Refuses the options that `action` does not take. A new schedule must also have those that
+    /// the action needs.
+    fn check(&self, action: &str, is_new: bool) -> CliResult {
+        let on_vms = "backup snapshot start stop restart command boot-test";
+        let on_repository = "backup prune verify sync control-plane-backup";
+        for (option, is_given, actions, is_needed) in [
+            ("--all or --selector", self.all || !self.selector.is_empty(), on_vms, true),
+            ("--repository", self.repository.is_some(), on_repository, false),
+            ("--to", self.to.is_some(), "sync", true),
+            ("--keep", self.keep.is_some(), "snapshot", true),
+            ("--url", self.url.is_some(), "webhook", true),
+            ("--secret", self.secret.is_some(), "webhook", false),
+            ("--expect", self.expect.is_some(), "boot-test", false),
+            ("--images", self.images.is_some(), "control-plane-backup", false),
+            ("a program after `--`", !self.command.is_empty(), "command", true),
+        ] {
+            let applies = actions.split(' ').any(|it| it == action);
+            if is_given && !applies {
+                let hint = match (option, action) {
+                    ("--keep", "backup") => {
+                        "use `novacron repository update --keep-last N`".to_owned()
+                    }
+                    _ => format!("it applies to: {}", actions.replace(' ', ", ")),
+                };
+                return Err(
+                    CliError::new(format!("the action {action} does not take {option}")).hint(hint)
+                );
+            }
+            if is_new && is_needed && applies && !is_given {
+                return Err(CliError::new(format!("the action {action} needs {option}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&self, spec: &mut Value, is_new: bool) -> CliResult {
+        self.check(spec["action"]["kind"].as_str().unwrap_or_default(), is_new)?;
         let labels = Labels::from_pairs(self.selector.iter().map(String::as_str))
             .map_err(|error| CliError::new(format!("invalid selector: {error}")))?;
         let seconds = |time: Option<Millis>| json!(time.map(|it| it.0.div_ceil(1000)));
@@ -222,11 +258,11 @@ pub(crate) fn run(invocation: &Invocation, command: ScheduleCommand) -> CliResul
         ScheduleCommand::Show(arg) => resolve::find(client, &arg.schedule)?,
         ScheduleCommand::Create { name, action, options } => {
             let mut spec = json!({ "action": { "kind": action } });
-            options.apply(&mut spec)?;
+            options.apply(&mut spec, true)?;
             client.post("/schedules", &json!({ "name": name, "spec": spec }))?
         }
         ScheduleCommand::Edit { schedule, options } => {
-            edit(client, &schedule, |spec| options.apply(spec))?
+            edit(client, &schedule, |spec| options.apply(spec, false))?
         }
         ScheduleCommand::Pause(arg) => set_paused(arg, true)?,
         ScheduleCommand::Resume(arg) => set_paused(arg, false)?,

@@ -26,7 +26,7 @@ use crate::invocation::Invocation;
 use checks::DoctorReport;
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
- the\nleader, members, hosts, VMs and images. Exits with status 1 if a check fails.";
+ the\nleader, members, hosts, VMs, images, schedules and backups. Exits with status 1 if a check fails.";
 
 /// Short retry timeout, so that diagnosing an unhealthy cluster stays fast.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,6 +46,13 @@ pub(crate) fn run(invocation: &Invocation) -> CliResult {
     examine(invocation, &mut report);
     invocation.output.show(&report.to_value(), || Ok(report.render(invocation.output.colour)))?;
     if report.has_failed() { Err(CliError::silent()) } else { Ok(()) }
+}
+
+/// Runs all checks, and returns their findings as JSON.
+pub(super) fn findings(invocation: &Invocation) -> serde_json::Value {
+    let mut report = DoctorReport::default();
+    examine(invocation, &mut report);
+    report.to_value()
 }
 
 fn examine(invocation: &Invocation, report: &mut DoctorReport) {
@@ -82,6 +89,13 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     }
     if let Some(images) = list_stale::<ImageView>(&client, "images", report) {
         report.push(doctor::images(&images));
+    }
+    let all = "?consistency=stale&all_projects=true";
+    if let Ok(schedules) = client.list(&format!("/schedules{all}")) {
+        report.extend(doctor::schedules(&schedules.view));
+    }
+    if let Ok(backups) = client.list(&format!("/backups{all}")) {
+        report.extend(doctor::backups(&backups.view));
     }
     report.push(doctor::releases("this CLI", &seen, hosts.as_deref().unwrap_or_default()));
 }

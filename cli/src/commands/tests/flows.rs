@@ -55,6 +55,48 @@ pub(super) fn request_lines(member: &FakeMember) -> Vec<String> {
     member.requests().iter().map(line).collect()
 }
 
+#[test]
+fn cancel_is_acknowledged() {
+    let authority = FakeAuthority::new();
+    let member =
+        authority.member(|_, _| FakeResponse::json(200, &operation("edit-vm", "vm", "cancelled")));
+    let (text, _) = run(&authority, &[&member], &format!("operation cancel {OPERATION}"));
+    assert!(text.starts_with(&format!("operation {OPERATION} is cancelled\n")), "{text}");
+}
+
+#[test]
+fn schedule_options_must_fit_the_action() {
+    let authority = FakeAuthority::new();
+    let member = authority.member(|_, _| not_found());
+    for (options, cause) in [
+        ("start --all --keep 3", "start does not take --keep"),
+        ("stop --all --repository nas", "stop does not take --repository"),
+        ("prune --all", "prune does not take --all or --selector"),
+        ("backup", "backup needs --all or --selector"),
+        ("snapshot --all", "snapshot needs --keep"),
+    ] {
+        let line = format!("schedule create nightly {options} --cron @daily");
+        let error = run(&authority, &[&member], &line).1.unwrap_err();
+        assert_eq!(error.to_string(), format!("the action {cause}"));
+    }
+}
+
+#[test]
+fn doctor_reports_damaged_backups() {
+    let backup = |state: &str| {
+        let backup = with_meta(json!({
+            "id": OPERATION, "name": state, "state": state, "vm": VM, "vm_name": "web1",
+            "vm_exists": true, "manifest": OPERATION, "protected": false, "disks": [], "size": 1,
+            "created_at": "2026-11-21T08:40:00.000Z", "taken_at": "2026-11-21T08:40:00.000Z",
+        }));
+        serde_json::from_value(backup).unwrap()
+    };
+    let check = novacron_protocol::api::cluster::doctor::backups;
+    assert_eq!(check(&[backup("complete")]), None);
+    let finding = check(&[backup("complete"), backup("damaged")]).unwrap();
+    assert_eq!(finding.text, "1 backup(s) are damaged: default/damaged");
+}
+
 /// Starts a fake API server on which the operation that creates VM web1 ends with the status
 /// `ending`.
 fn creating(authority: &FakeAuthority, ending: &'static str) -> FakeMember {

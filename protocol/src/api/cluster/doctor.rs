@@ -10,6 +10,9 @@ use crate::api::host::HostView;
 use crate::api::image::ImageView;
 use crate::api::member::{MemberRole, MemberView};
 use crate::api::vm::{VmStatus, VmView};
+use crate::backup::catalog::BackupState;
+use crate::backup::schedule::ScheduleView;
+use crate::backup::view::BackupView;
 use crate::host::Connectivity;
 
 /// Maximum number of resource names in one finding.
@@ -240,6 +243,26 @@ pub fn images(images: &[ImageView]) -> Finding {
             "replication may be in progress; if this persists, check the members' disk space",
         ),
     }
+}
+
+/// Reports the schedules that are blocked, unless they are paused.
+pub fn schedules(schedules: &[ScheduleView]) -> Option<Finding> {
+    let blocked =
+        Vec::from_iter(schedules.iter().filter(|it| it.problem.is_some() && !it.spec.paused));
+    let first = &blocked.first()?.meta;
+    let listed = names(blocked.iter().map(|it| format!("{}/{}", it.meta.project, it.meta.name)));
+    let text = format!("{} schedule(s) are blocked: {listed}", blocked.len());
+    let command = format!("novacron schedule show {} --project {}", first.name, first.project);
+    Some(Finding::warn("schedules", text, format!("run `{command}` for the reason")))
+}
+
+/// Reports the backups that verification found damaged.
+pub fn backups(backups: &[BackupView]) -> Option<Finding> {
+    let damaged = Vec::from_iter(backups.iter().filter(|it| it.state == BackupState::Damaged));
+    let listed = names(damaged.iter().map(|it| format!("{}/{}", it.meta.project, it.meta.name)));
+    let text = format!("{} backup(s) are damaged: {listed}", damaged.len());
+    let hint = "back their VMs up again with `novacron backup create VM --full`, then delete them";
+    (!damaged.is_empty()).then(|| Finding::warn("backups", text, hint))
 }
 
 /// Checks that members and agents run the release of the calling `program`, such as "this CLI".
