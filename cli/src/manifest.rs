@@ -23,13 +23,49 @@ pub(crate) struct Manifest {
     pub(crate) labels: Labels,
     #[serde(default)]
     pub(crate) spec: Map<String, Value>,
+    /// The project from which `novacron get` printed the resource.
+    #[serde(skip)]
+    pub(crate) exported_from: Option<Name>,
+}
+
+/// The fields that a manifest takes from the output of `novacron get`. The others are read-only.
+#[derive(Deserialize)]
+struct ExportedResource {
+    kind: String,
+    name: Name,
+    project: Name,
+    labels: Labels,
+    spec: Map<String, Value>,
+}
+
+/// Reads a file of manifests, or of the resources and lists that `novacron get` prints.
+fn read_manifests(path: &Path) -> CliResult<Vec<Manifest>> {
+    let is_exported = |it: &Value| it.get("id").is_some() && it.get("project").is_some();
+    let documents = read_documents::<Value>(path)?;
+    if !documents.iter().any(|it| it.is_array() || is_exported(it)) {
+        // Parsing the text again gives errors their line numbers.
+        return read_documents(path);
+    }
+    let items = documents.into_iter().flat_map(|document| match document {
+        Value::Array(items) => items,
+        single => vec![single],
+    });
+    let manifests = items.map(|item| {
+        if !is_exported(&item) {
+            return serde_json::from_value(item);
+        }
+        let ExportedResource { kind, name, project, labels, spec } = serde_json::from_value(item)?;
+        Ok(Manifest { kind, name, labels, spec, exported_from: Some(project) })
+    });
+    (manifests.collect::<Result<_, serde_json::Error>>())
+        .map_err(|error| CliError::new(format!("cannot parse {}: {error}", path.display())))
 }
 
 /// Reads the manifests in a file, or in the TOML and YAML files below a directory, in path order.
 /// Hidden files and directories are skipped.
 pub(crate) fn load(path: &Path) -> CliResult<Vec<Manifest>> {
     if !path.is_dir() {
-        return read_documents(path);
+        return read_manifests(path);
     }
     let mut entries: Vec<PathBuf> = fs::read_dir(path)
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())

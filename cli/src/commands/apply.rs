@@ -8,10 +8,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use novacron_protocol::Labels;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::scheduling::group::GROUP_LABEL;
+use novacron_protocol::{Labels, Name};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -86,6 +87,7 @@ pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> C
     let client = invocation.client()?;
     let kinds = resource::kinds(client)?;
     let mut manifests = load(&args.file, &kinds)?;
+    check_project(&manifests, invocation.project()?.as_ref())?;
     let mut applier = Applier { invocation, client, dry_run, differs: false };
     let verb = if dry_run { "diff" } else { "apply" };
     for kind in &kinds {
@@ -128,6 +130,19 @@ fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> CliResult<Vec<Manifest>> {
         }
     }
     Ok(manifests)
+}
+
+/// Refuses resources that were exported from another project, which would be created a second time.
+/// Cluster resources have the default project, so it is accepted everywhere.
+fn check_project(manifests: &[Manifest], selected: Option<&Name>) -> CliResult {
+    for Manifest { kind, name, exported_from, .. } in manifests {
+        let project = exported_from.as_ref().and_then(unless_default);
+        if let Some(project) = project.filter(|it| Some(it) != selected) {
+            return Err(CliError::new(format!("{kind} {name} is from project {project}"))
+                .hint(format!("add `--project {project}`")));
+        }
+    }
+    Ok(())
 }
 
 impl Applier<'_> {

@@ -55,7 +55,15 @@ pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> CliResu
             let operation = resolve::find::<OperationView>(client, &operation)?;
             let target = format!("/operations/{}/cancel", operation.view.meta.id);
             let cancelled: JsonResponse<OperationView> = client.post_empty(&target)?;
-            invocation.output.show(&cancelled.value, || Ok(show(invocation, &cancelled.view)))
+            let OperationView { meta, status, .. } = &cancelled.view;
+            let outcome = match status {
+                OperationStatus::Cancelled => "is cancelled".to_owned(),
+                OperationStatus::Running => "is being cancelled".to_owned(),
+                ended => format!("has already ended with the status {ended}"),
+            };
+            let details = show(invocation, &cancelled.view);
+            let text = format!("operation {} {outcome}\n\n{details}", meta.id);
+            invocation.output.print(&cancelled.value, text)
         }
     }
 }

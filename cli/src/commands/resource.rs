@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use novacron_protocol::Labels;
 use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::metrics::alert;
 use super::scheduling::policy;
@@ -15,7 +16,7 @@ use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
-use crate::output::{age, yaml};
+use crate::output::{OutputFormat, age, yaml};
 use crate::resolve::{self, AnyResource, ResourceView};
 use crate::sanitize;
 use crate::wait::{self, Detach};
@@ -41,6 +42,17 @@ pub(crate) struct ProjectScope {
     pub(crate) all_projects: bool,
 }
 
+impl ProjectScope {
+    /// Adds the scope to the query of a list's `target`.
+    fn apply_to(self, target: &str) -> String {
+        match (self.all_projects, target.contains('?')) {
+            (false, _) => target.to_owned(),
+            (true, false) => format!("{target}?all_projects=true"),
+            (true, true) => format!("{target}&all_projects=true"),
+        }
+    }
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
     /// Resource kind, such as vm or user
@@ -56,11 +68,17 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
     let kinds = kinds(client)?;
     let kind = find_kind(&kinds, &args.kind, ResourceVerb::List)?;
     if let Some(name) = &args.name {
-        let resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
+        let mut resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
+        add_kind(&mut resource.value, kind);
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
     let query = query(args.label.iter().map(|label| ("label", label.as_str())));
     let (scope, target) = (args.scope, format!("/{}{query}", kind.plural));
+    if invocation.output.format != OutputFormat::Table {
+        let mut list = client.list::<Value>(&scope.apply_to(&target))?.value;
+        list.as_array_mut().into_iter().flatten().for_each(|it| add_kind(it, kind));
+        return invocation.output.print(&list, String::new());
+    }
     match kind.plural.as_str() {
         "alert-rules" => {
             print_list(invocation, scope, &target, |all| alert::rule_table(invocation, all))
@@ -89,6 +107,15 @@ pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
             }
             invocation.output.table_or(&table, &format!("no {}", kind.plural))
         }),
+    }
+}
+
+/// Adds the field that `apply` needs to read `resource` as a manifest.
+fn add_kind(resource: &mut Value, kind: &KindInfo) {
+    if let Some(fields) = resource.as_object_mut()
+        && kind.verbs.contains(&ResourceVerb::Update)
+    {
+        fields.entry("kind").or_insert(kind.name.as_str().into());
     }
 }
 
@@ -133,13 +160,7 @@ fn print_list<T: DeserializeOwned>(
     target: &str,
     render: impl Fn(&[T]) -> String,
 ) -> CliResult {
-    let suffix = match (scope.all_projects, target.contains('?')) {
-        (false, _) => "",
-        (true, false) => "?all_projects=true",
-        (true, true) => "&all_projects=true",
-    };
-    let JsonResponse { value, view } =
-        invocation.client()?.list::<T>(&format!("{target}{suffix}"))?;
+    let JsonResponse { value, view } = invocation.client()?.list::<T>(&scope.apply_to(target))?;
     invocation.output.show(&value, || {
         if !scope.all_projects || view.is_empty() {
             return Ok(render(&view));

@@ -2,6 +2,7 @@
 //! agent.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::Result;
 use novacron_protocol::api::vm::VmStatus;
@@ -9,6 +10,7 @@ use novacron_protocol::api::volume::VolumeView;
 use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::wait;
 
 const WEB: &str = "kind = 'vm'\nname = 'web'\nlabels.app = 'shop'\n[spec]\nimage = 'tiny'\n";
 const OTHERS: &str = "
@@ -17,6 +19,19 @@ const OTHERS: &str = "
 {kind: user, name: ann, labels: {app: shop}, spec: {role: viewer}}
 ---
 {kind: volume, name: data, spec: {size: 16MiB, host: h1}}
+";
+const EXPORTED: &str = "---
+{kind: vm, name: init, spec: {image: tiny, cloud_init: {user_data: '#cloud-config'}}}
+---
+{kind: secret, name: word, spec: {value: text}}
+---
+{kind: schedule, name: nightly, spec: {cron: '@yearly', selector: {}, action: {kind: backup}}}
+---
+kind: network
+name: lan
+spec:
+  link: {type: nat}
+  subnets: [{cidr: 10.9.0.0/24, reservations: [{address: 10.9.0.9, project: default, vm: db}]}]
 ";
 
 #[test]
@@ -64,7 +79,9 @@ fn manifests_create_update_and_prune_resources() -> Result<()> {
             "vm web is unchanged\nvm db is deleted, keeping its disks as volumes\n\
              user ann is deleted\n"
         );
-        run("volume create data --size 16MiB --host h1")?;
+        let line = "volume create data --size 16MiB --host h1";
+        let duplicate = fleet.cli.output(&line.split(' ').collect::<Vec<_>>())?;
+        assert!(String::from_utf8(duplicate.stderr)?.contains("warning: several volumes"));
         let volumes: Vec<VolumeView> = fleet.cli.json(&["get", "volumes"])?;
         let id = volumes.iter().find(|it| it.name.as_str() == "data").unwrap().id.to_string();
         let ambiguous = run("volume delete data").unwrap_err().to_string();
@@ -77,5 +94,57 @@ fn manifests_create_update_and_prune_resources() -> Result<()> {
             run(&format!("get {kind} --stale"))?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn output_of_get_applies_without_changes() -> Result<()> {
+    let plan = Plan { name: "export".into(), members: 1, hosts: 1, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let (fleet, file) = (lab.fleet(), lab.dir().join("all.yaml"));
+        let run = |line: &str| fleet.cli.run(&line.split(' ').collect::<Vec<_>>());
+        let apply = |yaml: &str| {
+            fs::write(&file, yaml)?;
+            run(&format!("apply -f {}", file.display()))
+        };
+        fleet.import_disk("tiny", &lab.guest)?;
+        lab.add_repository()?;
+        apply(&format!("{OTHERS}{EXPORTED}"))?;
+        for what in [
+            "vms",
+            "vm db",
+            "users",
+            "volumes",
+            "hosts",
+            "images",
+            "secrets",
+            "networks",
+            "repositories",
+            "schedules",
+            "projects",
+        ] {
+            let applied = apply(&run(&format!("get {what} -o yaml"))?)?;
+            assert!(applied.lines().all(|line| line.ends_with("is unchanged")), "{applied}");
+        }
+        let edited = run("get vm db -o yaml")?.replace("cpus: 1", "cpus: 2");
+        assert!(apply(&edited)?.starts_with("vm db is updated"));
+
+        let refused = run("network edit lan --exclude 10.9.0.2-10.9.0.20").unwrap_err().to_string();
+        assert!(refused.contains("and reserve 10.9.0.9 for VM default/db"), "{refused}");
+        let edit = fleet.cli.output(&["network", "edit", "lan", "--host-label", "site=moon"])?;
+        assert!(String::from_utf8(edit.stderr)?.contains("no host has the labels site=moon"));
+        run("network edit lan --clear host-label")?;
+        assert!(!run("network show lan")?.contains("moon"));
+
+        run("repository key default")?;
+        let refused = run("repository delete default").unwrap_err().to_string();
+        assert!(refused.contains("schedule nightly of project default uses it"), "{refused}");
+        run("project create other")?;
+        run("repository update default --allow other")?;
+        wait::for_true("a blocked schedule", Duration::from_secs(60), || {
+            Ok(run("schedule list")?.contains("blocked"))
+        })?;
+        assert!(run("doctor")?.contains("1 schedule(s) are blocked: default/nightly"));
+        run("repository delete default").map(drop)
     })
 }

@@ -1,6 +1,7 @@
 //! `novacron volume`: manages detached volumes.
 
 use clap::Subcommand;
+use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
@@ -9,7 +10,7 @@ use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
-use crate::resolve;
+use crate::{output, resolve};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -68,7 +69,14 @@ pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult 
         VolumeCommand::Create { name, size, host, pool } => {
             let host = host.map(|host| resolve::host_reference(client, &host)).transpose()?;
             let request = CreateVolume::new(name, VolumeSpec { size, host, pool });
-            (client.post("/volumes", &request)?, "is created")
+            let created = client.post("/volumes", &request)?;
+            // Hosts name the volumes of detached disks themselves, so names cannot be unique.
+            if let Err(error) = client.get::<VolumeView>(&format!("/volumes/{}", request.name))
+                && error.is(ProblemCode::Conflict)
+            {
+                output::warn([format!("{error}; refer to them by ID")]);
+            }
+            (created, "is created")
         }
         VolumeCommand::Resize { volume, size } => {
             let target = format!(

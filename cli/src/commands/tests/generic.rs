@@ -132,6 +132,10 @@ fn invalid_input_prevents_all_writes() {
     for (yaml, cause) in [
         (String::new(), "no manifests found"),
         (format!("{MANIFESTS}---\n{{kind: pool, name: same}}"), "defined more than once"),
+        (
+            "[{kind: pool, name: a, id: b, project: shop, labels: {}, spec: {}}]".to_owned(),
+            "is from project shop",
+        ),
         (format!("{MANIFESTS}---\n{{kind: typo, name: a}}"), "resource kind `typo`"),
         (format!("{MANIFESTS}---\n{{"), "cannot parse"),
     ] {

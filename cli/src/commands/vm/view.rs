@@ -115,7 +115,14 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
             format!("host unreachable for {}, {last}", age::since(*since, invocation.now))
         }
     };
-    let disks = vm.spec.disks.iter().map(|disk| format!("{} {}", disk.name, disk.size));
+    let in_pool = |size: String, pool: &Option<Name>| match pool {
+        Some(pool) => format!("{size} in pool {pool}"),
+        None => size,
+    };
+    let root =
+        in_pool(vm.spec.disk.map_or(disk.to_owned(), |it| it.to_string()), &vm.spec.root.pool);
+    let disks =
+        vm.spec.disks.iter().map(|it| in_pool(format!("{} {}", it.name, it.size), &it.pool));
     let disks: Vec<String> = disks.collect();
     fields
         .push("name", Cell::new(&vm.meta.name))
@@ -128,7 +135,7 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("host", Cell::or_dash(host(vm)))
         .push("cpus", Cell::new(with_maximum(vm.spec.cpus, vm.spec.cpus_max)))
         .push("memory", Cell::new(with_maximum(vm.spec.memory, vm.spec.memory_max)))
-        .push("disk", Cell::new(vm.spec.disk.map_or(disk.to_owned(), |d| d.to_string())))
+        .push("disk", Cell::new(root))
         .push("data disks", Cell::or_dash(Some(disks.join(", "))))
         .push("image", Cell::new(image))
         .push("network", Cell::or_dash(networks(vm)))
@@ -349,6 +356,19 @@ mod tests {
             "newer_field": true,
         })))
         .unwrap()
+    }
+
+    #[test]
+    fn show_names_the_pool_of_each_disk() {
+        let mut vm = vm("web1", "running", Some("h1"), 1);
+        let data = novacron_protocol::vm::DataDisk::new("data".parse().unwrap(), ByteCount::mib(1));
+        (vm.spec.disk, vm.spec.disks) = (Some(ByteCount::mib(2)), vec![data]);
+        (vm.spec.root.pool, vm.spec.disks[0].pool) = ("nas".parse().ok(), "ceph".parse().ok());
+        let text = show(&invocation(), &vm, &GuestIdentity::default());
+        assert!(
+            text.contains("2 MiB in pool nas") && text.contains("data 1 MiB in pool ceph"),
+            "{text}"
+        );
     }
 
     #[test]
