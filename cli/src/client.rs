@@ -63,7 +63,8 @@ pub(crate) struct Client {
 #[derive(Debug)]
 pub(crate) struct ApiRequest {
     method: Method,
-    /// Path and query, relative to `/api/v1`.
+    prefix: &'static str,
+    /// Path and query, relative to `prefix`.
     target: String,
     payload: RequestBody,
     idempotency_key: Option<String>,
@@ -420,7 +421,7 @@ impl Client {
                 target = with_default(&target, "consistency", "stale");
             }
         }
-        builder = builder.uri(format!("{endpoint}{}{target}", api::PREFIX));
+        builder = builder.uri(format!("{endpoint}{}{target}", request.prefix));
         if let Some(key) = &request.idempotency_key {
             builder = builder.header(api::IDEMPOTENCY_KEY_HEADER, key);
         }
@@ -470,6 +471,7 @@ impl ApiRequest {
     fn new(method: Method, target: &str) -> Self {
         Self {
             method,
+            prefix: api::PREFIX,
             target: target.to_owned(),
             payload: RequestBody::None,
             idempotency_key: None,
@@ -481,6 +483,11 @@ impl ApiRequest {
 
     pub(crate) fn get(target: &str) -> Self {
         Self::new(Method::GET, target)
+    }
+
+    /// Builds a GET of a route outside `/api/v1`, such as `/metrics`.
+    pub(crate) fn get_unversioned(target: &str) -> Self {
+        Self { prefix: "", ..Self::get(target) }
     }
 
     fn post(target: &str, payload: RequestBody) -> Self {

@@ -174,6 +174,9 @@ enum Command {
     /// Diagnose configuration, connectivity and cluster health
     #[command(after_help = cluster::doctor::AFTER_HELP)]
     Doctor,
+    /// Collect health, configuration and logs into an archive, without secrets
+    #[command(after_help = cluster::support_bundle::AFTER_HELP)]
+    SupportBundle(cluster::support_bundle::SupportBundleArgs),
     /// Print a completion script for a shell
     #[command(after_help = "Examples:
   novacron completions bash > ~/.local/share/bash-completion/completions/novacron
@@ -257,6 +260,7 @@ impl Command {
             Self::Get(args) => resource::run_get(invocation, &args),
             Self::Delete(args) => resource::run_delete(invocation, &args),
             Self::Doctor => cluster::doctor::run(invocation),
+            Self::SupportBundle(args) => cluster::support_bundle::run(invocation, args),
             Self::Completions { shell } => completions(invocation, shell),
         }
     }

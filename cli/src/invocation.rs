@@ -15,7 +15,7 @@ use crate::error::{CliError, CliResult};
 use crate::output::{Output, OutputFormat};
 
 /// Path of the agent's admin socket in packaged installations.
-const AGENT_SOCKET: &str = "/var/lib/novacron/agent/local.sock";
+pub(crate) const AGENT_SOCKET: &str = "/var/lib/novacron/agent/local.sock";
 /// Help heading for global options.
 const GLOBAL: &str = "Global options";
 

@@ -6,6 +6,8 @@ pub(crate) mod doctor;
 pub(crate) mod dwcp;
 pub(crate) mod event;
 pub(crate) mod ha;
+pub(crate) mod support_bundle;
+pub(crate) mod upgrade;
 
 use std::time::Duration;
 

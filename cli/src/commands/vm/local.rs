@@ -51,7 +51,7 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
 }
 
 /// Sends a request and returns the raw and the parsed response.
-fn send(socket: &Path, request: &LocalRequest) -> CliResult<(Value, LocalResponse)> {
+pub(crate) fn send(socket: &Path, request: &LocalRequest) -> CliResult<(Value, LocalResponse)> {
     let value = round_trip(socket, request).map_err(|error| {
         CliError::new(format!("cannot connect to the agent at {}: {error}", socket.display()))
             .hint("run the command as root on the host, and check that novacron-agent is running")

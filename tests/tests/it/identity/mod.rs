@@ -4,3 +4,4 @@ mod cli_login;
 mod login;
 mod pki;
 mod secret;
+mod support_bundle;
