@@ -12,7 +12,9 @@ ONCE ?=
 FILTER ?=
 # Number of fault rounds for `make chaos`.
 ROUNDS ?= 50
-# Replays one run of `make chaos` or `make sim`.
+# Duration of the faults in `make soak`.
+MINUTES ?= 30
+# Replays one run of `make chaos`, `make soak` or `make sim`.
 SEED ?=
 # Number of runs, virtual seconds per run, client count and fault kinds for `make sim`.
 SEEDS ?= 200
@@ -76,7 +78,7 @@ dashboard/dist/index.html: $(NODE_MODULES) $(DASHBOARD_SOURCES) docs/openapi.jso
 dashboard: dashboard/dist/index.html ## Build the web dashboard, which members embed
 
 # Targets that compile a member. A missing dashboard would not fail their build.
-build demo test test-long test-integrations check chaos: dashboard
+build demo test test-long test-integrations check chaos soak: dashboard
 bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start bench-backup: dashboard
 
 .PHONY: build
@@ -172,6 +174,12 @@ chaos: ## Send random requests while killing processes; ROUNDS=50, SEED=n replay
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
 	$(CARGO) test --workspace --test it -- chaos::long:: --nocapture
+
+.PHONY: soak
+soak: ## Use a fleet under random faults, and check that resource use levels off; MINUTES=30, SEED=n
+	@packaging/setup.sh build lab
+	$(BUILD)
+	NOVACRON_BIN_DIR=target/debug $(LAB) soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer

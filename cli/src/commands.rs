@@ -79,6 +79,9 @@ enum Command {
     /// Control automatic VM failover (high availability)
     #[command(subcommand)]
     Ha(cluster::ha::HaCommand),
+    /// Run failure drills: inject a fault, and check that the cluster tolerates it
+    #[command(subcommand)]
+    Chaos(cluster::chaos::ChaosCommand),
     /// Simulate the failure of a host, rack or site, or the creation of VMs
     WhatIf(scheduling::capacity::WhatIfArgs),
     /// Report the resources that projects reserved, and their cost
@@ -226,6 +229,7 @@ impl Command {
             Self::Host(command) => host::run(invocation, command),
             Self::Rebalance(command) => scheduling::rebalance::run(invocation, command),
             Self::Ha(command) => cluster::ha::run(invocation, command),
+            Self::Chaos(command) => cluster::chaos::run(invocation, command),
             Self::WhatIf(args) => scheduling::capacity::what_if(invocation, &args),
             Self::Usage(args) => scheduling::capacity::usage(invocation, &args),
             Self::Member(command) => member::run(invocation, command),

@@ -42,6 +42,8 @@ pub struct Config {
     #[serde(default)]
     pub alerts: AlertsConfig,
     #[serde(default)]
+    pub chaos: ChaosConfig,
+    #[serde(default)]
     pub limits: LimitsConfig,
     #[serde(default)]
     pub telemetry: TelemetryConfig,
@@ -251,6 +253,14 @@ impl Default for AlertsConfig {
     fn default() -> Self {
         Self { interval_ms: 15_000 }
     }
+}
+
+/// The `[chaos]` section: failure drills.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ChaosConfig {
+    /// Whether this member starts drills, and lets a drill stop it.
+    pub enabled: bool,
 }
 
 /// The `[telemetry]` section: retention and export of metrics.

@@ -361,6 +361,15 @@ pub const CAP_RULES_MAX: usize = 64;
 /// Maximum number of concurrent migrations during a drain.
 pub const DRAIN_PARALLEL_MAX: u32 = 16;
 
+/// Maximum duration of a drill's fault, and of its recovery.
+pub const DRILL_DURATION_MAX: Millis = Millis(30 * 60_000);
+/// Maximum packet delay of a drill.
+pub const DRILL_DELAY_MAX: Millis = Millis(5_000);
+/// Maximum number of hosts that one drill affects.
+pub const DRILL_HOSTS_MAX: usize = 256;
+/// Number of drills whose records are kept.
+pub const DRILLS_RETAINED: usize = 100;
+
 /// Lowest configurable bandwidth cap. A lower cap would not even let a host renew its lease to run
 /// HA VMs.
 pub const CAP_MIN: Bitrate = Bitrate::kbit(8);

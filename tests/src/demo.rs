@@ -103,6 +103,7 @@ fn build_lab(narrator: &mut Narrator, driver: Driver) -> Result<Lab> {
     let plan = Plan { name: NAME.to_owned(), members: 3, hosts: 3, driver };
     let mut lab = Lab::lay_out(plan)?;
     lab.assign_sites()?;
+    lab.enable_drills()?;
     narrator.done("3 hosts, each in its own network and mount namespace");
 
     if driver == Driver::Qemu {
@@ -137,7 +138,8 @@ fn run_vms(narrator: &mut Narrator, fleet: &Fleet, guest: &Guest, driver: Driver
     fleet.import_with_disk(IMAGE, guest, guest::WITH_DHCP)?;
     narrator.done("image `tiny` imported and replicated to the members");
 
-    let mut options = [SMALL.as_slice(), &["--image", IMAGE, "--detach"]].concat();
+    let mut options =
+        [SMALL.as_slice(), &["--image", IMAGE, "--label", VM_LABEL, "--detach"]].concat();
     if driver == Driver::Qemu {
         narrator.step("network", "creating an overlay network");
         fleet.cli.run(&["network", "create", NETWORK, "--vxlan", "--nat", "--subnet", SUBNET])?;
@@ -293,7 +295,8 @@ fn end(narrator: &mut Narrator, lab: Lab, ending: Ending, started: Instant) -> R
         "The fleet is running after {}. Try next:\n\n    \
          {wrapper} vm create mine --image tiny --memory 128MiB\n    \
          {wrapper} vm console mine\n    \
-         {wrapper} event list --follow\n\n\
+         {wrapper} event list --follow\n    \
+         {wrapper} chaos run docs/how-to/availability/drills/stop-leader.yaml\n\n\
          To enter its network namespace, for example to use curl, run as root:\n\n    \
          {inside} bash\n\n\
          Remove the fleet with `make demo-down`.\n\n{login}",
@@ -311,7 +314,10 @@ pub const NAME: &str = "demo";
 const IMAGE: &str = "tiny";
 const NETWORK: &str = "apps";
 const SUBNET: &str = "10.20.0.0/24";
-const VMS: [&str; 4] = ["web-1", "web-2", "db-1", "cache-1"];
+/// The demo's first VMs.
+pub const VMS: [&str; 4] = ["web-1", "web-2", "db-1", "cache-1"];
+/// The label of [`VMS`], which the example drills select.
+pub const VM_LABEL: &str = "app=shop";
 const AFTER: &str = "after-1";
 /// Timeout of each demo step, long enough for a loaded machine with two cores.
 const LIMIT: Duration = Duration::from_secs(90);

@@ -142,6 +142,14 @@ impl Lab {
         Ok(())
     }
 
+    /// Enables failure drills. Call it before the members start.
+    ///
+    /// # Errors
+    /// If a configuration file cannot be updated.
+    pub fn enable_drills(&self) -> Result<()> {
+        self.members.iter().try_for_each(|member| member.append_config("[chaos]\nenabled = true\n"))
+    }
+
     /// Starts libvirtd, the members and the agents, and waits until all members are voters and all
     /// hosts are connected.
     ///

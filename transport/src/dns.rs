@@ -19,7 +19,10 @@ pub struct ResolveError {
 
 /// Returns at least one socket address for `address`. IPv4 addresses come first, because members
 /// listen only on IPv4 by default.
-pub(crate) async fn resolve(address: &DialAddress) -> Result<Vec<SocketAddr>, ResolveError> {
+///
+/// # Errors
+/// If the lookup fails or finds no address.
+pub async fn resolve(address: &DialAddress) -> Result<Vec<SocketAddr>, ResolveError> {
     let failed = |detail: String| ResolveError { address: address.clone(), detail };
     let found = tokio::net::lookup_host(address.to_string()).await;
     let mut found: Vec<_> = found.map_err(|error| failed(error.to_string()))?.collect();

@@ -15,6 +15,7 @@ pub(crate) mod config;
 mod congestion;
 mod connection;
 mod endpoint;
+pub(crate) mod fault;
 pub(crate) mod hedge_datagram;
 mod recv_buffers;
 mod router;

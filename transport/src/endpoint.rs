@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use novacron_protocol::api::cluster::drill::PacketFault;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
-use novacron_protocol::{DialAddress, MemberId};
+use novacron_protocol::{DialAddress, MemberId, ObjectId};
 use quinn::VarInt;
 use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -14,6 +15,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use crate::close::CloseReason;
 use crate::dns::{self, ResolveError};
 use crate::driver::config;
+use crate::driver::fault::FAULT_START_DELAY;
 use crate::driver::{self, DialPurpose};
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
@@ -145,6 +147,9 @@ const LOW_PRIORITY_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 /// How long a closing endpoint waits for its connections to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the request to end a fault is sent, and the pause after each copy.
+const END_FAULT_COPIES: usize = 4;
+const END_FAULT_PAUSE: Duration = Duration::from_millis(50);
 
 impl Endpoint {
     /// Binds `listen` (port 0 picks one). Must be called inside a tokio runtime.
@@ -286,6 +291,28 @@ impl Endpoint {
     /// Replaces the revocation list. Live sessions of revoked peers close immediately.
     pub fn set_revoked(&self, revoked: RevokedSet) {
         self.shared.core.revoked.send_replace(revoked);
+    }
+
+    /// Drops or delays this endpoint's packets for a failure drill, replacing any earlier fault.
+    /// The fault begins after [`FAULT_START_DELAY`] and expires by itself.
+    pub fn start_fault(&self, fault: PacketFault) {
+        let PacketFault { drill, duration, loss_percent, delay, .. } = &fault;
+        tracing::warn!(%drill, %duration, loss_percent, %delay, "injecting a fault");
+        self.shared.core.quic.faults().start(Instant::now() + FAULT_START_DELAY, fault);
+    }
+
+    /// Returns whether a fault from [`Self::start_fault`] is in effect.
+    pub fn has_fault(&self) -> bool {
+        self.shared.core.quic.faults().is_active(Instant::now())
+    }
+
+    /// Ends the fault of `drill` on this endpoint and on those at `nodes`, even if they are
+    /// isolated. The request travels over UDP and is not acknowledged.
+    pub async fn end_fault(&self, drill: ObjectId, nodes: &[SocketAddr]) {
+        for _ in 0..END_FAULT_COPIES {
+            self.shared.core.quic.end_fault(drill, nodes);
+            tokio::time::sleep(END_FAULT_PAUSE).await;
+        }
     }
 
     pub fn identity(&self) -> &Arc<IdentityStore> {

@@ -24,6 +24,7 @@ pub mod stats;
 pub mod telemetry;
 
 pub use close::CloseReason;
+pub use driver::fault::FAULT_START_DELAY;
 pub use endpoint::{
     ConnectError, Endpoint, EndpointOptions, IncomingPeer, JoinError, JoinExchange, RejectedPeer,
     TcpListen,

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_daemon::repository::StepServer;
+use novacron_daemon::upgrade::UpgradeHandler;
+use novacron_protocol::api::cluster::drill::NodeFault;
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::limits::{CONSOLES_PER_HOST_MAX, EXPORTS_PER_HOST_MAX};
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
@@ -141,6 +143,9 @@ impl RpcHandler {
             }
             CallRequest::Maintenance(ref step) => {
                 CallResponse::Maintenance(self.maintenance.handle(step).await)
+            }
+            CallRequest::InjectFault(NodeFault::KillVm(vm)) => {
+                self.kill(vm).await.map_or_else(CallResponse::Rejected, |()| CallResponse::Done)
             }
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {
@@ -294,6 +299,15 @@ impl RpcHandler {
         .await;
         linked.map_err(|error| CallRejection::Rejected(error.to_string()))?;
         Ok(domain)
+    }
+
+    /// Forces a VM off for a failure drill. The reconciler is not told, and has to notice.
+    async fn kill(&self, vm: VmId) -> Result<(), CallRejection> {
+        if !self.query_loop(|response_tx| LoopQuery::Owns(vm, response_tx)).await? {
+            return Err(CallRejection::NotFound("the host has no such VM".to_owned()));
+        }
+        tracing::warn!(%vm, "killing the VM for a failure drill");
+        self.call(move |hypervisor| hypervisor.destroy(vm)).await
     }
 
     async fn apply_request(&self, order: VolumeRequest) -> CallResponse {

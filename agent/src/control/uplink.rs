@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use novacron_hde::delta::{self, BaseSignature, Chunking};
+use novacron_protocol::api::cluster::drill::NodeFault;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
@@ -171,7 +172,7 @@ impl Uplink {
         MemberBlobs {
             endpoint: self.endpoint.clone(),
             links: Arc::clone(&self.links),
-            next_member: AtomicUsize::new(0),
+            next_member: Arc::default(),
         }
     }
 
@@ -417,6 +418,13 @@ async fn serve_member(
                 let install = install.clone();
                 // The member repeats the request if the response is lost.
                 let _ = call.respond(&trust.handle(install).await).await;
+            } else if let CallRequest::InjectFault(NodeFault::Packets(fault)) = call.request() {
+                blobs.endpoint.start_fault(fault.clone());
+                // The member aborts the drill if the response is lost.
+                let _ = call.respond(&CallResponse::Done).await;
+            } else if let CallRequest::Upgrade(request) = call.request() {
+                let report = Box::pin(rpc_handler.handle_upgrade(*request.clone(), blobs)).await;
+                let _ = call.respond(&CallResponse::Upgrade(report.into())).await;
             } else {
                 rpc_handler.handle(call, &outbound).await;
             }

@@ -111,6 +111,7 @@ impl ImageStore {
             dir,
             download_lock: Mutex::default(),
             downloads: site::ActiveDownloads::default(),
+            package: Mutex::default(),
         })
     }
 

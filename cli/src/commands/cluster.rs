@@ -2,6 +2,7 @@
 
 mod backup;
 mod ca;
+pub(crate) mod chaos;
 pub(crate) mod doctor;
 pub(crate) mod dwcp;
 pub(crate) mod event;

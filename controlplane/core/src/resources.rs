@@ -62,6 +62,7 @@ macro_rules! registry {
             SecurityGroup(security_groups: novacron_protocol::network::security::SecurityGroupSpec),
             Network(networks: novacron_protocol::network::NetworkSpec),
             Pool(pools: pool::StoragePoolSpec),
+            Drill(drills: cluster::drill::DrillSpec),
         }
     };
 }
@@ -159,6 +160,7 @@ impl ResourceKind {
             Self::Backup => AccessKind::Backups,
             Self::Repository => AccessKind::Repositories,
             Self::Pool => AccessKind::Pools,
+            Self::Drill => AccessKind::Drills,
             Self::Network => AccessKind::Networks,
             Self::Host => AccessKind::Hosts,
             Self::Image => AccessKind::Images,

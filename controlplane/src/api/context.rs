@@ -44,6 +44,8 @@ pub struct ApiContext {
     pub limits: LimitsConfig,
     pub requests: Arc<RequestCounts>,
     pub authority: AuthorityStore,
+    /// This member's endpoint, if failure drills are enabled.
+    pub drill_endpoint: Option<Endpoint>,
 }
 
 /// State shared by all request handlers.
@@ -62,6 +64,7 @@ pub(crate) struct Api {
     pub(crate) clock: Clock,
     pub(crate) oidc: Option<Arc<OidcProvider>>,
     pub(crate) authority: AuthorityStore,
+    pub(crate) drill_endpoint: Option<Endpoint>,
     pub(crate) backups: BackupSource,
     pub(crate) authenticator: Authenticator,
     pub(crate) limits: RateLimits,
@@ -99,11 +102,13 @@ impl Api {
             clock,
             authority,
             requests,
+            drill_endpoint,
         } = context;
         Self {
             authenticator: Authenticator::new(cluster.clone(), clock),
             limits: RateLimits::new(limits),
             kinds,
+            drill_endpoint,
             oidc,
             openapi: LazyLock::new(openapi),
             requests,

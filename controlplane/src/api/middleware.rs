@@ -195,6 +195,12 @@ async fn admit(
     parts: &mut Parts,
     mut body: Body,
 ) -> Result<(Body, Option<RequestPermit>), ApiError> {
+    // A failed liveness probe would restart the member, and so end the fault.
+    if api.drill_endpoint.as_ref().is_some_and(Endpoint::has_fault) && parts.uri.path() != "/health"
+    {
+        let stopped = ApiError::new(ProblemCode::Unavailable, "a drill has stopped this member");
+        return Err(stopped.retry_after(Duration::from_secs(1)));
+    }
     if rule.access == RouteAccess::Public {
         if !rule.streams_body && parts.method != Method::GET {
             let bytes = body::buffer(std::mem::take(&mut body), PUBLIC_BODY_BYTES_MAX).await?;

@@ -72,5 +72,6 @@ pub(super) fn routes() -> RouteTable {
         metrics::group(),
         scheduling::forecast::group(),
         scheduling::rebalance::group(),
+        cluster::drill::group(),
     ])
 }

@@ -181,7 +181,14 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         unreachable_after: Duration::from_millis(config.agents.disconnect_after_ms),
     };
     tokio::spawn(leader.run(agent_events));
+    let requests = Arc::default();
+    let upgrades =
+        UpgradeService::new(cluster.clone(), peers.clone(), blobs.clone(), Arc::clone(&requests));
+    tokio::spawn(upgrades.clone().run(clock));
+    let drill_endpoint = config.chaos.enabled.then(|| endpoint.clone());
     let sessions = Arc::new(SessionServer {
+        drill_endpoint: drill_endpoint.clone(),
+        upgrades,
         keyring: keyring.clone(),
         cluster: cluster.clone(),
         raft: raft.clone(),
@@ -294,9 +301,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         scratch_dir: dir.clone(),
     }));
 
-    let requests = Arc::default();
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests));
     let context = ApiContext {
+        drill_endpoint,
         requests,
         keyring: keyring.clone(),
         cluster: cluster.clone(),

@@ -8,6 +8,7 @@ use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_daemon::clock;
 use novacron_daemon::repository::StepServer;
+use novacron_protocol::api::cluster::drill::NodeFault;
 use novacron_protocol::backup::catalog::BackupReport;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
@@ -72,6 +73,8 @@ pub struct SessionServer {
     pub bandwidth_profiles: BandwidthProfiles,
     pub site_links: SiteLinks,
     pub mesh: RaftMesh,
+    /// This member's endpoint, if failure drills are enabled.
+    pub drill_endpoint: Option<Endpoint>,
     /// The tokio runtime for Raft messages and forwarded proposals. All other tasks run on
     /// `self.runtime`.
     pub raft_runtime: Runtime,
@@ -383,6 +386,18 @@ impl SessionServer {
                 match self.cluster.start_leadership_transfer(to) {
                     Ok(()) => CallResponse::Done,
                     Err(reason) => reject(CallRejection::Unavailable(reason.to_owned())),
+                }
+            }
+            (CallRequest::Upgrade(request), Peer::Member(_)) => {
+                CallResponse::Upgrade(Box::pin(self.upgrades.handle(*request)).await.into())
+            }
+            (CallRequest::InjectFault(NodeFault::Packets(fault)), Peer::Member(_)) => {
+                match &self.drill_endpoint {
+                    Some(endpoint) => {
+                        endpoint.start_fault(fault);
+                        CallResponse::Done
+                    }
+                    None => reject(CallRejection::Forbidden("failure drills are disabled".into())),
                 }
             }
             (CallRequest::Keys, Peer::Member(_)) => self.keyring.serve_keys().await,

@@ -78,6 +78,10 @@ pub enum AccessKind {
     /// Managed networks. Using one needs no permission, only a project that it allows.
     Networks,
     SecurityGroups,
+    /// Rolling upgrades and reboots.
+    Upgrades,
+    /// Failure drills. `write` injects faults into members, hosts and VMs.
+    Drills,
 }
 
 impl AccessKind {
@@ -107,7 +111,7 @@ impl AccessKind {
             | Self::Users
             | Self::Roles
             | Self::JoinTokens => &[Read, Write, Delete],
-            Self::Operations | Self::Ha => &[Read, Write],
+            Self::Operations | Self::Upgrades | Self::Ha | Self::Drills => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],
             Self::HostBridges | Self::HostDevices | Self::Adoption => &[Write],
         }

@@ -171,6 +171,10 @@ pub enum CallRequest {
     Maintenance(Box<StepRequest>),
     /// Asks a member to record scheduled runs. The response is `Done` once they are committed.
     ScheduleRuns(Vec<RunReport>),
+    /// Asks a member or an agent to take a step of an upgrade. Only members may ask.
+    Upgrade(Box<super::upgrade::NodeRequest>),
+    /// Asks a node to apply the fault of a failure drill. Only members may ask.
+    InjectFault(crate::api::cluster::drill::NodeFault),
 }
 
 /// Whether a migration destination is ready to receive a VM.

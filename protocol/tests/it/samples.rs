@@ -5,6 +5,7 @@
 
 mod values;
 
+use novacron_protocol::api::cluster::drill::{NodeFault, PacketFault};
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::backup::files::{BackupFileRequest, FileAction, FileQuery, FileReply};
 use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
@@ -446,6 +447,17 @@ samples!(request: CallRequest {
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
     "trust": CallRequest::Trust { install: _ } => CallRequest::Trust { install: Some(TrustBundle::first(vec![3, 4])) },
     "schedule-runs": CallRequest::ScheduleRuns(_) => CallRequest::ScheduleRuns(Vec::new()),
+    "upgrade": CallRequest::Upgrade(_) => CallRequest::Upgrade(Box::new(NodeRequest {
+        upgrade: novacron_protocol::ObjectId::from_uuid(uuid::Uuid::from_u128(7)),
+        action: NodeAction::Install { timeout_s: 60 },
+    })),
+    "inject-fault": CallRequest::InjectFault(_) => CallRequest::InjectFault(NodeFault::Packets(PacketFault {
+        drill: "00000001-0000-7000-8000-000000000000".parse().unwrap(),
+        duration: Millis(20_000),
+        loss_percent: 5,
+        delay: Millis(200),
+        exempt: vec![([192, 0, 2, 1], 7412).into()],
+    })),
     "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
     "audit-block": CallRequest::AuditBlock { number: _ } => CallRequest::AuditBlock { number: 3 },
     "backup-files": CallRequest::BackupFiles(_) => CallRequest::BackupFiles(Box::new(BackupFileRequest {

@@ -25,6 +25,15 @@ enum Command {
         #[arg(long)]
         once: bool,
     },
+    /// Use every feature under random faults, and check invariants and resource use
+    Soak {
+        /// Inject faults for this many minutes
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+        minutes: u32,
+        /// Draw requests and faults from this seed [default: random]
+        #[arg(long)]
+        seed: Option<u64>,
+    },
     /// Start a fleet and leave it running
     Up {
         #[arg(long, default_value = "lab")]

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use novacron_protocol::ObjectId;
 use novacron_transport_core::fallback::PacketTransport;
 use quinn::{ClientConfig, ConnectError, ConnectionError, EndpointConfig, ServerConfig, VarInt};
 use quinn_proto::{
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 use self::backlog::{PacketBacklog, PacketBatch};
 use super::config::LOW_PRIORITY_ID_BYTES;
 use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
+use super::fault::{self, FaultInjector};
 use super::router::{PacketRouter, PacketSink as _};
 use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel_connector::{DialPurpose, TunnelConnector};
@@ -119,6 +121,24 @@ impl QuicEndpoint {
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.shared.router.udp.local_addr()
+    }
+
+    pub(crate) fn faults(&self) -> &FaultInjector {
+        &self.0.shared.router.faults
+    }
+
+    /// Ends the fault of `drill` here, and sends one datagram to each of `nodes` that ends it there.
+    pub(crate) fn end_fault(&self, drill: ObjectId, nodes: &[SocketAddr]) {
+        let (shared, datagram) = (&self.0.shared, fault::end_datagram(drill));
+        shared.router.faults.end_if_named(&datagram);
+        let ipv6 = shared.lock().ipv6;
+        for &node in nodes {
+            let (destination, size) = (if ipv6 { mapped(node) } else { node }, datagram.len());
+            let transmit =
+                Transmit { destination, size, ecn: None, segment_size: None, src_ip: None };
+            // The caller repeats the datagram, and the fault expires if all copies are lost.
+            let _ = shared.router.udp.try_send(&transmit, &datagram);
+        }
     }
 
     /// Starts a QUIC connection to `addr` over UDP.
@@ -314,6 +334,7 @@ impl EndpointShared {
         tokio::select! {
             () = self.unused() => {}
             never = self.receive_all() => match never {},
+            never = self.router.send_delayed() => match never {},
         }
     }
 
@@ -376,6 +397,9 @@ impl EndpointShared {
         from: PacketOrigin,
         packet: BytesMut,
     ) -> Option<(ConnectionHandle, ConnectionEvent)> {
+        if self.router.fault_drops(now, from.addr, &packet) {
+            return None;
+        }
         let mut response = Vec::new();
         match state.quic.handle(now, from.addr, from.to, from.ecn, packet, &mut response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => return Some((handle, event)),

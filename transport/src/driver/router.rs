@@ -6,13 +6,16 @@
 //! QUIC stack thus sees a switch between UDP and TCP as a connection migration.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Instant;
 
 use quinn_proto::Transmit;
 
+use super::fault::{FaultInjector, RemoteAddress};
 use super::socket::OffloadSocket;
 use super::tunnel::Tunnel;
 
@@ -36,6 +39,7 @@ pub(super) trait PacketSink {
 #[derive(Debug)]
 pub(super) struct PacketRouter {
     pub(super) udp: OffloadSocket,
+    pub(super) faults: FaultInjector,
     tunnels: RwLock<HashMap<SocketAddr, Arc<Tunnel>>>,
     /// Number of entries in `tunnels`. While it is zero, senders need not lock that map.
     count: AtomicUsize,
@@ -52,6 +56,26 @@ impl PacketSink for PacketRouter {
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
+        if self.fault_takes(transmit, bytes) { Ok(()) } else { self.send_now(transmit, bytes) }
+    }
+
+    fn try_send_direct(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
+        if self.fault_takes(transmit, bytes) { Ok(()) } else { self.udp.try_send(transmit, bytes) }
+    }
+}
+
+impl PacketRouter {
+    pub(super) fn new(udp: OffloadSocket) -> Self {
+        Self {
+            udp,
+            faults: FaultInjector::default(),
+            tunnels: RwLock::default(),
+            count: AtomicUsize::new(0),
+            accepted: AtomicUsize::new(0),
+        }
+    }
+
+    fn send_now(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
         match self.tunnel(transmit.destination) {
             Some(tunnel) => {
                 let segment_bytes = transmit.segment_size.unwrap_or(transmit.size);
@@ -63,18 +87,32 @@ impl PacketSink for PacketRouter {
         }
     }
 
-    fn try_send_direct(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
-        self.udp.try_send(transmit, bytes)
+    /// Returns whether a drill's fault has dropped or delayed these outgoing packets.
+    fn fault_takes(&self, transmit: &Transmit, bytes: &[u8]) -> bool {
+        self.faults.is_set() && {
+            let to = self.remote_address(transmit.destination);
+            self.faults.takes_outgoing(Instant::now(), to, transmit, bytes)
+        }
     }
-}
 
-impl PacketRouter {
-    pub(super) fn new(udp: OffloadSocket) -> Self {
-        Self {
-            udp,
-            tunnels: RwLock::default(),
-            count: AtomicUsize::new(0),
-            accepted: AtomicUsize::new(0),
+    /// Returns whether a drill's fault drops this incoming packet.
+    pub(super) fn fault_drops(&self, now: Instant, from: SocketAddr, packet: &[u8]) -> bool {
+        self.faults.is_set() && self.faults.drops_incoming(now, self.remote_address(from), packet)
+    }
+
+    fn remote_address(&self, addr: SocketAddr) -> RemoteAddress {
+        match is_synthetic(addr) {
+            true => RemoteAddress::TunnelClient(self.real_address(addr)),
+            false => RemoteAddress::Endpoint(addr),
+        }
+    }
+
+    /// Sends the packets that a drill's fault has delayed, when they are due.
+    pub(super) async fn send_delayed(&self) -> Infallible {
+        loop {
+            let burst = self.faults.next_delayed().await;
+            // A full socket counts as packet loss.
+            let _ = self.send_now(&burst.transmit, &burst.bytes);
         }
     }
 

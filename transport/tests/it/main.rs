@@ -8,6 +8,7 @@ mod classes;
 mod cluster;
 mod emulated;
 mod fallback;
+mod faults;
 mod handshake;
 mod hostile;
 mod identity;

@@ -1,5 +1,6 @@
 //! Cluster-wide commands: initialisation, audit records and certificate revocation.
 
+mod drill;
 mod join;
 mod recovery;
 mod restore;

@@ -350,6 +350,18 @@ samples!(commands: Command {
     "rebalance-start": Command::Rebalance(RebalanceCommand::Start { .. }) => RebalanceCommand::Start { moves: Vec::new(), is_automatic: true }.into(),
     "rebalance-advance": Command::Rebalance(RebalanceCommand::Advance) => RebalanceCommand::Advance.into(),
     "rebalance-cancel": Command::Rebalance(RebalanceCommand::Cancel) => RebalanceCommand::Cancel.into(),
+    "upgrade-start": Command::Upgrade(UpgradeCommand::Start { .. }) => Command::Upgrade(UpgradeCommand::Start {
+        id: ObjectId::from_uuid(id(3)),
+        request: Default::default(),
+        members: vec![MemberRelease { id: MemberId(1), version: "0.2.0".to_owned(), architecture: "x86_64".to_owned() }],
+    }),
+    "upgrade-pause": Command::Upgrade(UpgradeCommand::SetPaused(_)) => Command::Upgrade(UpgradeCommand::SetPaused(true)),
+    "upgrade-roll-back": Command::Upgrade(UpgradeCommand::RollBack) => Command::Upgrade(UpgradeCommand::RollBack),
+    "upgrade-progress": Command::Upgrade(UpgradeCommand::Progress { .. }) => Command::Upgrade(UpgradeCommand::Progress {
+        id: ObjectId::from_uuid(id(3)),
+        step: 2,
+        progress: UpgradeProgress::Measured(Default::default()),
+    }),
     "upgrade": Command::Cluster(ClusterCommand::Upgrade { .. }) => Command::Cluster(ClusterCommand::Upgrade { to: Version(7) }),
     "backup": Command::Backup(_) => Command::Backup(BackupCommand::SetProtected {
         backup: ObjectId::from_uuid(id(3)),

@@ -1,6 +1,7 @@
 //! Handlers for `/cluster` and other cluster-wide routes.
 
 mod backup;
+pub(super) mod drill;
 mod dwcp;
 pub(super) mod ha;
 pub(super) mod overview;

@@ -3,8 +3,13 @@
 //! The kinds come from `GET /kinds` and their sample manifests from the OpenAPI document, so a new
 //! kind that uses the generic CRUD handlers is covered without a change here.
 
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::Manifest;
+use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
+use novacron_protocol::ObjectId;
 use novacron_protocol::api::resource::{KindInfo, ResourceMeta, ResourceVerb};
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::fixture::{TestMember, TestResponse};
 
@@ -64,6 +69,7 @@ impl KindCheck<'_> {
                 "member" | "operation" => {}
                 "token" => _ = member.post("/tokens", json!({ "role": "host" })).expect(201),
                 "backup" => _ = member.failed_backup("default", name),
+                "drill" => record_drill(member, &format!("isolated-{name}")),
                 "host" => _ = member.host(name),
                 "volume" => _ = member.volume(name, member.host(&format!("storage-{name}"))),
                 "image" => self.create(name, &json!({ "manifest": member.upload_image(name) })),
@@ -193,6 +199,20 @@ impl KindCheck<'_> {
             self.member.call("DELETE", &path, None).expect(404);
         }
     }
+}
+
+/// Stores a finished drill, after checking that the API refuses it, because drills are disabled.
+fn record_drill(member: &TestMember, host: &str) {
+    member.host(host);
+    let request = json!({
+        "experiment": "sample", "fault": { "kind": "isolate-host", "host": host },
+        "duration_ms": 1_000, "recovery_ms": 1_000, "blast_radius": { "hosts": 1, "vms": 0 },
+    });
+    let refused = member.post("/drills", request.clone()).expect(409);
+    assert_eq!(refused.json["detail"], "failure drills are disabled on this member");
+    let spec = json!({ "request": request, "result": { "outcome": "passed", "reason": "sample" } });
+    let spec: DrillSpec = serde_json::from_value(spec).unwrap();
+    member.propose(Command::create(Manifest::unnamed(ObjectId::from_uuid(Uuid::now_v7()), spec)));
 }
 
 #[track_caller]

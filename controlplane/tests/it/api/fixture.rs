@@ -148,6 +148,7 @@ impl TestMember {
             Exporter::start(telemetry.clone(), &[], &[], &config.data_dir).unwrap()
         });
         let router = api::router(ApiContext {
+            drill_endpoint: None,
             requests: Arc::default(),
             keyring: keyring.clone(),
             limits: config.limits,

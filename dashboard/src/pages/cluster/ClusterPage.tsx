@@ -5,6 +5,7 @@ import { paths } from "~/lib/paths";
 import { JoinButton } from "~/pages/hosts/JoinButton";
 import { Page, Tabs } from "~/ui";
 import { Doctor } from "./Doctor";
+import { Drills } from "./Drills";
 import { Links } from "./Links";
 import { Members } from "./Members";
 import { Settings } from "./Settings";
@@ -13,6 +14,8 @@ const TABS = [
   { path: undefined, label: "Members", Content: Members },
   { path: "doctor", label: "Health checks", Content: Doctor },
   { path: "links", label: "Links", Content: Links },
+  { path: "upgrade", label: "Upgrade", Content: Upgrade },
+  { path: "drills", label: "Drills", Content: Drills },
   { path: "settings", label: "Settings", Content: Settings },
 ];
 

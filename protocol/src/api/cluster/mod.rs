@@ -1,7 +1,9 @@
 //! Cluster status as seen by one member.
 
 pub mod doctor;
+pub mod drill;
 pub mod overview;
+pub mod upgrade;
 
 use serde::{Deserialize, Serialize};
 

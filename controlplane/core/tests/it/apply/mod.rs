@@ -4,6 +4,7 @@ mod alerts;
 mod backups;
 pub(crate) mod ca_rotation;
 mod disk_moves;
+mod drills;
 mod keys;
 mod logins;
 mod mixed_hosts;

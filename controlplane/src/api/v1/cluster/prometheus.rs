@@ -8,6 +8,7 @@ use std::{fmt, fs};
 use axum::extract::State;
 use axum::http::StatusCode;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
+use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::pool::StoragePool;
 use novacron_controlplane_core::scheduler::dedicated;
@@ -72,6 +73,7 @@ impl Collector for MemberCollector {
         security_group_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
+        drill_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
@@ -199,6 +201,12 @@ fn rebalance_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
     out.single("novacron_rebalance_bytes", help, &ConstCounter::new(rebalancer.bytes_total.0))?;
     let queued = rebalancer.plan.as_ref().map_or(0, |plan| plan.moves.len() - plan.started);
     out.gauge("novacron_rebalance_queued", "Planned migrations that have not started", queued)
+}
+
+fn drill_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (state, now) = (api.cluster.state(), api.clock.timestamp());
+    let running = state.store::<DrillSpec>().iter().filter(|it| it.is_running(now)).count();
+    out.gauge("novacron_drills_running", "1 while a failure drill is in progress", running)
 }
 
 fn backup_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

@@ -147,6 +147,11 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/schedules/{schedule}" => {
             manifest(json!({ "cron": "@daily", "action": { "kind": "start" }, "selector": {} }))
         }
+        "/drills" => json!({
+            "experiment": "sample", "fault": { "kind": "stop-leader" }, "duration_ms": 1_000,
+            "recovery_ms": 1_000, "blast_radius": { "hosts": 0, "vms": 0 },
+        }),
+        "/drills/{drill}/finish" => json!({ "outcome": "aborted", "reason": "sample" }),
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
         "/instance-groups/{instance-group}" => {

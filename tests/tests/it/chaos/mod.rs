@@ -204,6 +204,8 @@ const HOSTS: u8 = 3;
 const LIMIT: Duration = Duration::from_secs(240);
 
 mod long {
+    mod drills;
+
     #[test]
     fn requests_apply_exactly_once_over_many_rounds() -> anyhow::Result<()> {
         super::run_rounds(30)

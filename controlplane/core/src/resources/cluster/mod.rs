@@ -1,4 +1,6 @@
-//! Cluster-wide high availability settings.
+//! Cluster-wide high availability settings, and failure drills.
+
+pub mod drill;
 
 use novacron_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
