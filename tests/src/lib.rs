@@ -7,4 +7,5 @@
 pub mod chaos;
 pub mod demo;
 pub mod lab;
+pub mod soak;
 pub mod wait;

@@ -1,6 +1,7 @@
-//! `novacron-lab`: runs the demo, and starts and stops test fleets.
+//! `novacron-lab`: runs the demo and the soak test, and starts and stops test fleets.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -8,6 +9,7 @@ use novacron_tests::demo::{self, Ending};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{self, Privilege};
 use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, link_ends, teardown};
+use novacron_tests::soak;
 
 /// Run a NovaCron fleet on one machine, for demos and tests
 #[derive(Parser)]
@@ -86,6 +88,10 @@ fn run() -> Result<()> {
     match args.command {
         Command::Demo { once: true } => demo::run(Ending::TakeDown),
         Command::Demo { once: false } => demo::run(Ending::LeaveRunning),
+        Command::Soak { minutes, seed } => {
+            let seed = seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
+            soak::run(Duration::from_secs(60) * minutes, seed)
+        }
         Command::Up { name, members, hosts, driver } => up(name, members, hosts, driver),
         Command::Down { all: true, .. } => {
             link_ends::sweep()?;
