@@ -36,7 +36,7 @@ TRACES ?=
 DATA ?=
 # `make bench-telemetry CASES=agent` selects cases: gauges (the default), counters, paced, replicated, agent.
 CASES ?=
-# Directory of prebuilt programs for test-dashboard, screenshots and bench-dashboard.
+# Directory of prebuilt programs for test-dashboard, screenshots, bench-dashboard, package and release.
 NOVACRON_BIN_DIR ?=
 
 NPM := npm --prefix dashboard

@@ -27,12 +27,13 @@ BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps"
 TEST="e2fsprogs fdisk mtools ntfs-3g xfsprogs
-      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age"
+      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack minisign"
 INTEGRATIONS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra
               curl lvm2 pebble python3-venv rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
+RELEASE="apt-utils iproute2 jq minisign openssl qemu-user-static rpm skopeo umoci"
 FUZZ="g++"
 DEBIAN="debootstrap e2fsprogs fdisk grub-pc-bin systemd-container"
 
@@ -170,6 +171,14 @@ for mode in $MODES; do
         ;;
     check) packages="$packages $CHECK" ;;
     package) packages="$packages $PACKAGE" ;;
+    release)
+        case $(uname -m) in
+        aarch64) packages="$packages $RELEASE gcc-x86-64-linux-gnu libc6-dev-amd64-cross" ;;
+        *) packages="$packages $RELEASE gcc-aarch64-linux-gnu libc6-dev-arm64-cross" ;;
+        esac
+        ;;
+    publish) packages="$packages gh" ;;
+    pipeline) packages="$packages shellcheck" ;;
     fuzz) packages="$packages $FUZZ" ;;
     debian) packages="$packages $DEBIAN" ;;
     integrations)
@@ -200,6 +209,12 @@ for mode in $MODES; do
     package)
         require_rust
         install_cargo_tool cargo-deb
+        ;;
+    coverage)
+        require_rust
+        install_cargo_tool cargo-llvm-cov
+        [ -n "${LLVM_COV:-}" ] || rustup component add llvm-tools >&2 ||
+            die "cannot install LLVM's tools: set LLVM_COV and LLVM_PROFDATA to those of rustc's LLVM version"
         ;;
     esac
 done

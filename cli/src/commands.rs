@@ -92,6 +92,9 @@ enum Command {
     /// Inspect and back up the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Upgrade members and hosts with automatic rollback, or reboot hosts
+    #[command(subcommand)]
+    Upgrade(cluster::upgrade::UpgradeCommand),
     /// Inspect the network connections between control-plane members and hosts
     #[command(subcommand)]
     Dwcp(cluster::dwcp::DwcpCommand),
@@ -234,6 +237,7 @@ impl Command {
             Self::Usage(args) => scheduling::capacity::usage(invocation, &args),
             Self::Member(command) => member::run(invocation, command),
             Self::Cluster(command) => cluster::run(invocation, command),
+            Self::Upgrade(command) => cluster::upgrade::run(invocation, command),
             Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
             Self::Token(command) => token::run(invocation, command),
             Self::Login(args) => identity::login::login(invocation, args),

@@ -21,8 +21,6 @@ mod wait;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 use commands::CommandLine;
 
 fn main() -> ExitCode {

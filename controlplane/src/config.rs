@@ -8,6 +8,7 @@ use std::time::Duration;
 use novacron_controlplane_core::apply::CERTIFICATE_TTL_MAX;
 use novacron_controlplane_core::audit::AuditRetention;
 use novacron_daemon::config::ConfigError;
+use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{DialAddress, Millis, Name};
 use rustls_pki_types::DnsName;
@@ -531,6 +532,10 @@ impl Config {
         }
         if self.audit.retention_mib == 0 {
             return value("audit.retention_mib", "must be at least 1");
+        }
+        if self.bootstrap.as_ref().is_some_and(|it| !(1..=MEMBERS_MAX).contains(&it.members.len()))
+        {
+            return value("bootstrap.members", &format!("must list 1 to {MEMBERS_MAX} members"));
         }
         self.oidc.as_ref().map_or(Ok(()), OidcConfig::check)?;
         self.addresses().map(|_| ())

@@ -10,6 +10,7 @@
 //! | [`raft`] | two members | frames in traffic class `lease` |
 //! | [`call`] | any two nodes | one stream per RPC |
 //! | [`telemetry`] | agent and member | frames in traffic class `telemetry` |
+//! | [`upgrade`] | leader and any node | parts of [`call`] messages |
 
 pub mod agent;
 pub mod call;
@@ -21,5 +22,6 @@ pub mod member;
 pub mod raft;
 pub mod site_link;
 pub mod telemetry;
+pub mod upgrade;
 
 pub use class::TrafficClass;

@@ -3,6 +3,7 @@
 mod backup_files;
 mod export;
 mod serial;
+mod upgrade;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, HostState};
+use novacron_protocol::wire::upgrade::UpgradeComponent;
 use novacron_protocol::{Name, ObjectId, VmId, VolumeId};
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::net::UnixStream;
@@ -49,6 +51,7 @@ pub struct RpcHandler {
     exports: Arc<Semaphore>,
     file_readers: Arc<Semaphore>,
     maintenance: StepServer,
+    upgrades: UpgradeHandler,
 }
 
 /// A query to the event loop. The response is `None` until the agent has listed the host's domains.
@@ -93,6 +96,7 @@ impl RpcHandler {
             exports,
             file_readers: Arc::new(Semaphore::new(backup_files::FILE_READERS_MAX)),
             maintenance: StepServer::default(),
+            upgrades: UpgradeHandler::new(UpgradeComponent::Agent, crate::VERSION),
         }
     }
 

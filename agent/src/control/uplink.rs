@@ -82,7 +82,7 @@ impl Uplink {
         members: &[MemberAddress],
         rpc_handler: RpcHandler,
     ) -> std::io::Result<(Self, mpsc::Receiver<LinkEvent>, mpsc::Receiver<ControlMessage>)> {
-        let software = concat!("novacron-agent ", env!("CARGO_PKG_VERSION")).to_owned();
+        let software = format!("novacron-agent {}", crate::VERSION);
         let options =
             EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
         let wildcard = wildcard_for(members.iter().map(|member| &member.cluster));
@@ -124,7 +124,13 @@ impl Uplink {
     /// Serves a member's messages and RPCs until its session ends.
     pub(crate) fn serve(&self, member: MemberId, session: Session, outbound: MigrationSource) {
         tokio::spawn(receive_messages(member, session.clone(), self.messages_tx.clone()));
-        tokio::spawn(serve_member(session, self.trust.clone(), self.rpc_handler.clone(), outbound));
+        tokio::spawn(serve_member(
+            session,
+            self.trust.clone(),
+            self.rpc_handler.clone(),
+            outbound,
+            self.blobs(),
+        ));
     }
 
     /// Accepts sessions from other agents until the endpoint closes.
@@ -214,13 +220,13 @@ impl Uplink {
 }
 
 /// Fetches image blobs from the connected members.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct MemberBlobs {
     endpoint: Endpoint,
     links: Arc<Links>,
     /// Round-robin counter that selects the first member to ask for a blob. Rotating spreads the
     /// load and lets a retry avoid a member whose copy is corrupt.
-    next_member: AtomicUsize,
+    next_member: Arc<AtomicUsize>,
 }
 
 impl MemberBlobs {
@@ -407,11 +413,12 @@ async fn serve_member(
     trust: TrustHandler,
     rpc_handler: RpcHandler,
     outbound: MigrationSource,
+    blobs: MemberBlobs,
 ) {
     let at_once = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
     while let Ok(call) = session.accept_call().await {
         let permit = Arc::clone(&at_once).acquire_owned().await;
-        let trust = trust.clone();
+        let (trust, blobs) = (trust.clone(), blobs.clone());
         let (rpc_handler, outbound) = (rpc_handler.clone(), outbound.clone());
         tokio::spawn(async move {
             if let CallRequest::Trust { install } = call.request() {

@@ -501,7 +501,7 @@ impl Agent {
         let seen = || uplink.own_address().or_else(|| self.inventory.as_ref()?.address);
         HostInventory {
             name: self.name.clone(),
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            agent_version: crate::VERSION.to_owned(),
             capacity,
             hypervisor: host_info.description,
             cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },

@@ -88,6 +88,8 @@ pub struct ImageStore {
     /// Per-file locks of the downloads in progress.
     download_lock: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     downloads: site::ActiveDownloads,
+    /// The package of the latest upgrade, which other hosts of the site may still need.
+    package: Mutex<Option<Digest>>,
 }
 
 /// Number of chunks requested concurrently; enough to saturate 100 MB/s at 40 ms RTT.
@@ -162,6 +164,11 @@ impl ImageStore {
         Ok(())
     }
 
+    /// Exempts a package from [`Self::collect`], until the next package or the agent's restart.
+    pub fn keep_package(&self, digest: Digest) {
+        *self.package.lock() = Some(digest);
+    }
+
     /// Deletes all cached files that are not in `in_use`, and returns their number.
     ///
     /// # Errors
@@ -172,7 +179,9 @@ impl ImageStore {
             for entry in fs::read_dir(dir)? {
                 let entry = entry?;
                 let digest = entry.file_name().to_str().and_then(|name| name.parse().ok());
-                if digest.is_some_and(|digest: Digest| !in_use.contains(&digest)) {
+                if digest.is_some_and(|digest: Digest| !in_use.contains(&digest))
+                    && digest != *self.package.lock()
+                {
                     fs::remove_file(entry.path())?;
                     removed += 1;
                 }

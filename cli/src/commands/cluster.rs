@@ -181,7 +181,7 @@ fn release_cell(cluster: &ClusterView) -> Cell {
         Some(protocol) if protocol.cluster < protocol.member => {
             let text = format!(
                 "{release} on {}; the cluster uses protocol v{}, and v{} once all members are \
-                 upgraded and reachable",
+                 upgraded and `novacron upgrade finalize` has run",
                 member.name, protocol.cluster, protocol.member
             );
             Cell::toned(text, Tone::Warn)

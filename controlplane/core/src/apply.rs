@@ -114,6 +114,7 @@ impl Transaction<'_> {
             Command::Rebalance(command) => self.execute_rebalance(command),
             Command::Repository(command) => self.execute_repository(command),
             Command::Schedule(command) => self.execute_schedule(command),
+            Command::Upgrade(command) => self.execute_upgrade(command),
             Command::Pki(command) => self.execute_pki(command),
             Command::Vm(command) => self.execute_vm(command),
             Command::Key(command) => self.execute_key(command),
@@ -145,7 +146,7 @@ impl Transaction<'_> {
             C::Recover { survivor, last } => self.recover(*survivor, *last),
             C::Disarm { reason } => self.disarm(reason),
             C::Arm => self.arm(),
-            C::Upgrade { to } => Ok(self.upgrade(*to)),
+            C::Upgrade { to } => self.finalize_upgrade(*to),
         }
     }
 

@@ -20,6 +20,7 @@ mod pki;
 mod rebalance;
 mod repository;
 mod schedule;
+mod upgrade;
 mod vm;
 
 use novacron_protocol::storage::image::ImageBoot;
@@ -43,6 +44,7 @@ pub use self::pki::PkiCommand;
 pub use self::rebalance::RebalanceCommand;
 pub use self::repository::{CatalogChange, RepositoryCommand, TaskSummary};
 pub use self::schedule::ScheduleCommand;
+pub use self::upgrade::{MemberRelease, UpgradeCommand, UpgradeProgress};
 pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
 pub use crate::resources::vm::action::VmAction;
@@ -72,6 +74,7 @@ pub enum Command {
     Backup(BackupCommand),
     Repository(RepositoryCommand),
     Schedule(ScheduleCommand),
+    Upgrade(UpgradeCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -148,6 +151,12 @@ impl Command {
                 | ScheduleCommand::Step { .. }
                 | ScheduleCommand::Report { .. }
                 | ScheduleCommand::CloseTarget { .. },
+            ) => Version::FIRST,
+            Self::Upgrade(
+                UpgradeCommand::Start { .. }
+                | UpgradeCommand::SetPaused(_)
+                | UpgradeCommand::RollBack
+                | UpgradeCommand::Progress { .. },
             ) => Version::FIRST,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),

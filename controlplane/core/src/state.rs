@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use novacron_protocol::api::cluster::upgrade::Upgrade;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
 };
@@ -90,6 +91,7 @@ pub struct State {
     pub(crate) data_keys: OrdMap<u32, DataKey>,
     pub(crate) alerts: AlertState,
     pub(crate) rebalancer: Arc<RebalancerState>,
+    pub(crate) upgrade: Option<Arc<Upgrade>>,
     pub(crate) failover_reserve: FailoverReserve,
     pub(crate) usage_ledger: UsageLedger,
     pub(crate) network_ledger: NetworkLedger,
@@ -332,6 +334,16 @@ impl State {
 
     pub fn rebalancer(&self) -> &RebalancerState {
         &self.rebalancer
+    }
+
+    /// The current or latest upgrade.
+    pub fn upgrade(&self) -> Option<&Upgrade> {
+        self.upgrade.as_deref()
+    }
+
+    /// The upgrade that has not ended, if there is one.
+    pub fn open_upgrade(&self) -> Option<&Upgrade> {
+        self.upgrade().filter(|upgrade| !upgrade.phase.has_ended())
     }
 
     /// The state of CA rotation.

@@ -4,6 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use novacron_protocol::api::resource::KindInfo;
 use novacron_protocol::limits::{CONSOLES_PER_MEMBER_MAX, IMPORTS_PER_MEMBER_MAX};
+use novacron_transport::Endpoint;
 use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;

@@ -19,6 +19,7 @@ use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::{API_BODY_BYTES_MAX, PUBLIC_BODY_BYTES_MAX};
+use novacron_transport::Endpoint;
 use tracing::{Instrument as _, Span};
 use uuid::Uuid;
 

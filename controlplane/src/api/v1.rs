@@ -31,6 +31,7 @@ pub(super) fn routes() -> RouteTable {
         identity::oidc::group(),
         cluster::group(),
         cluster::ha::group(),
+        cluster::upgrade::group(),
         cluster::overview::group(),
         identity::pki::group(),
         event::group(),

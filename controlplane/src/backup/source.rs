@@ -127,7 +127,7 @@ fn about(
     let cluster = state.cluster().expect("backups start only in an initialised cluster");
     BackupManifest {
         format: FORMAT,
-        release: env!("CARGO_PKG_VERSION").to_owned(),
+        release: crate::VERSION.to_owned(),
         cluster: cluster.id,
         name: cluster.name.clone(),
         taken_at: at,

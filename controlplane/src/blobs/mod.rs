@@ -177,6 +177,21 @@ impl BlobStore {
         .await
     }
 
+    /// Reads the content of a small image, such as a package, into memory.
+    ///
+    /// # Errors
+    /// If a blob is missing or corrupt.
+    pub async fn read_image(&self, image: ImageId) -> Result<Vec<u8>, BlobError> {
+        let manifest = self.manifest(image).await?;
+        self.blocking(move |inner| {
+            manifest.chunks().try_fold(Vec::new(), |mut content, chunk| {
+                content.append(&mut inner.content(&chunk.digest)?);
+                Ok(content)
+            })
+        })
+        .await
+    }
+
     /// Verifies an image's chunk digests, file digests and disk formats, and returns the manifest.
     ///
     /// # Errors

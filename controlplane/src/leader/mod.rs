@@ -8,6 +8,7 @@ pub mod group;
 pub mod rebalance;
 pub mod resync;
 pub mod schedule;
+pub mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -19,7 +20,6 @@ use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::membership::MembershipStep;
-use novacron_controlplane_core::controllers::upgrade;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::store::Store;
 use novacron_controlplane_core::{Command, Envelope, State};
@@ -27,7 +27,6 @@ use novacron_daemon::{Clock, trace};
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
@@ -171,14 +170,6 @@ impl LeaderLoop {
                 needs_reconcile: false,
             };
             term.run(&mut inbox, &mut status).await;
-        }
-    }
-
-    /// Returns the newest protocol version that this member and `member` both support.
-    fn version_of(&self, member: MemberId) -> Option<Version> {
-        match member == self.raft.status().borrow().member {
-            true => Some(SUPPORTED.newest),
-            false => self.peers.session(Peer::Member(member)).map(|session| session.version()),
         }
     }
 
@@ -362,7 +353,6 @@ impl LeaderTerm<'_> {
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
         commands.extend(self.autopilot.reconcile(clock.now(), clock.timestamp(), state));
-        commands.extend(upgrade::reconcile(state, |member| self.leader.version_of(member)));
         commands
     }
 

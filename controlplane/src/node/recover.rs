@@ -187,7 +187,7 @@ async fn ensure_unreachable(
     others: &[(MemberId, Name, DialAddress)],
 ) -> Result<(), RecoverError> {
     let options = EndpointOptions {
-        software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
+        software: format!("novacron-controlplane {}", crate::VERSION),
         connect_timeout: PROBE_TIMEOUT,
         ..EndpointOptions::default()
     };

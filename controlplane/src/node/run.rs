@@ -394,7 +394,7 @@ fn bind(
     raft_runtime: &Runtime,
 ) -> Result<Endpoint, MemberError> {
     let options = EndpointOptions {
-        software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
+        software: format!("novacron-controlplane {}", crate::VERSION),
         tcp: TcpListen::Enabled,
         members_runtime: Some(raft_runtime.clone()),
         ..EndpointOptions::default()

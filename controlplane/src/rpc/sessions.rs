@@ -31,6 +31,7 @@ use crate::audit::AuditArchive;
 use crate::blobs::BlobStore;
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
+use crate::leader::upgrade::UpgradeService;
 use crate::leader::{AgentEvent, AgentMessage};
 use crate::peers::PeerSessions;
 use crate::pki::prepare_host;
@@ -64,6 +65,7 @@ pub struct SessionServer {
     pub auditor: Auditor,
     pub audit: AuditArchive,
     pub blobs: BlobStore,
+    pub upgrades: UpgradeService,
     /// Set once the metrics history is loaded. Only calls about metrics wait for that.
     pub metrics: SetOnce<MetricsServices>,
     pub spans: SpanForwarder,

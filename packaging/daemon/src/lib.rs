@@ -8,5 +8,6 @@ pub mod log;
 pub mod repository;
 pub mod systemd;
 pub mod trace;
+pub mod upgrade;
 
 pub use clock::Clock;

@@ -258,6 +258,8 @@ pub enum CallResponse {
     Maintenance(StepStatus),
     /// The work continues in the background. Repeat the request to learn its result.
     InProgress,
+    /// The response to [`CallRequest::Upgrade`].
+    Upgrade(Box<super::upgrade::NodeReport>),
 }
 
 /// Result of a command that was forwarded to the leader.

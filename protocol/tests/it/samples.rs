@@ -50,6 +50,9 @@ use novacron_protocol::wire::telemetry::trace::{TraceParent, VmTrace};
 use novacron_protocol::wire::telemetry::{
     Metric, MetricKind, SeriesKey, TelemetryRequest, TelemetryResponse, Tier,
 };
+use novacron_protocol::wire::upgrade::{
+    NodeAction, NodeReport, NodeRequest, UpdatePhase, UpdateStatus,
+};
 use novacron_protocol::{
     Bitrate, ByteCount, Digest, Generation, ImageId, LogIndex, MemberId, Millis, Term, Timestamp,
     VcpuCount,
@@ -608,6 +611,15 @@ samples!(response: CallResponse {
     }]),
     "keys": CallResponse::Keys(_) => CallResponse::Keys(vec![SymmetricKey([7; 32])]),
     "trust": CallResponse::Trust(_) => CallResponse::Trust(TrustBundle::first(vec![3, 4]).target_status()),
+    "upgrade": CallResponse::Upgrade(_) => CallResponse::Upgrade(Box::new(NodeReport {
+        version: "0.2.0".to_owned(),
+        architecture: "x86_64".to_owned(),
+        process: 1,
+        check: Ok(2),
+        requests: 3,
+        errors: 4,
+        update: Ok(UpdateStatus { phase: UpdatePhase::Refused, reason: "unsigned".to_owned() }),
+    })),
     "audit-progress": CallResponse::AuditProgress { through: _ } => CallResponse::AuditProgress { through: 128 },
     "audit-block": CallResponse::AuditBlock(_) => CallResponse::AuditBlock(vec![1, 2, 3]),
     "backup-files": CallResponse::BackupFiles(_) =>

@@ -28,11 +28,11 @@ use crate::output::{self, age};
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
     /// Path of the backup file; `-` writes to standard output or reads from standard input
-    file: PathBuf,
+    pub(super) file: PathBuf,
     /// Read the encryption key from a file (age identity, age public keys or random text) instead
     /// of prompting for a passphrase or using NOVACRON_BACKUP_PASSPHRASE
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub(super) key_file: Option<PathBuf>,
 }
 
 /// Extra time allowed for a backup request, during which the member gathers the image data.
@@ -70,12 +70,7 @@ pub(super) fn take(
         );
     }
     let key = args.key(KeyPurpose::Encrypt)?;
-    let target = match images {
-        ImageInclusion::Included => "/cluster/backup",
-        ImageInclusion::LeftOut => "/cluster/backup?without_images=true",
-    };
-    let call = ApiRequest::post_empty(target).accept("application/x-tar, application/problem+json");
-    let archive = invocation.client()?.open(&call.extend_timeout(PREPARE_TIMEOUT))?.reader;
+    let archive = request_archive(invocation, images)?;
     if args.is_stdio() {
         let (manifest, _) = copy(archive, io::stdout().lock(), &key)?;
         output::note(&summary(&manifest));
@@ -84,6 +79,34 @@ pub(super) fn take(
     let manifest = save(archive, &args.file, &key)?;
     let text = || Ok(format!("{}: {}\n", args.file.display(), summary(&manifest)));
     invocation.output.show(&json!(manifest), text)
+}
+
+/// Saves a backup to a new file, as a step of another command.
+pub(super) fn save_new(
+    invocation: &Invocation,
+    args: &BackupArgs,
+    images: ImageInclusion,
+) -> CliResult {
+    if args.file.exists() {
+        let text = format!("{} already exists", args.file.display());
+        return Err(CliError::new(text).hint("choose another file for the backup"));
+    }
+    let key = args.key(KeyPurpose::Encrypt)?;
+    let manifest = save(request_archive(invocation, images)?, &args.file, &key)?;
+    output::note(&format!("{}: {}", args.file.display(), summary(&manifest)));
+    Ok(())
+}
+
+fn request_archive(
+    invocation: &Invocation,
+    images: ImageInclusion,
+) -> CliResult<impl Read + use<>> {
+    let target = match images {
+        ImageInclusion::Included => "/cluster/backup",
+        ImageInclusion::LeftOut => "/cluster/backup?without_images=true",
+    };
+    let call = ApiRequest::post_empty(target).accept("application/x-tar, application/problem+json");
+    Ok(invocation.client()?.open(&call.extend_timeout(PREPARE_TIMEOUT))?.reader)
 }
 
 pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> CliResult {

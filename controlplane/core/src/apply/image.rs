@@ -35,6 +35,10 @@ impl Lifecycle for ImageSpec {
         {
             return Err(conflict!("{group} uses {image}"));
         }
+        let packages = tx.open_upgrade().into_iter().flat_map(|it| &it.request.packages);
+        if packages.filter_map(|package| package.image).any(|image| image == id) {
+            return Err(conflict!("the upgrade in progress uses {image}"));
+        }
         let has_data = |vm: &&Vm| vm.status.target != TargetState::Absent || vm.status.keeps_disks;
         if let Some(vm) = tx.vms().filter(has_data).find(|vm| uses(&vm.spec)) {
             return Err(conflict!("{vm} uses {image}"));

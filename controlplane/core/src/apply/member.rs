@@ -4,7 +4,6 @@
 //! such a change is committed, this module updates each member's recorded role, such as voter or
 //! learner.
 
-use novacron_protocol::version::Version;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
@@ -146,15 +145,6 @@ impl Transaction<'_> {
         };
         self.emit(EventKind::AutopilotChanged, None, message);
         Ok(Outcome::Done)
-    }
-
-    pub(crate) fn upgrade(&mut self, to: Version) -> Outcome {
-        if to > self.version {
-            self.version = to;
-            let message = format!("cluster upgraded to {to}; members can no longer be downgraded");
-            self.emit(EventKind::ClusterUpgraded, None, message);
-        }
-        Outcome::Done
     }
 
     pub(crate) fn transfer_leadership(&mut self, to: Option<MemberId>) -> ApplyResult {

@@ -45,7 +45,7 @@ pub enum ClusterCommand {
     Disarm { reason: String },
     /// Resumes automatic failover and self-fencing.
     Arm,
-    /// Raises the cluster version to one that all members support.
+    /// Finalizes an upgrade, and raises the cluster version to one that all members support.
     Upgrade { to: Version },
 }
 

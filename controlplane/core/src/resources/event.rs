@@ -91,6 +91,18 @@ pub enum EventKind {
     /// The cluster version was raised, so members can no longer be downgraded.
     #[strum(to_string = "cluster.upgraded")]
     ClusterUpgraded,
+    /// An upgrade or a rolling reboot started.
+    #[strum(to_string = "upgrade.started")]
+    UpgradeStarted,
+    /// An upgrade was paused or resumed, began a wave, or ended its waves or its rollback.
+    #[strum(to_string = "upgrade.progressed")]
+    UpgradeProgressed,
+    /// An upgrade stopped or began to roll back.
+    #[strum(to_string = "upgrade.failed")]
+    UpgradeFailed,
+    /// An upgrade was finalized, or a rolling reboot ended.
+    #[strum(to_string = "upgrade.finished")]
+    UpgradeFinished,
     /// A transfer of Raft leadership was requested.
     #[strum(to_string = "cluster.leadership-transfer")]
     LeadershipTransfer,

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use novacron_protocol::api::cluster::upgrade::UpgradeNodeId;
 use novacron_protocol::limits::SITE_PEERS_MAX;
 use novacron_protocol::{HostId, ImageId};
 
@@ -17,8 +18,24 @@ impl State {
 
     /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts
     /// with older VMs come first, because they are the most likely to have the whole image.
+    /// For the package of an upgrade, lists the site's hosts that need the same package.
     pub fn site_peers(&self, host: HostId, image: ImageId) -> Vec<(HostId, SocketAddr)> {
         let Some(site) = self.host(host).and_then(Host::site) else { return Vec::new() };
+        if let Some(upgrade) = self.open_upgrade()
+            && let Some(index) =
+                upgrade.request.packages.iter().position(|it| it.image == Some(image))
+        {
+            let nodes = upgrade.nodes.iter().filter(|node| {
+                node.package == Some(index as u32) && node.site.as_deref() == Some(site)
+            });
+            let peers = nodes.filter_map(|node| match node.id {
+                UpgradeNodeId::Host(id) if id != host => {
+                    Some((id, self.host(id).filter(|peer| peer.is_connected())?.address()?))
+                }
+                _ => None,
+            });
+            return peers.take(SITE_PEERS_MAX).collect();
+        }
         let uses_image = |vm: &&Vm| {
             vm.spec.image == Some(image) || vm.spec.cdroms.iter().any(|it| it.image == Some(image))
         };

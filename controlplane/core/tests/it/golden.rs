@@ -8,10 +8,10 @@ use std::fmt::Write as _;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
     AlertCommand, AuditCommand, BackupCommand, CatalogChange, ClusterCommand, FailoverScope,
-    GroupCommand, HostCommand, ImageCommand, KeyCommand, LoginCommand, LoginProof, NewClone,
-    NewLogin, NewToken, NewUser, OperationCommand, PkiCommand, RebalanceCommand, Redemption,
-    RepositoryCommand, RequestKey, ResealedValue, ScheduleCommand, StartPolicy, VmAction,
-    VmCommand,
+    GroupCommand, HostCommand, ImageCommand, KeyCommand, LoginCommand, LoginProof, MemberRelease,
+    NewClone, NewLogin, NewToken, NewUser, OperationCommand, PkiCommand, RebalanceCommand,
+    Redemption, RepositoryCommand, RequestKey, ResealedValue, ScheduleCommand, StartPolicy,
+    UpgradeCommand, UpgradeProgress, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
@@ -567,6 +567,10 @@ samples!(event_kinds: EventKind {
     "rebalance.finished": EventKind::RebalanceFinished => EventKind::RebalanceFinished,
     "rebalance.stopped": EventKind::RebalanceStopped => EventKind::RebalanceStopped,
     "vm.rebalancing": EventKind::VmRebalancing => EventKind::VmRebalancing,
+    "upgrade.started": EventKind::UpgradeStarted => EventKind::UpgradeStarted,
+    "upgrade.progressed": EventKind::UpgradeProgressed => EventKind::UpgradeProgressed,
+    "upgrade.failed": EventKind::UpgradeFailed => EventKind::UpgradeFailed,
+    "upgrade.finished": EventKind::UpgradeFinished => EventKind::UpgradeFinished,
     "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
     "backup.completed": EventKind::BackupCompleted => EventKind::BackupCompleted,
     "backup.failed": EventKind::BackupFailed => EventKind::BackupFailed,

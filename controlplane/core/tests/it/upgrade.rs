@@ -348,16 +348,23 @@ fn cluster_version_follows_the_oldest_member_and_never_decreases() {
     let (role, member) = (JoinRole::Member, Some(addresses(2)));
     let second = Redemption { role, member, name: name("m2"), ..redemption(token, 42) };
     lab.apply(ClusterCommand::Redeem(second)).unwrap();
-    let next = |lab: &Fixture, second: Option<u16>| {
+    let common = |second: Option<u16>| {
         let negotiated = |id| if id == MemberId(1) { Some(9) } else { second };
-        upgrade::reconcile(&lab.state, |id| negotiated(id).map(Version))
+        upgrade::common_version(&lab.state, |id| negotiated(id).map(Version))
     };
-    assert_eq!(next(&lab, None), None);
-    assert_eq!(next(&lab, Some(1)), None, "one member still runs the first release");
-    let upgrade = next(&lab, Some(8)).unwrap();
-    lab.apply(upgrade).unwrap();
-    assert_eq!(lab.state.version(), Version(8));
-    assert_eq!((next(&lab, Some(8)), next(&lab, Some(7))), (None, None));
-    lab.apply(ClusterCommand::Upgrade { to: Version(7) }).unwrap();
-    assert_eq!(lab.state.version(), Version(8));
+    assert_eq!([common(None), common(Some(8))], [None, Some(Version(8))]);
+    for to in [Version(8), Version(7)] {
+        lab.apply(ClusterCommand::Upgrade { to }).unwrap();
+        assert_eq!(lab.state.version(), Version(8));
+    }
+}
+
+#[test]
+fn unreachable_canary_keeps_the_larger_waves_from_going_first() {
+    let mut cluster = Cluster::new(20);
+    cluster.start(request()).unwrap();
+    cluster.run_until(UpgradePhase::Confirming);
+    cluster.silent = Some(node(1));
+    cluster.run_until(UpgradePhase::RolledBack);
+    assert_eq!(cluster.changed, [MEMBER]);
 }

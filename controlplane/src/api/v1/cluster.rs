@@ -6,13 +6,17 @@ mod dwcp;
 pub(super) mod ha;
 pub(super) mod overview;
 mod prometheus;
+pub(super) mod upgrade;
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
+use novacron_controlplane_core::resources::backup::schedule::ScheduleSpec;
 use novacron_controlplane_core::resources::image::ImageSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::doctor::{self, DoctorView};
 use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
+use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::version::SUPPORTED;
 
@@ -80,6 +84,16 @@ fn doctor_view(ctx: &RequestContext, state: &State) -> Result<DoctorView, ApiErr
         let images = state.images().map(|it| ImageSpec::view(&ctx.api, state, it));
         findings.push(doctor::images(&images.collect::<Vec<_>>()));
     }
+    if may_read(AccessKind::Schedules) {
+        let schedules = state.schedules().map(|(it, _)| ScheduleSpec::view(&ctx.api, state, it));
+        findings.extend(doctor::schedules(&schedules.collect::<Vec<_>>()));
+    }
+    if may_read(AccessKind::Backups) {
+        let damaged =
+            state.store::<BackupSpec>().iter().filter(|it| it.state() == BackupState::Damaged);
+        let damaged = damaged.map(|it| BackupSpec::view(&ctx.api, state, it));
+        findings.extend(doctor::backups(&damaged.collect::<Vec<_>>()));
+    }
     Ok(DoctorView { findings })
 }
 
@@ -99,7 +113,7 @@ fn cluster_view(ctx: &RequestContext, state: &State) -> Result<ClusterView, ApiE
         committed: status.committed,
         applied: state.applied(),
         counts: counts(state),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: crate::VERSION.to_owned(),
         protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
     };
     Ok(view)

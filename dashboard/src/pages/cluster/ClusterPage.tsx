@@ -9,6 +9,7 @@ import { Drills } from "./Drills";
 import { Links } from "./Links";
 import { Members } from "./Members";
 import { Settings } from "./Settings";
+import { Upgrade } from "./Upgrade";
 
 const TABS = [
   { path: undefined, label: "Members", Content: Members },

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane::raft::{ProposeRejection, RaftHandle, ReadRejection};
+use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
@@ -156,7 +157,10 @@ impl LeaderTerm {
         self.autopilot.handle_group(now, &handle.progress().borrow());
         let mut commands = self.fleet.reconcile(now, at, &state);
         commands.extend(self.autopilot.reconcile(now, at, &state));
-        commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
+        // Stands for an operator who finalizes each upgrade at once.
+        let version = upgrade::common_version(&state, |id| peers.members[id.0 as usize - 1]);
+        let newer = version.filter(|version| *version > state.version());
+        commands.extend(newer.map(|to| ClusterCommand::Upgrade { to }.into()));
         if peers.runs_scheduling {
             commands.extend(self.scheduling.reconcile(now, at, &state));
         }

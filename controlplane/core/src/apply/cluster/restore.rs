@@ -96,6 +96,8 @@ impl Transaction<'_> {
     /// receives no desired state, because the restored data may be outdated.
     pub(crate) fn start_resync(&mut self, restore: RestoreInfo) {
         self.last_restore = Some(restore);
+        // The nodes may have moved on since. Those with an unconfirmed package roll back.
+        self.upgrade = None;
         self.end_rebalance(Some("the cluster was restored".to_owned()));
         for id in self.resources.vms.ids() {
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));

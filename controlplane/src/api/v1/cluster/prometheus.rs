@@ -14,6 +14,7 @@ use novacron_controlplane_core::resources::pool::StoragePool;
 use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::scheduler::rules::violations;
 use novacron_protocol::Name;
+use novacron_protocol::api::cluster::upgrade::UpgradeNodeState;
 use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::backup::view::CoverageStatus;
@@ -142,6 +143,9 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let free = free.into_iter().map(|(name, free)| ([("resource", name)], ConstGauge::new(free)));
     let help = "Free dedicated CPUs, hugepages and PCI devices on connected hosts, by `resource`";
     out.family("novacron_dedicated_free", help, free)?;
+    let nodes = state.open_upgrade().into_iter().flat_map(|it| &it.nodes).map(|node| node.state);
+    let nodes = count_by("state", UpgradeNodeState::VARIANTS.iter().copied(), nodes);
+    out.family("novacron_upgrade_nodes", "Nodes of the upgrade in progress, by `state`", nodes)?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
     let ended = state.events().operation_totals().map(|(kind, result, count)| {

@@ -159,6 +159,8 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "template": template, "size": 0 }))
         }
         "/rebalancer"
+        | "/upgrade/plan"
+        | "/upgrade/start"
         | "/cluster/autopilot"
         | "/cluster/leadership"
         | "/cluster/rotate-ca"

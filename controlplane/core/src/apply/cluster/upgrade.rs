@@ -1,0 +1,272 @@
+//! Starts, advances, rolls back and finalizes upgrades.
+
+use std::sync::Arc;
+
+use novacron_protocol::api::cluster::upgrade::{
+    PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState as NodeState,
+    UpgradePhase, UpgradeRequest,
+};
+use novacron_protocol::version::Version;
+use novacron_protocol::wire::upgrade::PACKAGE_BYTES_MAX;
+use novacron_protocol::{Digest, HostId, Millis, ObjectId, OperationId};
+use uuid::Builder;
+
+use crate::apply::lifecycle::Lifecycle as _;
+use crate::apply::transaction::Transaction;
+use crate::command::{MemberRelease, UpgradeCommand, UpgradeProgress};
+use crate::controllers::upgrade::plan;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::EventKind;
+use crate::resources::image::ImageSpec;
+
+/// Maximum age of the control-plane backup that must precede an upgrade.
+const BACKUP_AGE_MAX: Millis = Millis(3600 * 1000);
+/// The cordon of a host that reboots. Other cordons stay after the reboot.
+const REBOOT_CORDON: &str = "rolling reboot";
+
+impl Transaction<'_> {
+    pub(crate) fn execute_upgrade(&mut self, command: &UpgradeCommand) -> ApplyResult {
+        let mut upgrade = match (command, self.open_upgrade()) {
+            (UpgradeCommand::Start { id, request, members }, None) => {
+                self.start_upgrade(*id, request, members)?
+            }
+            (UpgradeCommand::Start { .. }, Some(Upgrade { phase, .. })) => {
+                return Err(conflict!(
+                    "cannot start: the previous upgrade is {phase}; finalize it or roll it back"
+                ));
+            }
+            (_, None) => return Err(conflict!("no upgrade is in progress")),
+            (_, Some(upgrade)) => upgrade.clone(),
+        };
+        match command {
+            UpgradeCommand::Start { .. } => {}
+            UpgradeCommand::SetPaused(paused) => {
+                upgrade.paused = *paused;
+                let message = if *paused { "upgrade paused" } else { "upgrade resumed" };
+                self.emit(EventKind::UpgradeProgressed, None, message);
+            }
+            UpgradeCommand::RollBack => {
+                self.fail_upgrade(&mut upgrade, "an operator requested it".to_owned());
+            }
+            UpgradeCommand::Progress { id, step, progress } => {
+                if (*id, *step) != (upgrade.id, upgrade.step) {
+                    return Err(conflict!("the upgrade has moved on"));
+                }
+                self.progress_upgrade(&mut upgrade, progress);
+            }
+        }
+        self.store_upgrade(upgrade);
+        Ok(Outcome::Done)
+    }
+
+    /// Ends the upgrade, if there is one, and raises the cluster version to `to`.
+    pub(crate) fn finalize_upgrade(&mut self, to: Version) -> ApplyResult {
+        if let Some(mut upgrade) = self.open_upgrade().cloned() {
+            if upgrade.phase != UpgradePhase::AwaitingFinalize {
+                return Err(conflict!("cannot finalize: the upgrade is still {}", upgrade.phase));
+            }
+            enter(&mut upgrade, UpgradePhase::Done);
+            self.emit(EventKind::UpgradeFinished, None, "upgrade finalized");
+            self.store_upgrade(upgrade);
+        }
+        if to > self.version {
+            self.version = to;
+            let message = format!("cluster upgraded to {to}; members can no longer be downgraded");
+            self.emit(EventKind::ClusterUpgraded, None, message);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn start_upgrade(
+        &mut self,
+        id: ObjectId,
+        request: &UpgradeRequest,
+        members: &[MemberRelease],
+    ) -> Result<Upgrade, Rejection> {
+        let upgrade = plan(self, id, request, members)?;
+        for package in &request.packages {
+            let is_package = package.image.and_then(|id| self.image(id)).is_some_and(|image| {
+                let (name, ImageSpec { boot, size }) = (image.meta.name.as_str(), &image.spec);
+                name.starts_with(PACKAGE_IMAGE_PREFIX)
+                    && boot.files.len() == 1
+                    && size.0 <= PACKAGE_BYTES_MAX
+            });
+            if !is_package {
+                let message = format!(
+                    "cannot upgrade: each package must be an image of one file, with a name that \
+                     starts with `{PACKAGE_IMAGE_PREFIX}`"
+                );
+                return Err(Rejection::invalid("packages", message));
+            }
+        }
+        let has_backup = self.events.iter().any(|event| {
+            event.kind == EventKind::ClusterBackedUp && self.clock - event.at <= BACKUP_AGE_MAX
+        });
+        if !has_backup && !request.skip_backup && !request.reboot {
+            return Err(conflict!("cannot upgrade: take a control-plane backup first"));
+        }
+        let nodes = upgrade.nodes.len();
+        let message = match &upgrade.version {
+            Some(version) => format!("upgrade of {nodes} node(s) to {version} started"),
+            None => format!("rolling reboot of {nodes} host(s) started"),
+        };
+        self.emit(EventKind::UpgradeStarted, None, message);
+        Ok(upgrade)
+    }
+
+    fn progress_upgrade(&mut self, upgrade: &mut Upgrade, progress: &UpgradeProgress) {
+        use UpgradePhase as Phase;
+        let is_reboot = upgrade.request.reboot;
+        match (progress, upgrade.phase) {
+            (UpgradeProgress::Waiting(text), _) => upgrade.waiting_for = Some(text.clone()),
+            (UpgradeProgress::Fail(reason), _) => self.fail_upgrade(upgrade, reason.clone()),
+            (UpgradeProgress::Mark(marks), _) => {
+                for (id, state, reason) in marks {
+                    if let Some(node) = upgrade.nodes.iter_mut().find(|node| node.id == *id) {
+                        (node.state, node.reason) = (*state, Some(reason.clone()));
+                    }
+                }
+            }
+            // The decision may have been made just before the pause.
+            (UpgradeProgress::Measured(_), _) if upgrade.paused => {}
+            (UpgradeProgress::Measured(baseline), _) => {
+                upgrade.baseline = *baseline;
+                match wave_host(upgrade, NodeState::Pending).filter(|_| is_reboot) {
+                    Some(host) => self.drain_for_reboot(upgrade, host),
+                    None => self.install_wave(upgrade),
+                }
+            }
+            (UpgradeProgress::Next, Phase::Staging) if upgrade.request.replace_members => {
+                enter(upgrade, Phase::ReplacingMembers);
+            }
+            (UpgradeProgress::Next, Phase::Staging | Phase::ReplacingMembers) => {
+                enter(upgrade, Phase::Preparing);
+            }
+            (UpgradeProgress::Next, Phase::Draining) => self.install_wave(upgrade),
+            (UpgradeProgress::Next, Phase::Installing) if !is_reboot => {
+                enter(upgrade, Phase::Confirming);
+            }
+            (UpgradeProgress::Next, Phase::Installing | Phase::Confirming) => {
+                self.finish_wave(upgrade);
+            }
+            (UpgradeProgress::Next, Phase::RollingBack) => {
+                let wave = upgrade.wave;
+                for node in upgrade.nodes.iter_mut().filter(|node| node.wave == wave) {
+                    if node.needs_rollback() {
+                        node.state = NodeState::RolledBack;
+                    }
+                }
+                self.roll_back_next_wave(upgrade);
+            }
+            (UpgradeProgress::Next, _) => {}
+        }
+    }
+
+    fn drain_for_reboot(&mut self, upgrade: &mut Upgrade, host: HostId) {
+        let seed = Digest::of(&[&upgrade.id.as_bytes()[..], &host.as_bytes()[..]].concat());
+        let random = seed.0.first_chunk().expect("a digest has 32 bytes");
+        let operation = Builder::from_unix_timestamp_millis(self.clock.0, random).into_uuid();
+        let cordon = self.host(host).and_then(|host| host.spec.cordon.clone());
+        let reason = cordon.as_deref().unwrap_or(REBOOT_CORDON);
+        match self.drain_host(host, reason, 0, OperationId::from_uuid(operation)) {
+            Ok(_) => enter(upgrade, UpgradePhase::Draining),
+            Err(rejection) => self.fail_upgrade(upgrade, rejection.message),
+        }
+    }
+
+    fn end_reboot_cordon(&mut self, host: Option<HostId>) {
+        let host = host.and_then(|id| self.host(id));
+        if let Some(host) = host.filter(|it| it.spec.cordon.as_deref() == Some(REBOOT_CORDON)) {
+            // The host exists, so this cannot fail.
+            let _ = self.set_cordon(host.meta.id, None);
+        }
+    }
+
+    fn install_wave(&mut self, upgrade: &mut Upgrade) {
+        let count = set_wave_state(upgrade, NodeState::Pending, NodeState::Installing);
+        let (wave, waves) = (upgrade.wave + 1, upgrade.wave_count());
+        let message = format!("wave {wave} of {waves} started with {count} node(s)");
+        self.emit(EventKind::UpgradeProgressed, None, message);
+        enter(upgrade, UpgradePhase::Installing);
+    }
+
+    fn finish_wave(&mut self, upgrade: &mut Upgrade) {
+        if upgrade.request.reboot {
+            self.end_reboot_cordon(wave_host(upgrade, NodeState::Installing));
+        }
+        set_wave_state(upgrade, NodeState::Installing, NodeState::Done);
+        if upgrade.nodes.iter().any(|node| node.state == NodeState::Pending) {
+            upgrade.wave += 1;
+            enter(upgrade, UpgradePhase::Preparing);
+        } else if upgrade.request.reboot {
+            enter(upgrade, UpgradePhase::Done);
+            self.emit(EventKind::UpgradeFinished, None, "rolling reboot finished");
+        } else {
+            enter(upgrade, UpgradePhase::AwaitingFinalize);
+            let message = "all waves are done; finalize the upgrade or roll it back";
+            self.emit(EventKind::UpgradeProgressed, None, message);
+        }
+    }
+
+    fn fail_upgrade(&mut self, upgrade: &mut Upgrade, reason: String) {
+        if upgrade.phase == UpgradePhase::RollingBack {
+            return;
+        }
+        if upgrade.request.reboot || !upgrade.nodes.iter().any(UpgradeNode::needs_rollback) {
+            // A host that failed after its reboot stays cordoned.
+            if upgrade.phase == UpgradePhase::Draining {
+                self.end_reboot_cordon(wave_host(upgrade, NodeState::Pending));
+            }
+            enter(upgrade, UpgradePhase::Stopped);
+            self.emit(EventKind::UpgradeFailed, None, format!("upgrade stopped: {reason}"));
+        } else {
+            self.emit(EventKind::UpgradeFailed, None, format!("upgrade rolls back: {reason}"));
+            self.roll_back_next_wave(upgrade);
+        }
+        upgrade.failure = Some(reason);
+    }
+
+    fn roll_back_next_wave(&mut self, upgrade: &mut Upgrade) {
+        if let Some(last) = upgrade.nodes.iter().rfind(|node| node.needs_rollback()) {
+            upgrade.wave = last.wave;
+            enter(upgrade, UpgradePhase::RollingBack);
+        } else {
+            enter(upgrade, UpgradePhase::RolledBack);
+            self.emit(EventKind::UpgradeProgressed, None, "the rollback has ended");
+        }
+    }
+
+    /// Stores `upgrade`, and deletes its packages if it has ended.
+    fn store_upgrade(&mut self, upgrade: Upgrade) {
+        let packages = upgrade.request.packages.iter().filter(|_| upgrade.phase.has_ended());
+        let images: Vec<_> = packages.filter_map(|it| self.image(it.image?).cloned()).collect();
+        self.upgrade = Some(Arc::new(upgrade));
+        for image in images {
+            // An image that a VM uses stays.
+            let _ = ImageSpec::delete(self, &image);
+        }
+    }
+}
+
+fn enter(upgrade: &mut Upgrade, phase: UpgradePhase) {
+    (upgrade.phase, upgrade.waiting_for) = (phase, None);
+    upgrade.step += 1;
+}
+
+/// Returns the first host of the current wave that is in `state`.
+fn wave_host(upgrade: &Upgrade, state: NodeState) -> Option<HostId> {
+    upgrade.wave_nodes().filter(|node| node.state == state).find_map(|node| match node.id {
+        UpgradeNodeId::Host(id) => Some(id),
+        UpgradeNodeId::Member(_) => None,
+    })
+}
+
+/// Moves the current wave's nodes from one state to another, and returns their number.
+fn set_wave_state(upgrade: &mut Upgrade, from: NodeState, to: NodeState) -> usize {
+    let wave = upgrade.wave;
+    let nodes = upgrade.nodes.iter_mut().filter(|node| node.wave == wave && node.state == from);
+    nodes.fold(0, |count, node| {
+        node.state = to;
+        count + 1
+    })
+}

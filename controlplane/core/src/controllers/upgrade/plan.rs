@@ -1,0 +1,184 @@
+//! Validates an upgrade request and divides the nodes into waves.
+
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::api::cluster::upgrade::{
+    HealthSample, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState, UpgradePhase,
+    UpgradeRequest,
+};
+use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
+use novacron_protocol::{Name, ObjectId};
+
+use crate::command::MemberRelease;
+use crate::outcome::Rejection;
+use crate::resources::host::Host;
+use crate::state::State;
+
+/// One package for each component and architecture.
+const PACKAGES_MAX: usize = 4;
+const DAY_S: u32 = 24 * 3600;
+
+/// Plans an upgrade: each member in a wave of its own, then the hosts, ordered by site.
+///
+/// Nodes that already run the version are left out. Disconnected hosts are marked as skipped.
+///
+/// # Errors
+/// If the request is invalid, no node needs the packages, or a node cannot install them.
+pub fn plan(
+    state: &State,
+    id: ObjectId,
+    request: &UpgradeRequest,
+    members: &[MemberRelease],
+) -> Result<Upgrade, Rejection> {
+    let packages = validate(request)?;
+    let mut nodes = Vec::new();
+    for release in members {
+        let member = state.resources.members.require(release.id)?;
+        let node = pending(UpgradeNodeId::Member(release.id), &member.meta.name, &release.version);
+        let node = UpgradeNode { wave: nodes.len() as u32, ..node };
+        nodes.extend(with_package(node, &release.architecture, &packages)?);
+    }
+
+    let is_selected = |host: &&Host| request.selector.first_missing_in(&host.meta.labels).is_none();
+    let mut hosts = Vec::new();
+    for host in state.hosts().filter(is_selected) {
+        let Some(inventory) = &host.status.inventory else { continue };
+        let id = UpgradeNodeId::Host(host.meta.id);
+        let mut node = pending(id, &host.meta.name, &inventory.agent_version);
+        node.site = host.site().map(str::to_owned);
+        if !host.is_connected() {
+            (node.state, node.reason) = (UpgradeNodeState::Skipped, Some("disconnected".into()));
+        }
+        hosts.extend(match request.reboot {
+            true => Some(node),
+            false => with_package(node, &inventory.cpu.architecture, &packages)?,
+        });
+    }
+    // A broken agent cannot renew its lease, so the hosts that need none go first.
+    let has_leased_vms = |node: &UpgradeNode| match node.id {
+        UpgradeNodeId::Host(id) => state.vms_on(id).any(|vm| vm.spec.needs_lease()),
+        UpgradeNodeId::Member(_) => false,
+    };
+    let restarts_member = request.reboot || !nodes.is_empty();
+    if restarts_member
+        && members.len() < 3
+        && state.disarmed().is_none()
+        && let Some(vm) = state.vms().find(|vm| vm.spec.needs_lease())
+    {
+        return Err(conflict!(
+            "cannot upgrade: with fewer than three members, a restart could end the lease of {vm}; \
+             run `novacron ha disarm` first"
+        ));
+    }
+    hosts.sort_by_cached_key(|it| (it.state, it.site.clone(), has_leased_vms(it), it.name.clone()));
+    assign_waves(&mut hosts, nodes.len() as u32, request);
+    nodes.extend(hosts);
+
+    if !nodes.iter().any(|node| node.state == UpgradeNodeState::Pending) {
+        return Err(match request.reboot {
+            true => conflict!("cannot reboot hosts: no connected host matches the selector"),
+            false => conflict!("cannot upgrade: no member or connected host needs these packages"),
+        });
+    }
+    Ok(Upgrade {
+        id,
+        request: request.clone(),
+        version: packages.first().map(|package| package.version.to_string()),
+        started_at: UtcTime(state.clock()),
+        phase: UpgradePhase::Staging,
+        step: 0,
+        wave: 0,
+        paused: false,
+        nodes,
+        baseline: HealthSample::default(),
+        failure: None,
+        waiting_for: None,
+    })
+}
+
+fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {
+    let require = |is_valid: bool, field: &str, message: &str| match is_valid {
+        true => Ok(()),
+        false => Err(Rejection::invalid(field, format!("cannot upgrade: {message}"))),
+    };
+    let UpgradeRequest { waves, packages, reboot, replace_members, .. } = request;
+    let rises = waves.first() != Some(&0) && waves.is_sorted_by(|a, b| a < b);
+    let message = "the waves must be rising percentages that end with 100";
+    require(rises && waves.last() == Some(&100), "waves", message)?;
+    let message = "the observation time must be between 1 second and 1 day";
+    require((1..=DAY_S).contains(&request.observe_s), "observe_s", message)?;
+    let message = "the timeout must be between 10 seconds and 1 day";
+    require((10..=DAY_S).contains(&request.timeout_s), "timeout_s", message)?;
+    let message = "a reboot takes no packages and replaces no members";
+    require(!reboot || (packages.is_empty() && !replace_members), "reboot", message)?;
+    let has_packages = (1..=PACKAGES_MAX).contains(&packages.len());
+    require(*reboot || has_packages, "packages", &format!("give 1 to {PACKAGES_MAX} packages"))?;
+
+    let mut infos: Vec<PackageInfo> = Vec::new();
+    for package in packages {
+        require(package.signature.len() <= TEXT_LEN_MAX, "packages", "a signature is too long")?;
+        let info = PackageInfo::unverified(&package.signature)
+            .map_err(|error| Rejection::invalid("packages", format!("cannot upgrade: {error}")))?;
+        let is_same_version = infos.iter().all(|other| other.version == info.version);
+        require(is_same_version, "packages", "all packages must have the same version")?;
+        let is_repeated = |other: &PackageInfo| {
+            (other.component, &other.architecture) == (info.component, &info.architecture)
+        };
+        require(!infos.iter().any(is_repeated), "packages", "a package is given twice")?;
+        let is_needless = *replace_members && info.component == UpgradeComponent::ControlPlane;
+        require(!is_needless, "packages", "members that are replaced need no package")?;
+        infos.push(info);
+    }
+    Ok(infos)
+}
+
+fn pending(id: UpgradeNodeId, name: &Name, version: &str) -> UpgradeNode {
+    UpgradeNode {
+        id,
+        name: name.clone(),
+        site: None,
+        from: version.to_owned(),
+        package: None,
+        wave: 0,
+        state: UpgradeNodeState::Pending,
+        reason: None,
+    }
+}
+
+/// Chooses the node's package. Returns `None` if its component has no package or is up to date.
+fn with_package(
+    node: UpgradeNode,
+    architecture: &str,
+    packages: &[PackageInfo],
+) -> Result<Option<UpgradeNode>, Rejection> {
+    let component =
+        if node.is_member() { UpgradeComponent::ControlPlane } else { UpgradeComponent::Agent };
+    let candidates = packages.iter().enumerate().filter(|(_, it)| it.component == component);
+    let best =
+        candidates.max_by_key(|(_, it)| it.architecture == debian_architecture(architecture));
+    let Some((index, package)) = best.filter(|(_, it)| it.version.to_string() != node.from) else {
+        return Ok(None);
+    };
+    match package.check_replaces(&node.from, architecture) {
+        // An old host that has been offline for long must not block the others.
+        Err(error) if node.state == UpgradeNodeState::Pending => {
+            Err(conflict!("cannot upgrade {node}: {error}"))
+        }
+        _ => Ok(Some(UpgradeNode { package: Some(index as u32), ..node })),
+    }
+}
+
+/// Numbers the waves of `hosts` from `first`, without empty waves. Skipped hosts come last, and
+/// count in no share.
+fn assign_waves(hosts: &mut [UpgradeNode], first: u32, request: &UpgradeRequest) {
+    let count = hosts.iter().filter(|host| host.state == UpgradeNodeState::Pending).count();
+    let mut ends: Vec<usize> = match request.reboot {
+        true => (1..=count).collect(),
+        false => request.waves.iter().map(|it| (count * usize::from(*it)).div_ceil(100)).collect(),
+    };
+    ends.dedup();
+    for (index, host) in hosts.iter_mut().enumerate() {
+        let wave = ends.partition_point(|end| *end <= index).min(ends.len().saturating_sub(1));
+        host.wave = first + wave as u32;
+    }
+}
