@@ -43,7 +43,7 @@ struct UpdateRecord {
 struct UpdateState {
     record: UpdateRecord,
     /// When the leader last asked for the installation, or this process started.
-    heard_at: Instant,
+    contacted_at: Instant,
     /// When a failed rollback is tried again.
     retry_at: Instant,
 }
@@ -73,7 +73,7 @@ impl<'a> PackageUpdater<'a> {
         let record = record.with_context(|| format!("cannot read {}", path.display()))?;
         let now = Instant::now();
         let state =
-            Mutex::new(UpdateState { record: record.clone(), heard_at: now, retry_at: now });
+            Mutex::new(UpdateState { record: record.clone(), contacted_at: now, retry_at: now });
         let this = Self { dpkg, component, dir, state, files: Mutex::new(()) };
         let mut state = this.state.lock();
         match record.status.phase {
@@ -102,10 +102,10 @@ impl<'a> PackageUpdater<'a> {
         let is_current = state.record.upgrade == Some(request.upgrade);
         match (&request.action, is_current.then_some(state.record.status.phase)) {
             (NodeAction::Install { timeout_s }, Some(Phase::Staged)) => {
-                (state.record.timeout_s, state.heard_at) = (*timeout_s, Instant::now());
+                (state.record.timeout_s, state.contacted_at) = (*timeout_s, Instant::now());
                 self.enter(state, Phase::Installing, "")?;
             }
-            (NodeAction::Install { .. }, Some(_)) => state.heard_at = Instant::now(),
+            (NodeAction::Install { .. }, Some(_)) => state.contacted_at = Instant::now(),
             (NodeAction::Confirm, Some(Phase::Unconfirmed)) => {
                 self.enter(state, Phase::Confirmed, "")?;
             }
@@ -181,7 +181,7 @@ impl<'a> PackageUpdater<'a> {
 
     /// Returns the reason why an unconfirmed package must go, if there is one.
     fn failure(&self, state: &UpdateState) -> Option<&'static str> {
-        if state.heard_at.elapsed() >= Duration::from_secs(state.record.timeout_s.into()) {
+        if state.contacted_at.elapsed() >= Duration::from_secs(state.record.timeout_s.into()) {
             return Some("the leader did not reach it");
         }
         let unit = self.component.to_string();

@@ -21,7 +21,7 @@ const LATENCIES_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct NodeHistory {
     pub(super) latest: Option<NodeReport>,
-    pub(super) heard_at: Option<Duration>,
+    pub(super) contacted_at: Option<Duration>,
     /// When the node last reported that it was installing or removing a package.
     pub(super) busy_at: Option<Duration>,
     /// When the node first passed its check with the expected software.
@@ -48,7 +48,7 @@ impl NodeHistory {
             }
             self.count(&report.check);
         }
-        (self.heard_at, self.latest) = (Some(now), Some(report));
+        (self.contacted_at, self.latest) = (Some(now), Some(report));
         if matches!(self.phase(), Some(UpdatePhase::Installing | UpdatePhase::RollingBack)) {
             self.busy_at = Some(now);
         }
@@ -84,7 +84,7 @@ impl NodeHistory {
 
     /// Whether the node has been healthy for `duration`, up to its latest report.
     pub(super) fn is_healthy_for(&self, duration: Duration) -> bool {
-        let span = self.healthy_since.zip(self.heard_at);
+        let span = self.healthy_since.zip(self.contacted_at);
         self.failed_in_a_row == 0 && span.is_some_and(|(since, at)| at >= since + duration)
     }
 

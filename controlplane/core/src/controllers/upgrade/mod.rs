@@ -199,7 +199,7 @@ impl UpgradeController {
         let [observe, timeout] = [upgrade.request.observe_s, upgrade.request.timeout_s]
             .map(|seconds| Duration::from_secs(seconds.into()));
         let is_overdue = |since: Option<Duration>| now > since.unwrap_or(self.entered_at) + timeout;
-        let is_silent = is_overdue(history.heard_at);
+        let is_silent = is_overdue(history.contacted_at);
         let busy_at = history.busy_at.unwrap_or(self.entered_at).min(self.entered_at + BUSY_MAX);
         let phase = history.phase();
         match upgrade.phase {
@@ -213,7 +213,7 @@ impl UpgradeController {
                         Mark(NodeState::Skipped, "unreachable".to_owned())
                     }
                     None if error_at
-                        .zip(history.heard_at)
+                        .zip(history.contacted_at)
                         .is_some_and(|(since, at)| at >= *since + UPDATER_TIMEOUT) =>
                     {
                         Fatal(history.problem())
