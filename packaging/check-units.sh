@@ -26,6 +26,6 @@ check 2.6 novacron-agent.service
 # Can kill any process and feed a watchdog; has no network access.
 check 1.5 novacron-fencer.service
 # Runs dpkg, so it has no sandbox.
-check 9.6 novacron-updater.service
+check 9.0 novacron-updater.service
 # Can configure the network, and start and signal dnsmasq as another user.
 check 2.8 novacron-network.service
