@@ -8,7 +8,8 @@ import { expect, test } from "./harness";
 async function remove(page: Page, kind: string, name: string) {
   await page.getByRole("button", { name: `Actions for ${name}` }).click();
   await page.getByRole("menuitem", { name: "Delete" }).click();
-  const confirm = page.getByRole("button", { name: `Delete ${kind}` });
+  const dialog = page.getByRole("dialog", { name: `Delete ${kind}` });
+  const confirm = dialog.getByRole("button", { name: "Delete" });
   await expect(confirm).toBeDisabled();
   await page.getByLabel(`Type ${name} to confirm`).fill(name);
   await confirm.click();

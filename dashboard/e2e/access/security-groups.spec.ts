@@ -2,7 +2,11 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("a security group is created, edited and deleted", { tag: "@long" }, async ({ admin }) => {
+test("a security group is created, edited and deleted", { tag: "@long" }, async ({
+  admin,
+  errors,
+}) => {
+  errors.allow(/status of 422/);
   const field = (label: string) => admin.getByLabel(label, { exact: true });
   const click = (name: string) => admin.getByRole("button", { name, exact: true }).click();
   const row = admin.getByRole("row", { name: "postgres" });
@@ -29,6 +33,6 @@ test("a security group is created, edited and deleted", { tag: "@long" }, async 
 
   await click("Actions for postgres");
   await admin.getByRole("menuitem", { name: "Delete" }).click();
-  await click("Delete security group");
+  await click("Delete");
   await expect(admin.getByText("No security groups")).toBeVisible();
 });
