@@ -30,7 +30,7 @@ sed -i "s|^#hypervisor = .*|hypervisor = \"$1\"|" /etc/novacron/agent.toml
 if [ "$1" = qemu:///system ]; then
     step "the host check finds a pool that QEMU and the service cannot use"
     mkdir -m 700 /srv/private
-    if NOVACRON_POOLS__PRIVATE=/srv/private novacron-agent check >/tmp/check; then die "the check passed"; fi
+    if novacron-agent check --pool /srv/private >/tmp/check; then die "the check passed"; fi
     must grep '^FAIL  storage .*/srv/private.*Permission denied' /tmp/check
     must grep '^warn  systemd .*/srv/private' /tmp/check
     must rmdir /srv/private
@@ -43,7 +43,7 @@ must test ! -e /etc/novacron/controlplane.d/addresses.toml
 
 step "one command sets up a member and an agent that drives $1, and can be repeated"
 for _ in 1 2; do must novacron-setup --cluster-name packaged; done
-novacron repository check default | grep -x "the repository is ready" || die "a service cannot use the repository"
+nc repository check default | grep -x "the repository is ready" || die "a service cannot use the repository"
 if novacron-setup --address 192.0.2.9; then die "another address was accepted"; fi
 must cmp "$ADMIN" /root/.config/novacron/config.toml
 active novacron-controlplane
@@ -76,7 +76,6 @@ same_vms() {
 
 if [ -n "$qemu" ]; then
     step "running and stopped VMs are backed up"
-    must nc repository create local /var/backups/novacron/local --default
     must nc backup create disk1
     must nc vm create disk2 --image disk --memory 64MiB
     must nc vm stop disk2 --force
@@ -138,12 +137,12 @@ step "doctor reports no problems; resident: member $(rss_mib novacron-controlpla
 must nc doctor
 
 step "removal stops the daemons and keeps VMs and data"
-must dpkg -r novacron novacron-agent novacron-controlplane
+must dpkg -r novacron novacron-agent novacron-controlplane novacron-updater
 if pgrep -x 'novacron.*' >/dev/null; then die "still running: $(pgrep -ax 'novacron.*')"; fi
 must test ! -e /usr/bin/novacron-agent
 same_vms removal
 must test -s /var/lib/novacron/controlplane/identity.pem
-must dpkg -P novacron novacron-agent novacron-controlplane
+must dpkg -P novacron novacron-agent novacron-controlplane novacron-updater
 must test ! -e /etc/novacron/agent.toml
 if grep -r novacron /etc/apparmor.d/{local,abstractions}; then die "AppArmor rules are left"; fi
 [ -z "$(systemctl list-unit-files --no-legend 'novacron-[ac]*')" ] || die "unit files are left"
