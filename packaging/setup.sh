@@ -27,7 +27,7 @@ BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps"
 TEST="e2fsprogs fdisk mtools ntfs-3g xfsprogs
-      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack minisign"
+      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack fakeroot minisign"
 INTEGRATIONS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra
               curl lvm2 pebble python3-venv rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"

@@ -18,6 +18,8 @@ use novacron_protocol::{Digest, ImageId, ObjectId};
 use uuid::Uuid;
 
 const CONFIG: &str = "etc/novacron/agent.toml";
+/// dpkg's default options, and those that let an ordinary user install into a directory.
+const DPKG_FORCE: &str = "security-mac,downgrade,not-root,bad-path";
 
 /// A system with version 1.0.0 of the agent's package.
 struct Machine {
@@ -48,6 +50,7 @@ impl Machine {
 
     fn shell(&self, script: &str) {
         let mut bash = Command::new("bash");
+        bash.env("DPKG_FORCE", DPKG_FORCE);
         let output = bash.args(["-ec", script]).current_dir(&self.dir).output().unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
     }
@@ -88,7 +91,11 @@ impl Machine {
     fn restart(&mut self) {
         self.stop();
         let mut updater = Command::new(env!("CARGO_BIN_EXE_novacron-updater"));
-        updater.arg("--root").arg(self.path("")).stderr(Stdio::null());
+        updater
+            .arg("--root")
+            .arg(self.path(""))
+            .env("DPKG_FORCE", DPKG_FORCE)
+            .stderr(Stdio::null());
         self.updater = Some(updater.spawn().unwrap());
         poll(|| UnixStream::connect(self.path("run/novacron-updater/socket")).ok());
     }
