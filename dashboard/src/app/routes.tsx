@@ -53,7 +53,7 @@ const shellPages: RouteObject[] = [
   page("users", () => import("~/pages/access/UsersPage")),
   page("roles/:tab?", () => import("~/pages/access/RolesPage")),
   page("tokens/:tab?", () => import("~/pages/access/TokensPage")),
-  page("account/:tab?", () => import("~/pages/account/AccountPage")),
+  page("account/:tab?", () => import("~/pages/access/AccountPage")),
   page("reference", () => import("~/pages/reference/ApiReferencePage")),
   { path: "*", Component: NotFoundPage },
 ];

@@ -5,7 +5,6 @@
 mod apply;
 mod backups;
 mod chaos;
-mod disk_full;
 mod drain;
 mod failover;
 mod guests;

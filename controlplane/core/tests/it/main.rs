@@ -11,7 +11,6 @@ mod golden;
 mod invariants;
 mod lease_world;
 mod leases;
-mod lost_hosts;
 mod membership;
 mod migration;
 mod reference;

@@ -3,6 +3,7 @@
 mod ceph;
 mod conformance;
 mod counter;
+mod disk_full;
 mod failover;
 mod guest;
 mod moves;

@@ -7,6 +7,7 @@ mod disk_moves;
 mod drills;
 mod keys;
 mod logins;
+mod lost_hosts;
 mod mixed_hosts;
 mod names;
 mod networks;
