@@ -156,7 +156,8 @@ pub fn shape(path: &str, text: &str) -> Vec<Violation> {
     found
 }
 
-/// Finds folders with too many entries, given the paths of all files. Hidden entries do not count.
+/// Finds folders with too many entries, given the paths of all files. Hidden entries do not count,
+/// and the numbered decision records are exempt.
 pub fn crowded_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Violation> {
     let mut folders: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for mut path in paths {
@@ -168,6 +169,7 @@ pub fn crowded_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Viol
             path = folder;
         }
     }
+    folders.remove("docs/decisions");
     folders.retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX);
     let violation = |(folder, entries): (&str, BTreeSet<&str>)| {
         let rule = format!("{} entries; the limit is {FOLDER_ENTRIES_MAX}", entries.len());
