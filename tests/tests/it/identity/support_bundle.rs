@@ -135,6 +135,7 @@ fn support_bundle_has_no_secrets_and_survives_missing_sources() -> Result<()> {
         let full = collect(lab, &lab.cli(), "full.tar.gz")?;
         check(&full);
         assert!(!full.missing.contains("api/"), "{}", full.missing);
+        assert!(full.files.contains(&"api/upgrade.json".to_owned()));
         assert!(!full.missing.contains("endpoint-"), "{}", full.missing);
         for text in ["\"bucket\"", "\"chat\"", "\"dump\"", "schedule.failed", "# TYPE novacron_"] {
             assert!(full.text.contains(text), "the bundle lacks {text}");

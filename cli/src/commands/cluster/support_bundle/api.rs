@@ -26,6 +26,8 @@ const ROUTES: &[(&str, RouteShape)] = &[
     ("members", RouteShape::ClusterList),
     ("hosts", RouteShape::ClusterList),
     ("ha", RouteShape::Single),
+    ("upgrade", RouteShape::Single),
+    ("drills", RouteShape::ClusterList),
     ("alerts", RouteShape::Single),
     ("events", RouteShape::History),
     ("operations", RouteShape::History),

@@ -12,8 +12,13 @@ use super::SupportBundle;
 use crate::commands::vm::local;
 use crate::invocation::AGENT_SOCKET;
 
-const UNITS: [&str; 4] =
-    ["novacron-controlplane", "novacron-agent", "novacron-fencer", "novacron-network"];
+const UNITS: [&str; 5] = [
+    "novacron-controlplane",
+    "novacron-agent",
+    "novacron-fencer",
+    "novacron-network",
+    "novacron-updater",
+];
 /// Number of the newest journal entries that are collected of each unit.
 const JOURNAL_LINES_MAX: u32 = 20_000;
 /// Size of the end of a log file that is collected.

@@ -15,14 +15,15 @@ const TEXT_FIELDS: &str = "actor address addresses agent_version aggregate api_a
     architecture author backup boot_order bridge bridges bus cache check cidr class clock \
     cluster_address congestion congestion_reason connectivity consistency cordon cpu_features \
     cpu_model cpu_models cpu_vendor cron display dns_name dns_servers domain error excluded \
-    firmware full_read function functions gateway goal grade group_by ha health held_because hint \
-    host hostname hugepages hypervisor kind label last last_state libvirt_network mac machine \
-    machines message metric missed mode model monitors name network networks on_disconnect \
-    on_drift operation os overlap owner path peer_id peer_kind peer_name phase policy pool problem \
-    project projects protocol reason region remote_address replicate repository resource \
-    restart_reason role rpo rule schedule scsi_controller secure_boot sent_because severity site \
-    state status stop_timeout stopped_because strategy summary target task text time_zone \
-    topology transport type uplink version video vm vm_name warnings windows";
+    experiment failure firmware full_read function functions gateway goal grade group_by ha \
+    health held_because hint host hostname hugepages hypervisor kind label last last_state \
+    libvirt_network mac machine machines message metric missed mode model monitors name network \
+    networks on_disconnect on_drift operation os outcome overlap owner path peer_id peer_kind \
+    peer_name phase policy pool problem project projects protocol reason region remote_address \
+    replicate repository resource restart_reason role rpo rule schedule scsi_controller \
+    secure_boot sent_because severity site state status stop_timeout stopped_because strategy \
+    summary target targets task text time_zone topology transport type uplink version video vm \
+    vm_name waiting_for warnings windows";
 /// JSON fields in which all nested strings are kept.
 const TREE_FIELDS: &str = "devices host_labels host_selector labels machine_aliases matchers \
     placement selector taints tolerations";
