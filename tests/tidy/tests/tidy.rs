@@ -85,6 +85,20 @@ fn no_private_key_is_in_the_tree() {
     check(&files(workspace(), |_| true), tidy::secrets);
 }
 
+#[test]
+fn chart_and_flux_example_have_the_workspace_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (path, key) in [
+        ("packaging/kubernetes/chart/Chart.yaml", "version"),
+        ("packaging/kubernetes/chart/Chart.yaml", "appVersion"),
+        ("packaging/kubernetes/flux/novacron.yaml", "tag"),
+    ] {
+        let text = fs::read_to_string(workspace().join(path)).expect("the file can be read");
+        let wanted = format!("{key}: {version}");
+        assert!(text.lines().any(|line| line.trim() == wanted), "{path} lacks `{wanted}`");
+    }
+}
+
 #[track_caller]
 fn check_sources(rule: impl Fn(&str, &str) -> Vec<Violation>) {
     let sources = files(workspace(), |path| path.ends_with(".rs"));
