@@ -52,6 +52,12 @@ build_static_cli() {
     pack "$name" "$out/$name.tar.gz"
 }
 
+# A chart archive is a tar file of a directory with the chart's name, so this needs no Helm.
+build_chart() {
+    cp -r packaging/kubernetes/chart "$work/novacron"
+    pack novacron "$out/novacron-$VERSION.tgz"
+}
+
 # The bundle has this architecture's files, the documentation, and an APT repository with every
 # Debian package that a member or host needs.
 build_bundle() {
@@ -65,6 +71,7 @@ build_bundle() {
     cp "$out"/*_"$arch".deb{,.minisig} "$dir/apt"
     (cd "$dir/apt" && apt-ftparchive packages . >Packages)
     cp "$out"/*."$cpu".rpm "$out"/*-"$arch".{tar.gz,oci.tar,cdx.json} "$out/novacron-release.pub" "$dir"
+    cp "$out/novacron-$VERSION.tgz" "$dir"
     cp -r docs "$dir"
     pack "$name" "$out/$name.tar"
     rm -r "$dir"
@@ -83,6 +90,7 @@ for arch in $arches; do
     done
 done
 install_node_modules
+build_chart
 
 for arch in $arches; do
     cpu=$(cpu_of "$arch")

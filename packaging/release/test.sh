@@ -30,6 +30,13 @@ check_checksums() {
     expect "$(cut -c67- "$dist/SHA256SUMS" | sort)" "$(find "$dist" -type f ! -name 'SHA256SUMS*' -printf '%P\n' | sort)"
 }
 
+check_chart() {
+    local chart
+    chart=$(tar --extract --to-stdout --file "$dist/novacron-$VERSION.tgz" novacron/Chart.yaml)
+    has "$chart" "^version: $VERSION\$"
+    has "$chart" "^appVersion: $VERSION\$"
+}
+
 check_debs() {
     local package deb
     for package in "${PACKAGES[@]%:*}"; do
@@ -121,6 +128,8 @@ check_cluster() {
 install_node_modules
 check_checksums
 say "signature and checksums: ok"
+check_chart
+say "chart: ok"
 for arch in $arches; do
     cpu=$(cpu_of "$arch") dir=$work/$arch emulator=() machine=X86-64
     [ "$arch" != arm64 ] || machine=AArch64
