@@ -174,7 +174,9 @@ pub(super) fn replace(
         let vm: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
         let mut text = format!("{} ({})\n", view::state_summary(&vm.view), invocation.took());
         if vm.view.needs_restart {
-            text.push_str(&pending_restart(&plan.view.changes, vm.view.restart_reason.as_deref()));
+            let reason = vm.view.restart_reason.as_deref();
+            output::warn(unapplied_warning(reason));
+            text.push_str(&pending_restart(&plan.view.changes, reason));
         }
         Ok(text)
     })
@@ -240,6 +242,14 @@ fn pending_restart(changes: &[SpecChange], reason: Option<&str>) -> String {
     }
 }
 
+/// Returns a warning if the host's `reason` starts with no field name, as a storage error does.
+/// [`pending_restart`] cannot match such a reason with a change, and omits it.
+fn unapplied_warning(reason: Option<&str>) -> Option<String> {
+    let reason = reason?;
+    let subject = reason.split(": ").next().unwrap_or_default();
+    subject.contains(' ').then(|| format!("the host has not applied the whole spec: {reason}"))
+}
+
 /// A temporary spec file for the user's editor.
 struct EditorFile {
     name: Name,
@@ -297,6 +307,13 @@ impl EditorFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reason_without_a_field_becomes_a_warning() {
+        let warning = unapplied_warning(Some("pool fast: not mounted")).unwrap();
+        assert!(warning.ends_with(": pool fast: not mounted"), "{warning}");
+        assert_eq!(unapplied_warning(Some("cpus: no free slot")), None);
+    }
 
     #[test]
     fn only_changes_of_this_edit_are_listed_as_pending() {
