@@ -140,7 +140,7 @@ fn output_of_get_applies_without_changes() -> Result<()> {
         let refused = run("repository delete default").unwrap_err().to_string();
         assert!(refused.contains("schedule nightly of project default uses it"), "{refused}");
         run("project create other")?;
-        run("repository update default --allow other")?;
+        run("repository edit default --allow other")?;
         wait::for_true("a blocked schedule", Duration::from_secs(60), || {
             Ok(run("schedule list")?.contains("blocked"))
         })?;

@@ -174,7 +174,7 @@ fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     virsh(&host.space, &["net-define", &lan.to_string_lossy()])?;
     match host.number {
         1 => fleet.cli.run(&["pool", "create", "fast", "--dir=fast", "--host-label=rack=r1"])?,
-        _ => fleet.cli.run(&["pool", "update", "fast", "--all-hosts"])?,
+        _ => fleet.cli.run(&["pool", "edit", "fast", "--all-hosts"])?,
     };
     host.configure(&format!("bridge = '{default}'"))?;
     wait::for_true("the host to report its bridge, network and pool", LIMIT, || {

@@ -183,7 +183,7 @@ impl ScheduleOptions {
             if is_given && !applies {
                 let hint = match (option, action) {
                     ("--keep", "backup") => {
-                        "use `novacron repository update --keep-last N`".to_owned()
+                        "use `novacron repository edit --keep-last N`".to_owned()
                     }
                     _ => format!("it applies to: {}", actions.replace(' ', ", ")),
                 };

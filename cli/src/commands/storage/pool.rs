@@ -31,7 +31,7 @@ pub(crate) enum PoolCommand {
   novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
     Create(Box<CreateArgs>),
     /// Change a pool's hosts, projects, overcommit or Ceph credentials
-    Update(Box<UpdateArgs>),
+    Edit(Box<EditArgs>),
     /// List pools
     List,
     /// Show a pool and the hosts that cannot use it
@@ -66,7 +66,7 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct EditArgs {
     /// Name or ID of the pool
     pool: String,
     #[command(flatten)]
@@ -134,7 +134,7 @@ impl SettingsArgs {
 pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
     match command {
         PoolCommand::Create(args) => create(invocation, *args),
-        PoolCommand::Update(args) => update(invocation, *args),
+        PoolCommand::Edit(args) => edit(invocation, *args),
         PoolCommand::List => resource::list(invocation, "", list),
         PoolCommand::Show { pool } => resource::show(invocation, &pool, show),
         PoolCommand::Delete { pool } => resource::delete::<StoragePoolView>(invocation, &pool),
@@ -174,7 +174,7 @@ fn is_being_checked(pool: &StoragePoolView) -> bool {
     pool.state != PoolState::Unavailable && (is_unmeasured || has_pending_host)
 }
 
-fn update(invocation: &Invocation, args: UpdateArgs) -> CliResult {
+fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     let client = invocation.client()?;
     let StoragePoolView { meta, mut spec, .. } = resolve::find(client, &args.pool)?.view;
     if args.all_hosts {

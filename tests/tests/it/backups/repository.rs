@@ -67,7 +67,7 @@ fn retention_and_protection_survive_a_sync_and_the_loss_of_the_catalog() -> Resu
         let create = format!("repository create copy {}/copy", lab.dir().display());
         succeeds(lab, &format!("{create} --host h1"), "is ready")?;
         succeeds(lab, "repository sync default --to copy", "3 backup(s) copied")?;
-        succeeds(lab, "repository update default --keep-last 1", "")?;
+        succeeds(lab, "repository edit default --keep-last 1", "")?;
         succeeds(lab, "repository prune default", "1 backup(s) deleted")?;
         ensure!([&protected, &old, &new].map(|it| show(lab, it).is_ok()) == [true, false, true]);
 
@@ -76,7 +76,7 @@ fn retention_and_protection_survive_a_sync_and_the_loss_of_the_catalog() -> Resu
         succeeds(lab, "repository delete copy", "")?;
         succeeds(lab, "repository delete default", "")?;
         fails(lab, &format!("{create} --key-file {other}"), "wrong key")?;
-        succeeds(lab, &format!("repository update copy --key-file {key} --keep-last 1"), "")?;
+        succeeds(lab, &format!("repository edit copy --key-file {key} --keep-last 1"), "")?;
         succeeds(lab, "repository check copy", "3 backup(s) found, 3 added")?;
         succeeds(lab, "repository prune copy", "1 backup(s) deleted")
     })
@@ -134,7 +134,7 @@ mod long {
             fails(lab, "repository back-up-control-plane default", "--control-plane-key")?;
             process::run("age-keygen", &["-o", &identity])?;
             let public = process::run("age-keygen", &["-y", &identity])?;
-            let update = "repository update default --keep-last 1 --control-plane-key";
+            let update = "repository edit default --keep-last 1 --control-plane-key";
             succeeds(lab, &format!("{update} {}", public.trim()), "")?;
             succeeds(lab, "repository back-up-control-plane default", "written")?;
             succeeds(lab, "key rotate", "")?;
@@ -194,7 +194,7 @@ mod integrations {
             succeeds(lab, &format!("operation wait {}", operation.trim()), "")?;
 
             fails(lab, &format!("backup delete {}", first.meta.id), "Object Lock")?;
-            succeeds(lab, "repository update s3 --keep-last 1", "")?;
+            succeeds(lab, "repository edit s3 --keep-last 1", "")?;
             succeeds(lab, "repository prune s3 --immediate", "0 backup(s) deleted")?;
             succeeds(lab, "repository verify s3", "2 backup(s) are intact")?;
             lab.add_repository()?;

@@ -146,7 +146,7 @@ mod long {
             let key = lab.dir().join("backup.key").display().to_string();
             process::run("age-keygen", &["-o", &key])?;
             let public = process::run("age-keygen", &["-y", &key])?;
-            cli(&fleet, "repository update default --control-plane-key", &[public.trim()])?;
+            cli(&fleet, "repository edit default --control-plane-key", &[public.trim()])?;
             for action in ["control-plane-backup", "verify", "prune"] {
                 create(&fleet, action, &[])?;
                 run(action)?;

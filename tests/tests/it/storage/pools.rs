@@ -52,7 +52,7 @@ mod long {
         wait_for(lab, "pool list", "ready")?;
         run(lab, "volume create first --size 20MiB --pool small")?;
         fails(lab, "volume create second --size 20MiB --pool small", "is unallocated")?;
-        run(lab, "pool update small --overcommit 1000")?;
+        run(lab, "pool edit small --overcommit 1000")?;
 
         h1.shell(&format!("! cat /dev/zero >{dir}/filler"))?;
         wait_for(lab, "pool list", "full")?;

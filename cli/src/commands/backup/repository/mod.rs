@@ -25,7 +25,7 @@ pub(crate) enum RepositoryCommand {
   novacron repository create old /mnt/old --key-file old.key")]
     Create(Box<settings::CreateArgs>),
     /// Change a repository's settings
-    Update(Box<settings::UpdateArgs>),
+    Edit(Box<settings::EditArgs>),
     /// List repositories
     List,
     /// Show a repository's settings and the results of its maintenance
@@ -91,7 +91,7 @@ pub(crate) fn run(invocation: &Invocation, command: RepositoryCommand) -> CliRes
     use {MaintenanceTask as Task, RepositoryCommand as C};
     match command {
         C::Create(args) => settings::create(invocation, *args),
-        C::Update(args) => settings::update(invocation, *args),
+        C::Edit(args) => settings::edit(invocation, *args),
         C::List => resource::list(invocation, "", view::list),
         C::Show(RepositoryArg { repository }) => {
             let found = resolve::find(invocation.client()?, &repository)?;

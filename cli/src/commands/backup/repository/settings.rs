@@ -25,7 +25,7 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct EditArgs {
     /// Name or ID of the repository
     repository: String,
     /// Use this path or URL, after you have moved the repository's data there
@@ -134,7 +134,7 @@ pub(super) fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
     Ok(())
 }
 
-pub(super) fn update(invocation: &Invocation, args: UpdateArgs) -> CliResult {
+pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     let client = invocation.client()?;
     let RepositoryView { meta, mut spec, .. } = resolve::find(client, &args.repository)?.view;
     if let Some(new) = args.location {

@@ -131,7 +131,7 @@ impl Transaction<'_> {
             MaintenanceTask::BackUpControlPlane { .. } if settings.control_plane_key.is_none() => {
                 return Err(conflict!(
                     "{repository} has no key for control-plane backups; set one with `novacron \
-                     repository update {} --control-plane-key`",
+                     repository edit {} --control-plane-key`",
                     repository.meta.name
                 ));
             }
