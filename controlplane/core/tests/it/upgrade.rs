@@ -323,7 +323,9 @@ fn unfit_requests_are_refused_with_their_cause() {
         packages: vec![package(&format!("package=novacron-agent {fields}"))],
         ..request()
     };
+    let selector = Labels::from_pairs(["site=c"]).unwrap();
     let cases = [
+        (UpgradeRequest { selector, ..request() }, "no host has the labels site=c"),
         (agent("arch=arm64"), "host h1: the package is for arm64"),
         (agent("version=0.9.0"), "not newer"),
         (agent("version=1.0.0"), "no member or connected host needs"),

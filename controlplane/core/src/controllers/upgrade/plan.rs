@@ -7,7 +7,7 @@ use novacron_protocol::api::cluster::upgrade::{
 };
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
-use novacron_protocol::{Name, ObjectId};
+use novacron_protocol::{Labels, Name, ObjectId};
 
 use crate::command::MemberRelease;
 use crate::outcome::Rejection;
@@ -40,6 +40,11 @@ pub fn plan(
     }
 
     let is_selected = |host: &&Host| request.selector.first_missing_in(&host.meta.labels).is_none();
+    let selector = &request.selector;
+    if *selector != Labels::default() && !state.hosts().any(|host| is_selected(&host)) {
+        let message = format!("no host has the labels {selector}");
+        return Err(Rejection::invalid("selector", message));
+    }
     let mut hosts = Vec::new();
     for host in state.hosts().filter(is_selected) {
         let Some(inventory) = &host.status.inventory else { continue };
