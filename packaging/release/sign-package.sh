@@ -5,17 +5,17 @@
 #
 # The signature's trusted comment lets a node check the package before it unpacks it:
 #
-#   package=novacron-agent version=0.2.0 arch=amd64 upgrades-from=0.1.0
+#   package=novacron-agent version=0.3.0 arch=amd64 upgrades-from=0.2.0
 set -euo pipefail
 
 # The oldest version that may upgrade to this one: the first release of the previous minor version.
-DEFAULT_UPGRADES_FROM=0.1.0
+DEFAULT_UPGRADES_FROM=0.2.0
 
 die() { echo "sign-package: $*" >&2; exit 1; }
 
 [ $# -eq 2 ] || [ $# -eq 3 ] || die "usage: $0 KEY FILE [UPGRADES_FROM]"
 key=$1 file=$2 from=${3:-$DEFAULT_UPGRADES_FROM}
-[[ $from =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "UPGRADES_FROM must be a version such as 0.1.0, not '$from'"
+[[ $from =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "UPGRADES_FROM must be a version such as 0.2.0, not '$from'"
 [ -r "$key" ] || die "cannot read the key $key"
 
 package=$(dpkg-deb --field "$file" Package)
