@@ -58,6 +58,13 @@ build_chart() {
     pack novacron "$out/novacron-$VERSION.tgz"
 }
 
+build_ansible() {
+    local name=novacron-$VERSION-ansible
+    mkdir "$work/$name"
+    cp -r packaging/ansible/{inventory.example.yml,roles,site.yml} "$work/$name"
+    pack "$name" "$out/$name.tar.gz"
+}
+
 # The bundle has this architecture's files, the documentation, and an APT repository with every
 # Debian package that a member or host needs.
 build_bundle() {
@@ -71,7 +78,7 @@ build_bundle() {
     cp "$out"/*_"$arch".deb{,.minisig} "$dir/apt"
     (cd "$dir/apt" && apt-ftparchive packages . >Packages)
     cp "$out"/*."$cpu".rpm "$out"/*-"$arch".{tar.gz,oci.tar,cdx.json} "$out/novacron-release.pub" "$dir"
-    cp "$out/novacron-$VERSION.tgz" "$dir"
+    cp "$out/novacron-$VERSION"{.tgz,-ansible.tar.gz} "$dir"
     cp -r docs "$dir"
     pack "$name" "$out/$name.tar"
     rm -r "$dir"
@@ -91,6 +98,7 @@ for arch in $arches; do
 done
 install_node_modules
 build_chart
+build_ansible
 
 for arch in $arches; do
     cpu=$(cpu_of "$arch")
