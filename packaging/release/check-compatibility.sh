@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 
 base=${BASE:-$(previous_release)}
 if [ -z "$base" ]; then
-    say "there is no earlier release tag, so there is nothing to compare"
+    say "there is no earlier release, so there is nothing to compare"
     exit
 fi
 git rev-parse --quiet --verify "$base^{commit}" >/dev/null || die "unknown revision $base"

@@ -85,7 +85,8 @@ install_node_modules() {
         npm --prefix "$dir" ci --ignore-scripts --no-audit --no-fund >&2
 }
 
-# Prints the latest release tag before the working tree, or nothing if there is none.
+# Prints the latest release tag before the working tree. In a clone without tags, prints the commit
+# that added the latest release to the changelog.
 previous_release() {
     local exclude=(--exclude '*-*') tag
     [ "$(git rev-parse --is-shallow-repository)" = false ] ||
@@ -94,5 +95,6 @@ previous_release() {
     if git diff --quiet HEAD; then
         for tag in $(git tag --points-at HEAD); do exclude+=(--exclude "$tag"); done
     fi
-    git describe --tags --abbrev=0 --match 'v[0-9]*' "${exclude[@]}" 2>/dev/null || true
+    git describe --tags --abbrev=0 --match 'v[0-9]*' "${exclude[@]}" 2>/dev/null ||
+        git log -1 --format=%h -G '^## [0-9]' HEAD -- docs/CHANGELOG.md
 }
