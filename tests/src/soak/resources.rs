@@ -22,8 +22,10 @@ enum Resource {
     RaftLog,
     /// Metrics and audit records, whose retention is longer than any run.
     History,
-    /// Disks, replicas, snapshots and cached pages of all VMs, which move between hosts.
+    /// Disks, replicas and snapshots of all VMs, which move between hosts.
     VmFiles,
+    /// Downloaded images, and the pages and disks that are cached after a migration.
+    Caches,
     Backups,
 }
 
@@ -37,16 +39,21 @@ impl Resource {
             Self::RaftLog => "Raft log, KiB",
             Self::History => "metrics and audit, KiB",
             Self::VmFiles => "VM files, KiB",
+            Self::Caches => "caches, KiB",
             Self::Backups => "backups, KiB",
         }
     }
 
     /// Summarizes a third of the run. Files of VMs and backups come and go, so their minimum shows
-    /// what is never freed.
+    /// what is never freed. Caches may be empty at any time, so their maximum counts.
     fn level(self, samples: &[u64]) -> u64 {
         let mut sorted = samples.to_vec();
         sorted.sort_unstable();
-        sorted[if matches!(self, Self::VmFiles | Self::Backups) { 0 } else { sorted.len() / 2 }]
+        sorted[match self {
+            Self::VmFiles | Self::Backups => 0,
+            Self::Caches => sorted.len() - 1,
+            _ => sorted.len() / 2,
+        }]
     }
 
     /// Returns the highest acceptable level of the last third, given those of the other two.
@@ -62,7 +69,11 @@ impl Resource {
                 Self::RaftLog => 17 * MIB,
                 // History grows until its retention ends, but its growth must not accelerate.
                 Self::History => 2 * middle.saturating_sub(first) + 4 * MIB,
-                Self::VmFiles => middle / 4 + 32 * MIB,
+                // These depend on which snapshots exist and on how the last migrations ended, so a
+                // return to the level of the first third is not growth.
+                Self::VmFiles | Self::Caches => {
+                    first.saturating_sub(middle) + middle / 4 + 32 * MIB
+                }
             }
     }
 
@@ -94,6 +105,7 @@ impl ResourceHistory {
             self.push(&name, Resource::History, history.iter().sum());
         }
         let mut vm_kib = disk_kib(&lab.dir().join("pool-shared"), &[]);
+        let mut cache_kib = 0;
         for host in &lab.hosts {
             let (name, data) = (format!("{} agent", host.name()), host.data());
             self.sample_process(&name, &host.agent, host.number != UNINTERRUPTED)?;
@@ -102,8 +114,11 @@ impl ResourceHistory {
             let others = ["vms", "migration-cache", "images", "spool"];
             self.push(&name, Resource::Data, disk_kib(data, &others));
             self.push(&name, Resource::History, disk_kib(&data.join("spool"), &[]));
-            vm_kib += others[..3].iter().map(|dir| disk_kib(&data.join(dir), &[])).sum::<u64>();
+            let size = |dir| disk_kib(&data.join(dir), &[]);
+            vm_kib += size("vms");
+            cache_kib += size("migration-cache") + size("images");
         }
+        self.push("all hosts", Resource::Caches, cache_kib);
         self.push("all hosts", Resource::VmFiles, vm_kib);
         self.push("repository", Resource::Backups, disk_kib(&lab.dir().join("backups"), &[]));
         Ok(())
@@ -169,6 +184,14 @@ mod tests {
         assert!(grows(Resource::Memory, |round| 30_000 + round * 1_000));
         assert!(!grows(Resource::Memory, |round| 30_000 + round.min(10) * 5_000));
         assert!(!grows(Resource::Memory, |round| if round == 25 { 90_000 } else { 30_000 }));
+    }
+
+    #[test]
+    fn vm_files_may_return_to_an_earlier_level_but_not_keep_growing() {
+        for resource in [Resource::VmFiles, Resource::Caches] {
+            assert!(!grows(resource, |round| if round / 10 == 1 { 100_000 } else { 180_000 }));
+            assert!(grows(resource, |round| 100_000 + round * 15_000));
+        }
     }
 
     #[test]
