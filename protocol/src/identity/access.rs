@@ -149,7 +149,7 @@ impl AccessKind {
 pub struct PermissionRule {
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub verbs: Vec<Verb>,
-    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 64))]
     pub kinds: Vec<AccessKind>,
 }
 
