@@ -1,0 +1,199 @@
+//! The API routes that all kinds share, and waiting for operations.
+
+use std::cell::RefCell;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use super::{Kind, user_data};
+use crate::client::{ApiRequest, Client, RequestBody, is_problem};
+use crate::field;
+use crate::wire::{self, items, text};
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an update is tried if the object changes between reading and writing it.
+const UPDATE_ATTEMPTS: u32 = 5;
+
+/// The objects of one kind in one project.
+pub struct Collection<'a> {
+    pub client: &'a Client,
+    pub kind: &'static Kind,
+    pub project: String,
+    warnings: RefCell<Vec<String>>,
+}
+
+/// Percent-encodes a path segment or query value.
+pub fn escape(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-');
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+impl<'a> Collection<'a> {
+    /// Selects the project that `state` names, or else the provider's.
+    pub fn new(client: &'a Client, kind: &'static Kind, state: &Value) -> Self {
+        let project = state["project"].as_str().unwrap_or(&client.project).to_owned();
+        Self { client, kind, project, warnings: RefCell::default() }
+    }
+
+    /// Returns another kind's collection in the same project.
+    pub fn sibling(&self, kind: &'static Kind) -> Self {
+        Self::new(self.client, kind, &json!({ "project": self.project }))
+    }
+
+    pub fn warn(&self, warning: impl Into<String>) {
+        self.warnings.borrow_mut().push(warning.into());
+    }
+
+    pub fn into_warnings(self) -> Vec<String> {
+        self.warnings.into_inner()
+    }
+
+    /// Builds a request in this project. `target` is relative to `/api/v1`.
+    pub fn request<'b>(
+        &self,
+        method: Method,
+        target: &str,
+        body: RequestBody<'b>,
+    ) -> ApiRequest<'b> {
+        let mut target = target.to_owned();
+        if self.kind.has_outer("project") {
+            let separator = if target.contains('?') { '&' } else { '?' };
+            target = format!("{target}{separator}project={}", escape(&self.project));
+        }
+        ApiRequest { method, target, body, etag: None }
+    }
+
+    /// Sends a request. `path` is relative to the collection.
+    pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
+        let body = body.map_or(RequestBody::None, RequestBody::Json);
+        self.client.send(&self.request(method, &format!("/{}{path}", self.kind.plural), body))
+    }
+
+    pub fn get(&self, id_or_name: &str) -> Result<Option<Value>> {
+        match self.call(Method::GET, &format!("/{}", escape(id_or_name)), None) {
+            Err(error) if is_problem(&error, "not-found") => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Returns the first object that `is_wanted` accepts.
+    pub fn find(&self, is_wanted: impl Fn(&Value) -> bool) -> Result<Option<Value>> {
+        let mut query = "?limit=1000".to_owned();
+        loop {
+            let page = match self.call(Method::GET, &query, None) {
+                Err(error) if is_problem(&error, "not-found") => return Ok(None),
+                page => page?,
+            };
+            match (items(&page["items"]).find(|it| is_wanted(it)), page["next_page_token"].as_str())
+            {
+                (None, Some(token)) => query = format!("?limit=1000&page_token={}", escape(token)),
+                (found, _) => return Ok(found.cloned()),
+            }
+        }
+    }
+
+    /// Builds the body that gives the object `state`. `view` is null for a new object.
+    pub fn manifest(&self, state: &Value, view: &Value) -> Value {
+        let mut spec = field::write(self.kind.spec, state, &view["spec"]);
+        user_data::keep_secret_text(self.kind, &view["spec"], &mut spec);
+        let name = view.get("name").unwrap_or(&state["name"]);
+        let mut manifest = json!({ "name": name, "spec": spec });
+        if self.kind.has_outer("labels") {
+            manifest["labels"] = state["labels"].clone();
+        }
+        manifest
+    }
+
+    fn needs_put(&self, prior: &Value, planned: &Value) -> bool {
+        let mut names = self.kind.spec.iter().map(|field| field.name).chain(["labels"]);
+        names.any(|name| prior[name] != planned[name])
+    }
+
+    /// Replaces the spec and labels if they differ, and waits for the operation.
+    pub fn update(&self, prior: &Value, planned: &Value) -> Result<()> {
+        if !self.needs_put(prior, planned) {
+            return Ok(());
+        }
+        let (id, mut attempts) = (text(&prior["id"]), 0);
+        loop {
+            let view = self.get(id)?.context("it no longer exists")?;
+            let (target, body) =
+                (format!("/{}/{id}", self.kind.plural), self.manifest(planned, &view));
+            let request = self.request(Method::PUT, &target, RequestBody::Json(&body));
+            attempts += 1;
+            match self.client.send(&ApiRequest { etag: view["etag"].as_u64(), ..request }) {
+                Err(error)
+                    if is_problem(&error, "precondition-failed") && attempts < UPDATE_ATTEMPTS => {}
+                response => return self.wait(&response?),
+            }
+        }
+    }
+
+    /// Asks what replacing the object of `view` with `manifest` would do.
+    pub fn dry_run(&self, view: &Value, manifest: &Value) -> Result<Value> {
+        self.call(Method::PUT, &format!("/{}?dry_run=true", text(&view["id"])), Some(manifest))
+    }
+
+    /// Warns about the side effects of a planned update. A refusal is also only a warning, because
+    /// another change in the same plan, such as a higher quota, may remove its cause.
+    pub fn preview(&self, prior: &Value, planned: &Value) {
+        let is_known = wire::is_known(&self.manifest(planned, &Value::Null))
+            && self.kind.spec.iter().all(|field| wire::is_known(&planned[field.name]));
+        if !is_known || !self.needs_put(prior, planned) {
+            return;
+        }
+        let Ok(Some(view)) = self.get(text(&prior["id"])) else { return };
+        match self.dry_run(&view, &self.manifest(planned, &view)) {
+            Ok(plan) => items(&plan["warnings"]).for_each(|warning| self.warn(text(warning))),
+            Err(error) => self.warn(format!("NovaCron would refuse this change now: {error:#}")),
+        }
+    }
+
+    /// Deletes an object unless it is already gone, and waits for the operation.
+    pub fn delete(&self, id: &str, query: &str) -> Result<()> {
+        match self.call(Method::DELETE, &format!("/{id}{query}"), None) {
+            Err(error) if is_problem(&error, "not-found") => Ok(()),
+            response => self.wait(&response?),
+        }
+    }
+
+    /// Reports the warnings in `response`, and waits for the operation that it started, if any.
+    ///
+    /// # Errors
+    /// If the operation fails, is cancelled, or outlasts the provider's timeout.
+    pub fn wait(&self, response: &Value) -> Result<()> {
+        items(&response["warnings"]).for_each(|warning| self.warn(text(warning)));
+        let Some(id) = response["operation"]["id"].as_str() else { return Ok(()) };
+        self.poll(|| {
+            let target = format!("/operations/{id}?wait_ms=2000");
+            let request = self.request(Method::GET, &target, RequestBody::None);
+            let operation = self.client.send(&request)?;
+            let reason = operation["reason"].as_str();
+            let describe = |how| format!("operation {id} {how}: {}", reason.unwrap_or("no reason"));
+            match text(&operation["status"]) {
+                "running" => return Ok(Some(describe("is still running"))),
+                "done" => reason.into_iter().for_each(|warning| self.warn(warning)),
+                "cancelled" => bail!(describe("was cancelled")),
+                _ => bail!(describe("failed")),
+            }
+            Ok(None)
+        })
+    }
+
+    /// Calls `pending` until it no longer returns what it is waiting for.
+    ///
+    /// # Errors
+    /// If `pending` fails, or the provider's timeout passes.
+    pub fn poll(&self, mut pending: impl FnMut() -> Result<Option<String>>) -> Result<()> {
+        let (started, timeout) = (Instant::now(), self.client.timeout);
+        while let Some(reason) = pending()? {
+            ensure!(started.elapsed() < timeout, "timeout after {} s: {reason}", timeout.as_secs());
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}

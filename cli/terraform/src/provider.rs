@@ -1,0 +1,132 @@
+//! The provider's configuration, and its resource types.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result, anyhow};
+use async_trait::async_trait;
+use serde::Deserialize;
+use serde_json::Value;
+use tf_provider::schema::Schema;
+use tf_provider::value::ValueEmpty;
+use tf_provider::{Diagnostics, DynamicDataSource, DynamicResource, Provider};
+
+use crate::client::Client;
+use crate::field::{self, Field, Shape, optional};
+use crate::lookup::ImageLookup;
+use crate::resource::ApiResource;
+use crate::wire::{self, WireValue};
+use crate::{kinds, units};
+
+pub const SETTINGS: &[Field] = &[
+    optional("config_file", Shape::Text).note(
+        "A context file of the CLI, which supplies `endpoints`, `token`, `ca_pem` and `project` \
+         unless they are set. Defaults to `NOVACRON_CONFIG`.",
+    ),
+    optional("endpoints", Shape::List(&Shape::Text)).note("HTTPS URLs of the members."),
+    optional("token", Shape::Secret).note("An API token. Defaults to `NOVACRON_TOKEN`."),
+    optional("ca_pem", Shape::Text).note("The cluster's CA. Defaults to the system's CAs."),
+    optional("project", Shape::Text)
+        .note("The project of new resources that name none. Defaults to `default`."),
+    optional("timeout", Shape::Duration).note(
+        "How long to wait for one operation, image transfer or instance group. Defaults to `30m`.",
+    ),
+];
+
+/// The client, which exists once Terraform has configured the provider.
+#[derive(Clone, Default)]
+pub struct SharedClient(Arc<OnceLock<Client>>);
+
+impl SharedClient {
+    /// # Errors
+    /// If the provider's configuration has values that are known only after apply.
+    pub fn get(&self) -> Result<&Client> {
+        self.0.get().context("the provider's configuration is not known yet")
+    }
+}
+
+#[derive(Default)]
+pub struct NovaCron {
+    client: SharedClient,
+}
+
+/// The settings of the provider block. A context file has the same keys.
+#[derive(Default, Deserialize)]
+struct Settings {
+    config_file: Option<String>,
+    endpoints: Option<Vec<String>>,
+    token: Option<String>,
+    ca_pem: Option<String>,
+    project: Option<String>,
+    timeout: Option<String>,
+}
+
+fn connect(config: Value) -> Result<Client> {
+    let block: Settings = serde_json::from_value(config)?;
+    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+    // The CLI's selected context is not a default: after a switch, every resource would seem to be
+    // missing, and be created in the other cluster.
+    let file = match block.config_file.or_else(|| variable("NOVACRON_CONFIG")) {
+        Some(path) => {
+            let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+            // The full error quotes the line, which may hold the token.
+            toml::from_str(&text)
+                .map_err(|error| anyhow!("{path} is not a context file: {}", error.message()))?
+        }
+        None => Settings::default(),
+    };
+    let token = block.token.or_else(|| variable("NOVACRON_TOKEN")).or(file.token);
+    let timeout_ms = units::parse_duration_ms(block.timeout.as_deref().unwrap_or("30m"));
+    Client::new(
+        block.endpoints.or(file.endpoints).unwrap_or_default(),
+        block.ca_pem.or(file.ca_pem).as_deref(),
+        token.context("set `token`, NOVACRON_TOKEN, `config_file` or NOVACRON_CONFIG")?,
+        block.project.or(file.project).unwrap_or_else(|| "default".to_owned()),
+        Duration::from_millis(timeout_ms.context("`timeout` must be a duration such as `30m`")?),
+    )
+}
+
+#[async_trait]
+impl Provider for NovaCron {
+    type Config<'a> = WireValue;
+    type MetaState<'a> = ValueEmpty;
+
+    fn schema(&self, _: &mut Diagnostics) -> Option<Schema> {
+        Some(Schema { version: 1, block: field::schema(SETTINGS) })
+    }
+
+    async fn configure<'a>(
+        &self,
+        diagnostics: &mut Diagnostics,
+        _version: String,
+        config: Self::Config<'a>,
+    ) -> Option<()> {
+        let config = wire::decode(config);
+        if wire::is_known(&config) {
+            match connect(config) {
+                Ok(client) => _ = self.client.0.set(client),
+                Err(error) => {
+                    diagnostics.root_error("Cannot configure NovaCron", format!("{error:#}"));
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn get_resources(
+        &self,
+        _: &mut Diagnostics,
+    ) -> Option<HashMap<String, Box<dyn DynamicResource>>> {
+        let resource = |kind| ApiResource { kind, client: self.client.clone() }.into();
+        Some(kinds::ALL.into_iter().map(|kind| (kind.name.to_owned(), resource(kind))).collect())
+    }
+
+    fn get_data_sources(
+        &self,
+        _: &mut Diagnostics,
+    ) -> Option<HashMap<String, Box<dyn DynamicDataSource>>> {
+        Some(HashMap::from([("image".to_owned(), ImageLookup(self.client.clone()).into())]))
+    }
+}
