@@ -1,0 +1,138 @@
+//! The interface between the driver and one cloud.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use novacron_protocol::scheduling::cloud::{Capability, CloudCredentials};
+use novacron_protocol::vm::LocalName;
+use novacron_protocol::{ByteCount, HostId, Name, VmId};
+
+/// The compute API of one region of a cloud. Calls block, and make no retries.
+///
+/// Reads may be stale for a while after a change.
+pub trait CloudApi: Send + Sync + fmt::Debug {
+    fn traits(&self) -> CloudTraits;
+
+    /// Lists all instances that match `filter`, including recently terminated ones.
+    ///
+    /// # Errors
+    /// If any page fails. A partial list must never be returned.
+    fn find(
+        &self,
+        key: &CloudCredentials,
+        filter: InstanceFilter<'_>,
+    ) -> CloudResult<Vec<Instance>>;
+
+    /// Creates and starts an instance, and returns its id.
+    ///
+    /// Requests with the same token must create at most one instance. The request that creates it
+    /// must also tag it with the host and the VM.
+    ///
+    /// # Errors
+    /// [`CloudError::Uncertain`] whenever an instance with this token may exist.
+    fn launch(&self, key: &CloudCredentials, request: &LaunchRequest<'_>) -> CloudResult<String>;
+
+    /// Begins a change of the instance `id`, without waiting for its end. Idempotent.
+    ///
+    /// # Errors
+    /// [`CloudError::Temporary`] if the instance is in the wrong state or not visible yet.
+    fn change(
+        &self,
+        key: &CloudCredentials,
+        id: &str,
+        change: InstanceChange<'_>,
+    ) -> CloudResult<()>;
+}
+
+/// The fixed properties of a cloud.
+#[derive(Debug, Clone)]
+pub struct CloudTraits {
+    pub provider: Name,
+    pub region: Name,
+    pub capabilities: BTreeSet<Capability>,
+    /// Maximum size of an instance's user-data, before any encoding.
+    pub user_data_max: ByteCount,
+}
+
+/// Selects instances by their tags or their ids. An unknown id is not an error.
+#[derive(Debug, Clone, Copy)]
+pub enum InstanceFilter<'a> {
+    Host(HostId),
+    Vm(HostId, VmId),
+    Ids(&'a [String]),
+}
+
+/// An instance, as the cloud lists it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Instance {
+    pub id: String,
+    /// The token of its launch request. Unlike tags, users cannot change or copy it.
+    pub token: String,
+    pub state: InstanceState,
+    pub instance_type: String,
+    /// The private addresses, then the public ones.
+    pub addresses: Vec<IpAddr>,
+    /// The cloud's explanation of the last change of state. May be empty.
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InstanceState {
+    /// Starting or running.
+    Running,
+    Stopping,
+    Stopped,
+    /// Deleted with its root disk, or being deleted.
+    Terminated,
+}
+
+/// The description of a new instance.
+pub struct LaunchRequest<'a> {
+    /// At most 64 ASCII characters.
+    pub token: &'a str,
+    pub host: HostId,
+    pub vm: VmId,
+    pub name: &'a Name,
+    pub project: &'a str,
+    pub image: &'a LocalName,
+    pub instance_type: &'a str,
+    /// Minimum size of the root disk. The image's size applies if it is larger.
+    pub disk: Option<ByteCount>,
+    pub user_data: Option<&'a str>,
+}
+
+impl fmt::Debug for LaunchRequest<'_> {
+    /// Omits the user-data, which is confidential.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LaunchRequest").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InstanceChange<'a> {
+    Start,
+    /// Asks the guest to shut down.
+    Stop,
+    ForceStop,
+    Terminate,
+    /// Sets the instance type of a stopped instance.
+    Resize(&'a str),
+}
+
+/// Failure of a request to a cloud. Messages never contain credentials or user-data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CloudError {
+    /// The request had no effect, and may succeed later. Throttling is an example.
+    #[error("{0}")]
+    Temporary(String),
+    /// The request may or may not have taken effect, and may yet do so.
+    #[error("{0}")]
+    Uncertain(String),
+    /// The request had no effect, and an operator must remove the cause.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Result of a request to a cloud.
+pub type CloudResult<T> = Result<T, CloudError>;

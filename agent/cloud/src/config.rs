@@ -1,0 +1,150 @@
+//! The cloud agent's configuration file, `cloud-agent.toml`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use novacron_agent::config::Config;
+use novacron_daemon::config::ConfigError;
+use novacron_protocol::scheduling::cloud::{InstanceType, OFFER_ENTRIES_MAX};
+use novacron_protocol::scheduling::cost::Money;
+use novacron_protocol::vm::LocalName;
+use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::ec2::Ec2Settings;
+
+/// Contents of `cloud-agent.toml`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloudConfig {
+    /// Directory for the agent's certificates, journal and instance records.
+    pub data_dir: PathBuf,
+    /// Name of the host in the cluster.
+    pub name: Name,
+    /// Host labels that a VM's selector can match during placement.
+    #[serde(default)]
+    pub labels: Labels,
+    pub cloud: CloudSettings,
+    pub ec2: Ec2Settings,
+}
+
+/// The `[cloud]` section: the settings that every cloud has.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloudSettings {
+    /// The projects whose VMs may use this host.
+    pub projects: BTreeSet<Name>,
+    pub limits: CloudLimits,
+    /// The instance types to choose from, with the operator's prices.
+    pub instance_types: Vec<InstanceType>,
+    /// Hourly price of one GiB of disk.
+    #[serde(default)]
+    pub disk_gib_hour: Money,
+    /// The cloud's image for each name of a NovaCron image.
+    pub images: BTreeMap<Name, LocalName>,
+    /// Longest time from sending a launch request until its instance is listed, in seconds.
+    #[serde(default = "default_consistency_window_s")]
+    pub consistency_window_s: u16,
+}
+
+/// The most that all VMs on this host may request together.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloudLimits {
+    pub cpus: VcpuCount,
+    pub memory: ByteCount,
+    pub disk: ByteCount,
+}
+
+/// EC2 accepts a signed request for about five minutes, and advises to wait up to five more for
+/// its effect to be visible.
+fn default_consistency_window_s() -> u16 {
+    600
+}
+
+impl CloudConfig {
+    /// Loads the file at `path`, with overrides from the environment `variables`. Also returns the
+    /// settings for the agent's runtime.
+    ///
+    /// # Errors
+    /// If the file cannot be read or parsed, or a value is invalid.
+    pub fn load(
+        path: &Path,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<(Self, Config), ConfigError> {
+        let config: Self = novacron_daemon::config::load(path, variables)?;
+        let invalid = |detail| ConfigError::Invalid { path: path.to_owned(), detail };
+        config.cloud.check().and_then(|()| config.ec2.check()).map_err(invalid)?;
+        // The limits are the whole capacity, and no other host connects to this one.
+        let agent = json!({
+            "data_dir": config.data_dir,
+            "name": config.name,
+            "labels": config.labels,
+            "hypervisor": "cloud:",
+            "cpu_overcommit": 1,
+            "reserve": { "cpus": 0, "memory": 0, "disk": 0 },
+            "port": 0,
+            "migration_cache": 0,
+        });
+        let agent: Config = serde_json::from_value(agent).map_err(|it| invalid(it.to_string()))?;
+        Ok((config, agent.validated(path)?))
+    }
+}
+
+impl CloudSettings {
+    fn check(&self) -> Result<(), String> {
+        for (key, len) in [
+            ("projects", self.projects.len()),
+            ("instance_types", self.instance_types.len()),
+            ("images", self.images.len()),
+        ] {
+            if !(1..=OFFER_ENTRIES_MAX).contains(&len) {
+                return Err(format!("cloud.{key} must have 1 to {OFFER_ENTRIES_MAX} entries"));
+            }
+        }
+        let mut names = BTreeSet::new();
+        match self.instance_types.iter().find(|it| !names.insert(&it.name)) {
+            Some(twice) => Err(format!("cloud.instance_types lists {} twice", twice.name)),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The packaged file, with its examples enabled.
+    fn example() -> String {
+        include_str!("../cloud-agent.toml").replace("\n#> ", "\n")
+    }
+
+    fn load(text: &str) -> Result<(CloudConfig, Config), ConfigError> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cloud-agent.toml");
+        std::fs::write(&path, text).unwrap();
+        CloudConfig::load(&path, [])
+    }
+
+    #[test]
+    fn packaged_example_is_valid_and_reserves_nothing() {
+        let (config, agent) = load(&example()).unwrap();
+        assert_eq!(agent.host_name(), Ok(config.name));
+        assert_eq!((agent.cpu_overcommit, agent.reserve.memory), (1, ByteCount::ZERO));
+    }
+
+    #[test]
+    fn invalid_value_is_rejected_with_its_key() {
+        for (valid, invalid, key) in [
+            ("[\"default\"]", "[]", "projects"),
+            ("\"t3.large\"", "\"t3.small\"", "t3.small twice"),
+            ("# endpoint = \"https:", "endpoint = \"http:", "endpoint"),
+            ("# timeout_s = 10", "timeout_s = 0", "timeout_s"),
+            ("# timeout_s = 10", "secret_access_key = \"x\"", "secret_access_key"),
+        ] {
+            let error = load(&example().replace(valid, invalid)).unwrap_err().to_string();
+            assert!(error.contains(key), "{invalid}: {error}");
+        }
+    }
+}

@@ -1,0 +1,566 @@
+//! The hypervisor driver for any cloud. It keeps at most one instance per VM, and loses none.
+//!
+//! - Defining a VM only writes its record. The first start launches the instance.
+//! - Every attempt to launch carries the same token, so the cloud executes at most one.
+//! - The launch request tags the instance, so it is found even if the response or the record is
+//!   lost.
+//! - Listings lag. Until the consistency window after a launch has passed, an unlisted instance is
+//!   assumed to exist, and deleting its VM waits.
+//! - An instance that is gone is never replaced, because a new one would lack the VM's data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use novacron_agent::hypervisor::{
+    CloudDriver, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorEvent,
+    HypervisorResult, unsupported,
+};
+use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::{DomainInfo, DomainState, ShutoffReason};
+use novacron_daemon::Clock;
+use novacron_protocol::identity::project::DEFAULT_PROJECT;
+use novacron_protocol::scheduling::cloud::{CloudCredentials, CloudOffer};
+use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskRetention, TargetState};
+use novacron_protocol::{ByteCount, Digest, HostId, Name, VmId};
+use parking_lot::Mutex;
+
+use crate::api::{
+    CloudApi, CloudError, CloudResult, Instance, InstanceChange, InstanceFilter, InstanceState,
+    LaunchRequest,
+};
+use crate::config::{CloudLimits, CloudSettings};
+use crate::record::{InstanceRecord, RecordStore};
+use crate::user_data;
+
+/// How long the driver trusts a start or stop that it has seen over a listing that contradicts it.
+/// A shorter consistency window shortens this too.
+const POWER_TRUSTED_FOR: Duration = Duration::from_secs(30);
+/// The delays before a failed listing is repeated. A failure makes the state of all VMs unknown.
+const LISTING_RETRIES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
+
+/// A [`Hypervisor`] whose domains are the instances of a cloud.
+pub struct CloudHypervisor {
+    api: Box<dyn CloudApi>,
+    host: HostId,
+    offer: CloudOffer,
+    limits: CloudLimits,
+    window: Duration,
+    records: RecordStore,
+    sink: EventSink,
+    desired: Mutex<DesiredSet>,
+    memory: Mutex<VolatileState>,
+}
+
+/// What the driver may forget at a restart.
+#[derive(Default)]
+struct VolatileState {
+    /// The instances in the latest listing.
+    listed: BTreeMap<VmId, Instance>,
+    drifted: BTreeSet<VmId>,
+    /// The latest power change of each VM, with its time.
+    power: BTreeMap<VmId, (InstanceState, Instant)>,
+    /// The VMs with a call in progress. The agent abandons a slow call and may start the next.
+    busy: BTreeSet<VmId>,
+    /// The ids of the instances that carry this host's tag but belong to none of its VMs.
+    strays: BTreeSet<String>,
+    listing_error: Option<String>,
+}
+
+/// Excludes other calls for one VM until it is dropped.
+struct VmGuard<'a>(&'a CloudHypervisor, VmId);
+
+impl Drop for VmGuard<'_> {
+    fn drop(&mut self) {
+        self.0.memory.lock().busy.remove(&self.1);
+    }
+}
+
+impl CloudHypervisor {
+    /// Opens the driver of `host`, whose records are in `data_dir`. Makes no request.
+    ///
+    /// # Errors
+    /// If the records cannot be read.
+    pub fn open(
+        api: Box<dyn CloudApi>,
+        settings: &CloudSettings,
+        host: HostId,
+        data_dir: &Path,
+        sink: EventSink,
+    ) -> HypervisorResult<Self> {
+        let traits = api.traits();
+        let offer = CloudOffer {
+            provider: traits.provider,
+            region: traits.region,
+            capabilities: traits.capabilities,
+            projects: settings.projects.clone(),
+            instance_types: settings.instance_types.clone(),
+            disk_gib_hour: settings.disk_gib_hour,
+            images: settings.images.clone(),
+            user_data_max: traits
+                .user_data_max
+                .saturating_sub(ByteCount(user_data::OVERHEAD_BYTES)),
+        };
+        Ok(Self {
+            api,
+            host,
+            offer,
+            limits: settings.limits,
+            window: Duration::from_secs(settings.consistency_window_s.into()),
+            records: RecordStore::open(data_dir).map_err(storage)?,
+            sink,
+            desired: Mutex::default(),
+            memory: Mutex::default(),
+        })
+    }
+
+    fn credentials(&self) -> CloudResult<CloudCredentials> {
+        let desired = self.desired.lock();
+        desired.cloud.as_ref().and_then(|cloud| cloud.credentials.clone()).ok_or_else(|| {
+            let text = "this host has no credentials; run `novacron host credentials`";
+            CloudError::Refused(text.to_owned())
+        })
+    }
+
+    fn desired_vm(&self, vm: VmId) -> Option<DesiredVm> {
+        self.desired.lock().vms.iter().find(|desired| desired.id == vm).cloned()
+    }
+
+    fn lock(&self, vm: VmId) -> HypervisorResult<VmGuard<'_>> {
+        match self.memory.lock().busy.insert(vm) {
+            true => Ok(VmGuard(self, vm)),
+            false => Err(HypervisorError::Busy("waiting for an earlier request".to_owned())),
+        }
+    }
+
+    /// Lists the instances that match `filter`, and the `known` ones, whose tags may be gone.
+    fn find<'a>(
+        &self,
+        filter: InstanceFilter<'_>,
+        known: impl IntoIterator<Item = &'a InstanceRecord>,
+    ) -> CloudResult<Vec<Instance>> {
+        let key = self.credentials()?;
+        let mut found = self.api.find(&key, filter)?;
+        let ids = known.into_iter().filter_map(|record| record.instance.clone());
+        let missing: Vec<String> = ids.filter(|id| found.iter().all(|it| it.id != *id)).collect();
+        if !missing.is_empty() {
+            found.extend(self.api.find(&key, InstanceFilter::Ids(&missing))?);
+        }
+        Ok(found)
+    }
+
+    /// Lists the instances of this host, with retries. Logs each new error once.
+    fn list(&self, records: &BTreeMap<VmId, InstanceRecord>) -> HypervisorResult<Vec<Instance>> {
+        let attempt = || self.find(InstanceFilter::Host(self.host), records.values());
+        let mut listed = attempt();
+        for delay in LISTING_RETRIES {
+            if matches!(listed, Err(CloudError::Temporary(_))) {
+                std::thread::sleep(delay);
+                listed = attempt();
+            }
+        }
+        let error = listed.as_ref().err().map(ToString::to_string);
+        let previous = std::mem::replace(&mut self.memory.lock().listing_error, error.clone());
+        if let Some(error) = error.filter(|error| Some(error) != previous.as_ref()) {
+            tracing::warn!(error, "cannot list instances");
+        }
+        listed.map_err(|error| HypervisorError::Unreachable(error.to_string()))
+    }
+
+    /// Returns the record of `vm` and its instance, if the cloud lists that.
+    fn look_up(&self, vm: VmId) -> HypervisorResult<(Option<InstanceRecord>, Option<Instance>)> {
+        let record = self.records.get(vm);
+        let found = self.find(InstanceFilter::Vm(self.host, vm), &record)?;
+        let instance = instance_of(vm, record.as_ref(), &found).cloned();
+        if let Some(instance) = &instance {
+            self.remember(vm, instance)?;
+        }
+        Ok((record, instance))
+    }
+
+    /// Records the id of the instance of `vm`, unless the VM is being deleted and has no record.
+    fn remember(&self, vm: VmId, instance: &Instance) -> HypervisorResult<()> {
+        let is_wanted = self.desired_vm(vm).is_some_and(|it| it.target != TargetState::Absent);
+        let change = |record: &mut Option<InstanceRecord>| match record {
+            Some(record) if record.token == instance.token && record.instance.is_none() => {
+                record.instance = Some(instance.id.clone());
+            }
+            None if is_wanted => {
+                *record = Some(InstanceRecord {
+                    token: instance.token.clone(),
+                    instance_type: instance.instance_type.clone(),
+                    requested_at: None,
+                    instance: Some(instance.id.clone()),
+                });
+            }
+            _ => {}
+        };
+        self.records.update(vm, change).map_err(storage)
+    }
+
+    fn edit_record(
+        &self,
+        vm: VmId,
+        change: impl FnOnce(&mut InstanceRecord),
+    ) -> HypervisorResult<()> {
+        let change = |record: &mut Option<InstanceRecord>| {
+            if let Some(record) = record {
+                change(record);
+            }
+        };
+        self.records.update(vm, change).map_err(storage)
+    }
+
+    fn change(&self, id: &str, change: InstanceChange<'_>) -> HypervisorResult<()> {
+        tracing::debug!(instance = id, ?change, "changing instance");
+        Ok(self.api.change(&self.credentials()?, id, change)?)
+    }
+
+    /// Returns the power state that a recent start or stop of `vm` has led to.
+    fn recent_power(&self, vm: VmId) -> Option<InstanceState> {
+        let (state, at) = *self.memory.lock().power.get(&vm)?;
+        (at.elapsed() < self.window.min(POWER_TRUSTED_FOR)).then_some(state)
+    }
+
+    fn set_power(&self, vm: VmId, state: InstanceState) {
+        self.memory.lock().power.insert(vm, (state, Instant::now()));
+    }
+
+    /// Returns the state of `instance`, corrected for a stale listing.
+    fn state_of(&self, vm: VmId, instance: &Instance) -> InstanceState {
+        match instance.state {
+            InstanceState::Terminated => InstanceState::Terminated,
+            listed => self.recent_power(vm).unwrap_or(listed),
+        }
+    }
+
+    fn launch(&self, vm: VmId, record: &InstanceRecord) -> HypervisorResult<()> {
+        let desired = self.desired_vm(vm).ok_or(HypervisorError::NotFound)?;
+        let images = self.desired.lock().cloud.as_ref().map(|cloud| cloud.images.clone());
+        let name = images.and_then(|mut images| images.remove(&desired.spec.image?));
+        let name = name.ok_or_else(|| HypervisorError::Busy("the image is unknown".to_owned()))?;
+        let image = self.offer.images.get(&name).ok_or_else(|| {
+            HypervisorError::Refused(format!("the cloud agent's configuration has no image {name}"))
+        })?;
+        let user_data = user_data::render(&desired.spec.cloud_init);
+        let (len, max) =
+            (user_data.as_ref().map_or(0, String::len), self.api.traits().user_data_max);
+        if len as u64 > max.0 {
+            let text = format!("the user-data has {len} bytes, but the cloud accepts only {max}");
+            return Err(HypervisorError::Refused(text));
+        }
+        let request = LaunchRequest {
+            token: &record.token,
+            host: self.host,
+            vm,
+            name: &desired.name,
+            project: desired.project.as_ref().map_or(DEFAULT_PROJECT, Name::as_str),
+            image,
+            instance_type: &record.instance_type,
+            disk: desired.spec.disk,
+            user_data: user_data.as_deref(),
+        };
+        let key = self.credentials()?;
+        self.edit_record(vm, |it| it.requested_at = Some(Clock::start().timestamp()))?;
+        match self.api.launch(&key, &request) {
+            Ok(id) => {
+                tracing::info!(%vm, instance = id, "instance launched");
+                self.edit_record(vm, |it| it.instance = Some(id))
+            }
+            Err(error @ CloudError::Uncertain(_)) => Err(error.into()),
+            Err(error) => {
+                // This attempt created nothing, but an earlier one may have.
+                self.edit_record(vm, |it| it.requested_at = record.requested_at)?;
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Sends `request` unless the instance is off. Returns whether it is known to be off.
+    fn stop(&self, vm: VmId, request: InstanceChange<'_>) -> HypervisorResult<bool> {
+        let _guard = self.lock(vm)?;
+        let (record, instance) = self.look_up(vm)?;
+        let id = match instance {
+            Some(instance) => match self.state_of(vm, &instance) {
+                InstanceState::Running | InstanceState::Stopping => Some(instance.id),
+                InstanceState::Stopped | InstanceState::Terminated => None,
+            },
+            None => record.filter(|it| it.may_be_hidden(self.window)).and_then(|it| it.instance),
+        };
+        let Some(id) = id else { return Ok(true) };
+        self.change(&id, request)?;
+        self.memory.lock().power.remove(&vm);
+        Ok(false)
+    }
+
+    /// Terminates the instance of `vm`. Succeeds only if no instance of it can appear later.
+    fn terminate(&self, vm: VmId) -> HypervisorResult<()> {
+        let (record, instance) = self.look_up(vm)?;
+        let id = match (instance, record.filter(|it| it.may_be_hidden(self.window))) {
+            (Some(instance), _) if instance.state != InstanceState::Terminated => instance.id,
+            (None, Some(record)) => record.instance.ok_or_else(|| {
+                let text = "waiting to see whether an unanswered request has launched an instance";
+                HypervisorError::Busy(text.to_owned())
+            })?,
+            _ => return Ok(()),
+        };
+        self.change(&id, InstanceChange::Terminate)?;
+        tracing::info!(%vm, instance = id, "instance terminated");
+        Ok(())
+    }
+
+    /// Whether the control plane asks to keep the disks of `vm`, as it may after a restore.
+    fn keeps_disks(&self, vm: VmId) -> bool {
+        self.desired_vm(vm).is_some_and(|desired| desired.retention == DiskRetention::All)
+    }
+
+    fn domain_of(
+        &self,
+        vm: VmId,
+        record: Option<&InstanceRecord>,
+        instance: Option<&Instance>,
+    ) -> DomainInfo {
+        let is_hidden =
+            |it: &InstanceRecord| it.instance.is_some() && it.may_be_hidden(self.window);
+        let off = DomainInfo::new(vm, DomainState::Off);
+        match instance.map(|instance| self.state_of(vm, instance)) {
+            Some(InstanceState::Running | InstanceState::Stopping) => {
+                DomainInfo::new(vm, DomainState::On)
+            }
+            Some(InstanceState::Stopped) => {
+                DomainInfo { shutoff_reason: ShutoffReason::PoweredOff, ..off }
+            }
+            None if record.is_some_and(is_hidden) => DomainInfo::new(vm, DomainState::On),
+            Some(InstanceState::Terminated) | None => off,
+        }
+    }
+
+    /// Logs the instances that carry this host's tag but are not `listed` for a VM.
+    fn report_strays(&self, found: &[Instance], listed: &BTreeMap<VmId, Instance>) {
+        let owned: BTreeSet<&String> = listed.values().map(|it| &it.id).collect();
+        let live = found.iter().filter(|it| it.state != InstanceState::Terminated);
+        let strays: BTreeSet<String> =
+            live.filter(|it| !owned.contains(&it.id)).map(|it| it.id.clone()).collect();
+        let known = std::mem::replace(&mut self.memory.lock().strays, strays.clone());
+        for instance in strays.difference(&known) {
+            tracing::warn!(instance, "an instance has this host's tag but no VM; it is left alone");
+        }
+    }
+}
+
+/// Finds the instance of `vm` among `found`. Without a record, any live instance that was launched
+/// for the VM counts.
+fn instance_of<'a>(
+    vm: VmId,
+    record: Option<&InstanceRecord>,
+    found: &'a [Instance],
+) -> Option<&'a Instance> {
+    let prefix = vm.to_string();
+    found.iter().find(|it| match record {
+        Some(InstanceRecord { instance: Some(id), .. }) => it.id == *id,
+        Some(record) => it.token == record.token,
+        None => it.token.starts_with(&prefix) && it.state != InstanceState::Terminated,
+    })
+}
+
+impl Hypervisor for CloudHypervisor {
+    fn host_info(&self) -> HypervisorResult<HostInfo> {
+        Ok(HostInfo {
+            description: format!("{} in {}", self.offer.provider, self.offer.region),
+            cpus: self.limits.cpus,
+            memory: self.limits.memory,
+            disk: Some(self.limits.disk),
+            pools: BTreeMap::new(),
+            networks: None,
+            platform: None,
+        })
+    }
+
+    fn domains(&self) -> HypervisorResult<Vec<DomainInfo>> {
+        let records = self.records.all();
+        let found = self.list(&records)?;
+        let mut vms: BTreeSet<VmId> = self.desired.lock().vms.iter().map(|vm| vm.id).collect();
+        vms.extend(records.keys());
+        let (mut domains, mut listed, mut drifted) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        for vm in vms {
+            let record = records.get(&vm);
+            let instance = instance_of(vm, record, &found);
+            if let Some(instance) = instance {
+                self.remember(vm, instance)?;
+                let is_settled = self.recent_power(vm).is_none();
+                let before = self.memory.lock().listed.get(&vm).map(|it| it.state);
+                let was_on = before.is_some_and(|state| state != InstanceState::Stopped);
+                if is_settled && was_on && instance.state == InstanceState::Stopped {
+                    self.set_power(vm, InstanceState::Stopped);
+                }
+                if is_settled && record.is_some_and(|it| it.instance_type != instance.instance_type)
+                {
+                    drifted.insert(vm);
+                }
+                listed.insert(vm, instance.clone());
+            }
+            if record.is_some() || instance.is_some() {
+                domains.push(self.domain_of(vm, record, instance));
+            }
+        }
+        self.report_strays(&found, &listed);
+        let mut memory = self.memory.lock();
+        (memory.listed, memory.drifted) = (listed, drifted);
+        Ok(domains)
+    }
+
+    fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
+        Ok(BTreeMap::new())
+    }
+
+    fn define(&self, spec: &DomainSpec) -> HypervisorResult<()> {
+        let DomainSpec { vm, cpus, memory, epoch, .. } = *spec;
+        let _guard = self.lock(vm)?;
+        let chosen = self.offer.instance_type(cpus, memory).ok_or_else(|| {
+            HypervisorError::Refused(format!(
+                "no instance type has {cpus} CPUs and {memory} memory"
+            ))
+        })?;
+        let instance_type = chosen.name.to_string();
+        // The epoch distinguishes VMs that had the same id one after the other.
+        let placement = Digest::of(format!("{} {epoch}", self.host).as_bytes()).to_string();
+        let token = format!("{vm}-{placement:.24}");
+        let define = |record: &mut Option<InstanceRecord>| match record {
+            Some(record) => record.instance_type = instance_type,
+            None => {
+                *record = Some(InstanceRecord {
+                    token,
+                    instance_type,
+                    requested_at: None,
+                    instance: None,
+                });
+            }
+        };
+        self.records.update(vm, define).map_err(storage)
+    }
+
+    fn start(&self, vm: VmId) -> HypervisorResult<()> {
+        let _guard = self.lock(vm)?;
+        let (record, instance) = self.look_up(vm)?;
+        let record = record.ok_or(HypervisorError::NotFound)?;
+        match (instance, &record.instance) {
+            (Some(instance), _) => match self.state_of(vm, &instance) {
+                InstanceState::Running => {}
+                InstanceState::Stopping => return Err(stopping()),
+                InstanceState::Stopped => {
+                    if instance.instance_type != record.instance_type {
+                        self.change(&instance.id, InstanceChange::Resize(&record.instance_type))?;
+                    }
+                    self.change(&instance.id, InstanceChange::Start)?;
+                }
+                InstanceState::Terminated => return Err(lost(&instance.id, &instance.reason)),
+            },
+            (None, None) => self.launch(vm, &record)?,
+            (None, Some(_)) if record.may_be_hidden(self.window) => {}
+            (None, Some(id)) => return Err(lost(id, "the account and region do not list it")),
+        }
+        self.set_power(vm, InstanceState::Running);
+        (self.sink)(HypervisorEvent::Domain(vm));
+        Ok(())
+    }
+
+    fn shutdown(&self, vm: VmId) -> HypervisorResult<()> {
+        self.stop(vm, InstanceChange::Stop).map(drop)
+    }
+
+    fn destroy(&self, vm: VmId) -> HypervisorResult<()> {
+        // Stopping can take minutes, and is pointless before a deletion.
+        let is_deleted = self.desired_vm(vm).is_some_and(|it| it.target == TargetState::Absent);
+        if is_deleted && !self.keeps_disks(vm) {
+            let _guard = self.lock(vm)?;
+            return self.terminate(vm);
+        }
+        if self.stop(vm, InstanceChange::ForceStop)? { Ok(()) } else { Err(stopping()) }
+    }
+
+    fn undefine(&self, vm: VmId) -> HypervisorResult<()> {
+        let _guard = self.lock(vm)?;
+        if !self.keeps_disks(vm) {
+            self.terminate(vm)?;
+        }
+        self.memory.lock().power.remove(&vm);
+        self.records.update(vm, |record| *record = None).map_err(storage)
+    }
+
+    fn pause(&self, _vm: VmId) -> HypervisorResult<()> {
+        Err(unsupported("pause"))
+    }
+
+    fn resume(&self, _vm: VmId) -> HypervisorResult<()> {
+        Err(unsupported("pause"))
+    }
+
+    fn reset(&self, _vm: VmId) -> HypervisorResult<()> {
+        Err(unsupported("reset"))
+    }
+
+    fn adjust(&self, _spec: &DomainSpec) -> HypervisorResult<()> {
+        Err(unsupported("changes without a restart"))
+    }
+
+    fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
+        Ok(self.memory.lock().listed.get(&vm).map(|it| it.addresses.clone()).unwrap_or_default())
+    }
+
+    fn needs_images(&self) -> bool {
+        false
+    }
+
+    fn cloud(&self) -> Option<&dyn CloudDriver> {
+        Some(self)
+    }
+}
+
+impl CloudDriver for CloudHypervisor {
+    fn offer(&self) -> CloudOffer {
+        self.offer.clone()
+    }
+
+    fn sync(&self, desired: &DesiredSet) {
+        let mut known = self.desired.lock();
+        if known.generation != desired.generation {
+            known.clone_from(desired);
+        }
+    }
+
+    fn drift(&self, vm: VmId) -> Vec<String> {
+        Vec::from_iter(self.memory.lock().drifted.get(&vm).map(|_| "instance type".to_owned()))
+    }
+}
+
+impl std::fmt::Debug for CloudHypervisor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CloudHypervisor").field("api", &self.api).finish_non_exhaustive()
+    }
+}
+
+impl From<CloudError> for HypervisorError {
+    fn from(error: CloudError) -> Self {
+        match error {
+            CloudError::Temporary(text) | CloudError::Uncertain(text) => Self::Busy(text),
+            CloudError::Refused(text) => Self::Refused(text),
+        }
+    }
+}
+
+fn storage(error: io::Error) -> HypervisorError {
+    HypervisorError::Refused(error.to_string())
+}
+
+fn stopping() -> HypervisorError {
+    HypervisorError::Busy("waiting for the instance to stop".to_owned())
+}
+
+fn lost(id: &str, reason: &str) -> HypervisorError {
+    let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+    HypervisorError::Refused(format!(
+        "instance {id} was terminated outside NovaCron{reason}; delete the VM and create it again"
+    ))
+}

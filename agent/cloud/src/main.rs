@@ -1,0 +1,131 @@
+//! `novacron-cloud-agent`: makes one account and region of a cloud a host of a cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::{Args, Parser, Subcommand};
+use novacron_agent::config::Config;
+use novacron_agent::control::join::{self, JoinMode};
+use novacron_agent::hypervisor::{EventSink, Hypervisor, HypervisorResult};
+use novacron_agent::{allocator, blocking, runtime};
+use novacron_cloud_agent::config::CloudConfig;
+use novacron_cloud_agent::driver::CloudHypervisor;
+use novacron_cloud_agent::ec2::Ec2;
+use novacron_daemon::{log, systemd};
+use novacron_protocol::HostId;
+use novacron_protocol::wire::join_token::JoinToken;
+
+/// Run the VMs that the NovaCron control plane assigns to an account and region of Amazon EC2
+#[derive(Parser)]
+#[command(name = "novacron-cloud-agent", version = novacron_agent::VERSION)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Join the account and region to a cluster as a host, then exit
+    Join {
+        #[command(flatten)]
+        config: ConfigFile,
+        /// Rejoin under the existing host identity, using a token from `novacron token create
+        /// --role host --host NAME`
+        #[arg(long)]
+        again: bool,
+        /// Authenticate with this join token from `novacron token create --role host`
+        token: String,
+    },
+    /// Run the agent until SIGTERM; instances keep running after it exits
+    Run {
+        #[command(flatten)]
+        config: ConfigFile,
+    },
+    /// Inspect the agent's configuration
+    #[command(subcommand)]
+    Config(ConfigCommand),
+}
+
+#[derive(Subcommand)]
+enum ConfigCommand {
+    /// Validate the configuration file
+    Check {
+        #[command(flatten)]
+        config: ConfigFile,
+    },
+}
+
+#[derive(Args)]
+struct ConfigFile {
+    /// Read the configuration from this file; `NOVACRON_*` environment variables and files in the
+    /// adjacent `cloud-agent.d` directory override it
+    #[arg(long = "config", value_name = "FILE", default_value = "/etc/novacron/cloud-agent.toml")]
+    path: PathBuf,
+}
+
+impl ConfigFile {
+    fn load(&self) -> anyhow::Result<(CloudConfig, Config)> {
+        Ok(CloudConfig::load(&self.path, std::env::vars())?)
+    }
+}
+
+fn main() -> ExitCode {
+    allocator::limit_arenas();
+    log::start();
+    match run(novacron_manual::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("novacron-cloud-agent: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(arguments: Arguments) -> anyhow::Result<()> {
+    match arguments.command {
+        Command::Join { config, again, token } => {
+            let (_, agent) = config.load()?;
+            let token: JoinToken = token.parse()?;
+            let mode = if again { JoinMode::Rejoin } else { JoinMode::First };
+            let joined = in_runtime(join::join(&agent, &token, mode))?.context("cannot join")?;
+            println!("joined cluster {} as host {} ({})", joined.cluster, joined.name, joined.host);
+            println!("next, run `novacron host credentials {} --secret NAME`", joined.name);
+        }
+        Command::Run { config } => {
+            let (config, agent) = config.load()?;
+            let open = |agent: &Config, host, sink| open_driver(config, agent, host, sink);
+            in_runtime(async {
+                Box::pin(runtime::run_with(agent, open, systemd::stop_requested())).await
+            })??;
+        }
+        Command::Config(ConfigCommand::Check { config }) => {
+            config.load()?;
+            println!("{} is valid", config.path.display());
+        }
+    }
+    Ok(())
+}
+
+fn open_driver(
+    config: CloudConfig,
+    agent: &Config,
+    host: HostId,
+    sink: EventSink,
+) -> HypervisorResult<Arc<dyn Hypervisor>> {
+    let api = Box::new(Ec2::new(config.ec2));
+    Ok(Arc::new(CloudHypervisor::open(api, &config.cloud, host, &agent.data_dir, sink)?))
+}
+
+/// Runs `future` on a single-threaded runtime, and does not wait for hung requests afterwards.
+fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(blocking::SHARED_THREADS)
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(Box::pin(future));
+    runtime.shutdown_background();
+    Ok(result)
+}

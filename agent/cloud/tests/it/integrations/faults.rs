@@ -1,0 +1,134 @@
+//! Throttling, timeouts, stale listings and crashes never leave a second or an untracked instance.
+
+use anyhow::Result;
+use novacron_agent::hypervisor::{Hypervisor as _, HypervisorError, HypervisorResult};
+use novacron_agent_core::DomainState::{Off, On};
+use serde_json::json;
+
+use super::fixture::{LONG_WINDOW_S, TestCloud, resize, state, wait};
+
+fn is_busy(result: HypervisorResult<()>) -> bool {
+    matches!(result, Err(HypervisorError::Busy(_)))
+}
+
+/// What happens between a failed launch and the next attempt.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Interlude {
+    Nothing,
+    Restart,
+    LostDataDirectory,
+    /// The retry has other parameters than the first request.
+    Resize,
+}
+
+#[test]
+fn failed_launch_is_retried_without_a_second_instance() -> Result<()> {
+    use Interlude::{LostDataDirectory, Nothing, Resize, Restart};
+    let mut cloud = TestCloud::start()?;
+    let mut driver = cloud.open(LONG_WINDOW_S)?;
+    let faults = ["throttle", "drop", "lose", "fail"].into_iter();
+    let cases =
+        faults.flat_map(|it| [Nothing, Restart, LostDataDirectory, Resize].map(|then| (it, then)));
+    for (n, (fault, interlude)) in (1..).zip(cases) {
+        eprintln!("case: {fault}, {interlude:?}");
+        cloud.desired.vms.clear();
+        let vm = cloud.define(&driver, n, |_| {})?;
+        cloud.control(json!({ "hide": true, "faults": { "RunInstances": [fault, fault] } }))?;
+        assert!(is_busy(driver.start(vm)) && is_busy(driver.start(vm)));
+        if interlude == LostDataDirectory {
+            cloud.dir = tempfile::tempdir()?;
+        }
+        if matches!(interlude, Restart | LostDataDirectory) {
+            driver = cloud.open(LONG_WINDOW_S)?;
+        }
+        cloud.define(&driver, n, if interlude == Resize { resize } else { |_: &mut _| {} })?;
+        let is_mismatch = interlude == Resize && matches!(fault, "lose" | "fail");
+        assert_eq!(driver.start(vm).is_err(), is_mismatch);
+
+        let account = cloud.control(json!({ "hide": false }))?;
+        assert_eq!(account.requests["RunInstances"], 3 * n as usize, "every attempt was sent");
+        driver.start(vm)?;
+        assert_eq!(cloud.only_instance(vm)?.state, "running");
+        driver.undefine(vm)?;
+    }
+    let account = cloud.account()?;
+    assert_eq!(account.instances.len(), 16);
+    assert!(account.instances.iter().all(|it| it.state == "terminated"), "{account:?}");
+    Ok(())
+}
+
+#[test]
+fn deletion_waits_for_an_instance_that_may_still_appear() -> Result<()> {
+    let mut cloud = TestCloud::start()?;
+    cloud.timeout_s = 5;
+    for (n, fault) in [(1, "hang"), (2, "delay")] {
+        let driver = cloud.open(LONG_WINDOW_S)?;
+        let vm = cloud.define(&driver, n, |_| {})?;
+        cloud.control(json!({ "hide": true, "faults": { "RunInstances": [fault] } }))?;
+        // On a slow machine, an earlier request of the attempt can time out instead.
+        wait(|| {
+            Ok(is_busy(driver.start(vm))
+                && cloud.account()?.requests.get("RunInstances") == Some(&(n as usize)))
+        })?;
+        cloud.wait_for_held(1)?;
+        // A rejected retry says nothing about the first request.
+        cloud.control(json!({ "faults": { "DescribeImages": ["throttle"] } }))?;
+        assert!(is_busy(driver.start(vm)));
+
+        let driver = cloud.open(LONG_WINDOW_S)?;
+        assert!(is_busy(driver.undefine(vm)));
+        cloud.control(json!({ "release": true }))?;
+        cloud.wait_for_held(0)?;
+        assert!(is_busy(driver.undefine(vm)), "the instance exists but is not listed");
+        cloud.control(json!({ "hide": false }))?;
+        wait(|| Ok(driver.undefine(vm).is_ok()))?;
+        assert_eq!(cloud.only_instance(vm)?.state, "terminated");
+    }
+
+    cloud.timeout_s = 60;
+    let driver = cloud.open(LONG_WINDOW_S)?;
+    let (throttled, dropped) =
+        (cloud.define(&driver, 3, |_| {})?, cloud.define(&driver, 4, |_| {})?);
+    cloud.control(json!({ "faults": { "RunInstances": ["throttle", "drop"] } }))?;
+    assert!(is_busy(driver.start(throttled)) && is_busy(driver.start(dropped)));
+    driver.undefine(throttled)?;
+    assert!(is_busy(driver.undefine(dropped)));
+    let driver = cloud.open(1)?;
+    wait(|| Ok(driver.undefine(dropped).is_ok()))?;
+    assert_eq!(cloud.account()?.instances.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn stale_or_failed_listing_does_not_look_like_a_change() -> Result<()> {
+    let mut cloud = TestCloud::start()?;
+    let driver = cloud.open(LONG_WINDOW_S)?;
+    let vm = cloud.define(&driver, 1, |_| {})?;
+    cloud.control(json!({ "hide": true }))?;
+    driver.start(vm)?;
+    let driver = cloud.open(LONG_WINDOW_S)?;
+    assert_eq!(state(&driver, vm)?, Some(On), "launched, but not listed yet");
+    assert!(is_busy(driver.undefine(vm)));
+
+    cloud.control(json!({ "hide": false, "faults": { "DescribeInstances": ["throttle"] } }))?;
+    assert_eq!(state(&driver, vm)?, Some(On));
+    cloud.control(json!({ "faults": { "DescribeInstances": ["fail"] } }))?;
+    assert!(matches!(driver.domains(), Err(HypervisorError::Unreachable(_))));
+
+    driver.shutdown(vm)?;
+    assert_eq!(state(&driver, vm)?, Some(Off));
+    cloud.control(json!({ "faults": { "StartInstances": ["throttle", "lose"] } }))?;
+    assert!(is_busy(driver.start(vm)));
+    cloud.control(json!({ "freeze": true }))?;
+    assert!(is_busy(driver.start(vm)));
+    driver.start(vm)?;
+    assert_eq!(state(&driver, vm)?, Some(On), "started, but still listed as stopped");
+
+    let faults = json!({ "TerminateInstances": ["throttle", "lose"] });
+    cloud.control(json!({ "freeze": false, "faults": faults }))?;
+    assert!(is_busy(driver.undefine(vm)) && is_busy(driver.undefine(vm)));
+    assert!(state(&driver, vm)?.is_some(), "the VM stays until its deletion is confirmed");
+    driver.undefine(vm)?;
+    assert_eq!((state(&driver, vm)?, &*cloud.only_instance(vm)?.state), (None, "terminated"));
+    Ok(())
+}

@@ -1,0 +1,7 @@
+//! Tests of the cloud driver against moto. `make test-integrations` runs them.
+
+mod integrations {
+    mod conformance;
+    mod faults;
+    mod fixture;
+}
