@@ -1,0 +1,387 @@
+//! The side of a recovery plan that stores the replicas: accepting definitions, test failover, and
+//! taking the VMs over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use novacron_protocol::federation::recovery::{OwnerReport, PlanVm, RecoveryState};
+use novacron_protocol::limits::NAME_LEN_MAX;
+use novacron_protocol::scheduling::cloud::CloudPolicy;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::{DiskOrigin, Nic, TargetState, VmSpec};
+use novacron_protocol::{ByteCount, Name, ObjectId, OperationId, VmId};
+
+use super::owner::unfit_reason;
+use super::startup_of;
+use crate::apply::transaction::Transaction;
+use crate::apply::vm::check_feasible;
+use crate::command::{NewVm, StartPolicy};
+use crate::outcome::Rejection;
+use crate::resources::actor::Actor;
+use crate::resources::backup::restore::boot_test_spec;
+use crate::resources::event::EventKind;
+use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryPlan, StartStep};
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::resources::vm::replica::{Replica, format_minute};
+use crate::scheduler;
+use crate::state::State;
+
+impl Transaction<'_> {
+    /// Stores the owner's definitions. One that a user could not create here is refused, and any
+    /// earlier definition and replica of that VM stay.
+    pub(super) fn accept_definitions(&mut self, id: ObjectId, report: &OwnerReport) {
+        let is_busy = !matches!(report.state, RecoveryState::Syncing | RecoveryState::Ready);
+        self.edit_progress(id, |progress| progress.phase = is_busy.then_some(report.state));
+        let accepted = self.recovery_plan(id).and_then(|plan| plan.status.progress.accepted);
+        if accepted == Some(report.revision) {
+            return;
+        }
+        let position = |vm: VmId| report.vms.iter().position(|it| it.id == vm);
+        if let Some(plan) = self.recovery_plan(id).cloned() {
+            // An owner that was restored from a backup may have forgotten a VM, and lost its disks.
+            self.retain_replicas(&plan, |vm| {
+                position(vm).is_none() && !report.removed.contains(&vm)
+            });
+        }
+        self.edit_plan(id, |RecoveryPlan { spec, status, .. }| {
+            spec.mappings = report.mappings.inverted();
+            status.members.retain(|member| position(member.vm.id).is_some());
+        });
+        let mut problem = None;
+        for offered in &report.vms {
+            self.edit_member(id, offered.id, |PlanMember { vm, .. }| {
+                (vm.host, vm.starts, vm.delay_s) = (offered.host, offered.starts, offered.delay_s);
+            });
+            let mut vm = offered.clone();
+            report.mappings.apply(&mut vm.spec);
+            if let Err(rejection) = self.accept_definition(id, vm) {
+                problem.get_or_insert(format!("cannot accept VM {}: {rejection}", offered.name));
+            }
+        }
+        self.edit_plan(id, |RecoveryPlan { status, .. }| {
+            status.members.sort_by_key(|member| position(member.vm.id));
+            status.progress.revision = report.revision;
+            status.progress.accepted = problem.is_none().then_some(report.revision);
+            status.progress.problem = problem;
+        });
+    }
+
+    fn accept_definition(&mut self, id: ObjectId, mut offered: PlanVm) -> Result<(), Rejection> {
+        let plan = self.resources.recovery_plans.require(id)?.clone();
+        let (cluster, project) = (plan.status.cluster, &plan.meta.project);
+        let is_leaving =
+            |vm: &Vm| vm.meta.project == *project && vm.status.target == TargetState::Absent;
+        if self.vm(offered.id).is_some_and(is_leaving) {
+            return Err(conflict!("its old copy is still being removed"));
+        }
+        if self.recovery_plan_of(offered.id).is_some_and(|other| other.meta.id != id) {
+            return Err(conflict!("its id is in use"));
+        }
+        if let Some(reason) = unfit_reason(&offered.spec) {
+            return Err(conflict!("it {reason}"));
+        }
+        let known = plan.status.member(offered.id);
+        adapt(&mut offered.spec, known);
+        self.check_peer_spec(cluster, project, &offered.spec)?;
+        // A pin overrides the spec, so it must not choose a CPU that the spec could not.
+        offered.pin.take_if(|pin| {
+            let spec = VmSpec { cpu_model: Some(pin.cpu_model.clone()), ..offered.spec.clone() };
+            self.check_peer_spec(cluster, project, &spec).is_err()
+        });
+        let vm = self.recovered_vm(project, &offered)?;
+        let plans = self.recovery_plans().filter(|other| other.meta.project == *project);
+        let others = plans.flat_map(|it| &it.status.members).filter(|it| it.vm.id != offered.id);
+        self.check_vm_quota(&vm, others.flat_map(|it| &it.disks).map(|(_, size)| *size).sum())?;
+        let replica = Some(self.replica_for(&vm, known.and_then(|it| it.replica.as_ref()))?);
+        let member = PlanMember { replica, disks: disks_of(&vm), ..PlanMember::new(offered) };
+        self.edit_plan(id, |RecoveryPlan { status, .. }| {
+            status.members.retain(|known| known.vm.id != member.vm.id);
+            status.members.push(member);
+        });
+        Ok(())
+    }
+
+    /// Chooses the host for the replica of `vm`. A complete replica never moves.
+    fn replica_for(&self, vm: &Vm, known: Option<&Replica>) -> Result<Replica, Rejection> {
+        let mut vm = vm.clone();
+        vm.spec.placement.cloud = CloudPolicy::Never;
+        known.into_iter().for_each(|known| vm.status.replicas.resync(known.clone()));
+        let host = match known.filter(|known| known.at.is_some()) {
+            Some(known) if known.has_room_for(&vm) => return Ok(known.clone()),
+            Some(known) => {
+                let host = self.require_host(known.host)?;
+                check_feasible(&vm, host, &scheduler::reasons_against_replica(self, &vm, host))?;
+                Some(host)
+            }
+            None => scheduler::choose_replica(self, &vm).and_then(|host| self.host(host)),
+        };
+        let Some((host, address)) = host.and_then(|it| Some((it.meta.id, it.address()?))) else {
+            let reasons = scheduler::why_no_replica(self, &vm);
+            return Err(conflict!("no host can store its replica: {reasons}"));
+        };
+        Ok(Replica {
+            at: known.and_then(|it| it.at),
+            ..Replica::new(host, address, vm.disk_usage())
+        })
+    }
+
+    /// Builds the record of a stopped VM from a definition, with the checks of a user's request.
+    fn recovered_vm(&mut self, project: &Name, from: &PlanVm) -> Result<Vm, Rejection> {
+        self.target_project = Some(project.clone());
+        let new = NewVm {
+            id: from.id,
+            name: from.name.clone(),
+            spec: Box::new(from.spec.clone()),
+            start: StartPolicy::LeaveStopped,
+            // No operation is started.
+            operation: OperationId::from_uuid(from.id.as_uuid()),
+        };
+        let mut vm = self.check_new_vm(&new)?;
+        vm.status.pin.clone_from(&from.pin);
+        Ok(vm)
+    }
+
+    pub(super) fn advance_standby(&mut self, id: ObjectId) {
+        let Some(plan) = self.recovery_plan(id).cloned() else { return };
+        // Withdrawing the acceptance makes the owner send the definitions again, which places the
+        // replicas anew.
+        for member in &plan.status.members {
+            let Some(replica) = &member.replica else { continue };
+            let is_connected = self.host(replica.host).map(Host::is_connected);
+            if is_connected.is_none() {
+                self.edit_member(id, member.vm.id, |member| member.replica = None);
+            }
+            if is_connected.is_none_or(|is_connected| !is_connected && replica.at.is_none()) {
+                self.edit_progress(id, |progress| progress.accepted = None);
+            }
+        }
+        let blocker = self.rehearse_takeover(id).err().map(|rejection| rejection.message);
+        self.edit_progress(id, |progress| progress.blocker = blocker);
+    }
+
+    /// Creates and places the VMs of a plan in a copy of the state.
+    fn rehearse_takeover(&self, id: ObjectId) -> Result<(), Rejection> {
+        let plan = self.resources.recovery_plans.require(id)?;
+        let mut scratch = State::clone(self);
+        let mut tx = Transaction::new(&mut scratch, &Actor::System);
+        for member in &plan.status.members {
+            let name = &member.vm.name;
+            let replica = member.complete_replica();
+            let replica =
+                replica.ok_or_else(|| conflict!("VM {name} has no complete replica yet"))?;
+            let created = tx.create_recovered_vm(plan, member, replica);
+            let placed = created.and_then(|()| tx.place(member.vm.id, replica.host));
+            placed.map_err(|rejection| conflict!("VM {name} could not start: {rejection}"))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn force_failover(&mut self, plan: &RecoveryPlan) -> Result<(), Rejection> {
+        check_has_replicas(plan, "take over")?;
+        self.take_over(plan, plan.status.epoch + 1);
+        Ok(())
+    }
+
+    /// Whether a host has reported the VM of `member` after a restore of the control plane. That
+    /// proves a takeover that the restored backup does not have.
+    fn was_taken_over(&self, plan: &RecoveryPlan, member: &PlanMember) -> bool {
+        let is_live = |vm: &Vm| {
+            vm.meta.project == plan.meta.project && vm.status.target != TargetState::Absent
+        };
+        self.last_restore.is_some()
+            && member.replica.is_some()
+            && self.vm(member.vm.id).is_some_and(is_live)
+    }
+
+    /// Records a takeover again that a restore of the control plane has undone.
+    pub(super) fn redo_takeover(&mut self, id: ObjectId) {
+        let is_undone = |plan: &&RecoveryPlan| {
+            plan.status.members.iter().any(|member| self.was_taken_over(plan, member))
+        };
+        match self.recovery_plan(id).filter(is_undone).cloned() {
+            Some(plan) if plan.status.is_owner() => self.forget_used_replicas(&plan),
+            Some(plan) => self.take_over(&plan, plan.status.epoch + 1),
+            None => {}
+        }
+    }
+
+    fn forget_used_replicas(&mut self, plan: &RecoveryPlan) {
+        for member in &plan.status.members {
+            if self.was_taken_over(plan, member) {
+                self.edit_member(plan.meta.id, member.vm.id, |it| {
+                    *it = PlanMember::new(it.vm.clone());
+                });
+            }
+        }
+    }
+
+    /// Makes this cluster the owner in `epoch` of the VMs that have a complete replica.
+    pub(super) fn take_over(&mut self, plan: &RecoveryPlan, epoch: u32) {
+        let describe = |member: &PlanMember| match member.replica_at() {
+            _ if self.was_taken_over(plan, member) => format!("{}, already here", member.vm.name),
+            Some(at) => format!("{} as of {}", member.vm.name, format_minute(at)),
+            None => format!("not {}, which has no replica", member.vm.name),
+        };
+        let vms: Vec<String> = plan.status.members.iter().map(describe).collect();
+        let message = format!(
+            "{plan}: this cluster takes the VMs over from peer {} in epoch {epoch}: {}",
+            plan.spec.peer,
+            vms.join("; ")
+        );
+        let members = plan.status.members.iter();
+        let taken =
+            members.filter(|it| it.complete_replica().is_some() || self.was_taken_over(plan, it));
+        let taken: BTreeSet<VmId> = taken.map(|member| member.vm.id).collect();
+        self.record_ownership(plan, EventKind::RecoveryTakenOver, message);
+        self.forget_used_replicas(plan);
+        self.edit_plan(plan.meta.id, |RecoveryPlan { status, .. }| {
+            status.members.retain(|member| taken.contains(&member.vm.id));
+            status.members.iter_mut().for_each(|member| member.vm.host = None);
+            (status.epoch, status.progress) = (epoch, PlanProgress { taken, ..<_>::default() });
+            status.startup.clear();
+        });
+    }
+
+    /// Creates the VMs that were taken over and do not exist yet, and queues their start.
+    pub(super) fn create_recovered_vms(&mut self, id: ObjectId) {
+        let Some(plan) = self.recovery_plan(id).cloned() else { return };
+        let mut problem = None;
+        for member in &plan.status.members {
+            let Some(replica) = member.complete_replica() else { continue };
+            if let Err(rejection) = self.create_recovered_vm(&plan, member, replica) {
+                problem.get_or_insert(format!("cannot create VM {}: {rejection}", member.vm.name));
+                continue;
+            }
+            // If the host is full, the VM is pending, and the scheduler places it there later.
+            let _ = self.place(member.vm.id, replica.host);
+            self.edit_plan(id, |plan| plan.status.startup.extend(startup_of([member])));
+        }
+        self.edit_progress(id, |progress| progress.problem = problem);
+    }
+
+    /// Creates the VM of `member`, and passes `replica` and its reservation on to it.
+    fn create_recovered_vm(
+        &mut self,
+        plan: &RecoveryPlan,
+        member: &PlanMember,
+        replica: &Replica,
+    ) -> Result<(), Rejection> {
+        self.require_host(replica.host)?;
+        let mut vm = self.recovered_vm(&plan.meta.project, &member.vm)?;
+        vm.status.origin = DiskOrigin::Replica;
+        self.edit_member(plan.meta.id, member.vm.id, |it| *it = PlanMember::new(it.vm.clone()));
+        self.insert_vm(vm);
+        self.change_replicas(member.vm.id, |replicas| replicas.resync(replica.clone()));
+        Ok(())
+    }
+
+    pub(super) fn start_test(
+        &mut self,
+        plan: &RecoveryPlan,
+        ids: &[VmId],
+        network: Option<&Name>,
+    ) -> Result<(), Rejection> {
+        check_has_replicas(plan, "test")?;
+        if plan.status.test_vms.values().any(|vm| self.vm(*vm).is_some()) {
+            return Err(conflict!("cannot test {plan}: the VMs of an earlier test still exist"));
+        }
+        let (before, mut test_vms, mut startup) = (State::clone(self), BTreeMap::new(), Vec::new());
+        for (member, &vm) in plan.status.members.iter().zip(ids) {
+            if let Err(mut rejection) = self.create_test_vm(plan, member, vm, network) {
+                // Undoes the VMs before this one.
+                **self = before;
+                rejection.message = format!("cannot test VM {}: {rejection}", member.vm.name);
+                return Err(Rejection { field: None, ..rejection });
+            }
+            test_vms.insert(member.vm.id, vm);
+            startup.extend(startup_of([member]).into_iter().map(|step| StartStep { vm, ..step }));
+        }
+        self.edit_plan(plan.meta.id, |RecoveryPlan { status, .. }| {
+            (status.test_vms, status.startup) = (test_vms, startup);
+        });
+        self.record_request(plan, "test failover");
+        Ok(())
+    }
+
+    /// Creates the VM `id` as a clone of the replica of `member`, on the replica's host.
+    fn create_test_vm(
+        &mut self,
+        plan: &RecoveryPlan,
+        member: &PlanMember,
+        id: VmId,
+        network: Option<&Name>,
+    ) -> Result<(), Rejection> {
+        let replica = member.complete_replica();
+        let host = replica.ok_or_else(|| conflict!("it has no complete replica yet"))?.host;
+        let original = &member.vm;
+        let mut spec = boot_test_spec(&original.spec.for_clone(), &original.name);
+        spec.description = format!("Temporary VM for a test of {plan}");
+        if let Some(network) = network {
+            let isolated = |&Nic { model, slot, pci_slot, .. }: &Nic| Nic {
+                network: Some(network.clone()),
+                model,
+                slot,
+                pci_slot,
+                ..Nic::default()
+            };
+            spec.networks = original.spec.networks.iter().map(isolated).collect();
+        }
+        let name: String = format!("test-{}", original.name).chars().take(NAME_LEN_MAX).collect();
+        let name = name.trim_end_matches('-').parse().expect("a prefix keeps a name valid");
+        let copy = PlanVm { id, name, spec, ..original.clone() };
+        let mut vm = self.recovered_vm(&plan.meta.project, &copy)?;
+        vm.status.origin = DiskOrigin::Vm(original.id);
+        self.insert_vm(vm);
+        self.place(id, host).map(drop)
+    }
+
+    pub(super) fn end_test(&mut self, plan: &RecoveryPlan) -> Result<(), Rejection> {
+        let vms = plan.status.test_vms.values().filter_map(|vm| self.vm(*vm));
+        let vms: Vec<&Vm> = vms.filter(|vm| vm.status.target != TargetState::Absent).collect();
+        for vm in &vms {
+            vm.check_deletable()?;
+            self.check_not_cloned(vm)?;
+            self.check_plan_allows(vm, None)?;
+        }
+        for vm in vms.iter().map(|vm| vm.meta.id).collect::<Vec<_>>() {
+            self.set_power(vm, TargetState::Absent);
+        }
+        self.record_request(plan, "end of the test");
+        Ok(())
+    }
+}
+
+/// Removes the references to the peer's volumes from `spec`. A disk that `known` has a replica of
+/// stays in that replica's pool.
+fn adapt(spec: &mut VmSpec, known: Option<&PlanMember>) {
+    spec.disks.iter_mut().for_each(|disk| disk.volume = None);
+    let stored = known.filter(|it| it.replica.is_some()).into_iter().flat_map(|it| &it.disks);
+    for (ReplicaFile { role, pool }, _) in stored {
+        match role {
+            ReplicaFileRole::Data(name) => {
+                let disks = spec.disks.iter_mut().filter(|disk| disk.name == *name);
+                disks.for_each(|disk| disk.pool.clone_from(pool));
+            }
+            _ => spec.root.pool.clone_from(pool),
+        }
+    }
+}
+
+fn disks_of(vm: &Vm) -> Vec<(ReplicaFile, ByteCount)> {
+    let root = (ReplicaFileRole::Root, &vm.spec.root.pool, vm.root_disk());
+    let data =
+        vm.spec.disks.iter().map(|it| (ReplicaFileRole::Data(it.name.clone()), &it.pool, it.size));
+    let all = [root].into_iter().chain(data).filter(|(.., size)| *size > ByteCount::ZERO);
+    all.map(|(role, pool, size)| (ReplicaFile { role, pool: pool.clone() }, size)).collect()
+}
+
+fn check_has_replicas(plan: &RecoveryPlan, action: &str) -> Result<(), Rejection> {
+    if plan.status.is_owner() {
+        let peer = &plan.spec.peer;
+        return Err(conflict!("cannot {action} {plan} here: its replicas are in cluster {peer}"));
+    }
+    match plan.status.members.iter().any(|member| member.complete_replica().is_some()) {
+        true => Ok(()),
+        false => Err(conflict!("cannot {action} {plan}: no VM has a complete replica yet")),
+    }
+}

@@ -1,0 +1,274 @@
+//! Recovery plans: groups of VMs that are replicated to a peer cluster and can fail over to it.
+//!
+//! Both clusters store the plan. Its *epoch* counts the changes of ownership: the cluster that
+//! created the plan owns the VMs in even epochs, and the peer in odd ones. Two clusters that agree
+//! on the epoch therefore agree on the owner, and otherwise the higher epoch wins.
+//!
+//! Each cluster sends the other a [`PlanReport`] with its whole side of the plan. A lost report is
+//! replaced by the next one, a late one is ignored, and a repeated one is idempotent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use strum::{Display, VariantArray};
+
+use super::mapping::VmMappings;
+use crate::api::UtcTime;
+use crate::api::resource::ResourceMeta;
+use crate::api::vm::VmStatus;
+use crate::limits::{RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
+use crate::vm::{PlatformPin, VmSpec};
+use crate::{HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
+
+/// The VMs that fail over together, and how they are adapted to the peer cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryPlanSpec {
+    /// Name of the other cluster. It cannot be changed.
+    pub peer: Name,
+    /// The VMs in start order. They stop in reverse order. Each needs `replicate` in its spec.
+    #[serde(default)]
+    pub vms: Vec<RecoveryStep>,
+    /// The peer's networks and pools for those of this cluster.
+    #[serde(default)]
+    pub mappings: VmMappings,
+}
+
+/// A VM in a recovery plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryStep {
+    pub name: Name,
+    /// Seconds for which this VM runs before the next one starts, at most 600.
+    #[serde(default)]
+    pub delay_s: u16,
+}
+
+impl RecoveryPlanSpec {
+    /// Returns the path and the problem of the first invalid field.
+    pub fn error(&self) -> Option<(String, String)> {
+        if self.vms.len() > RECOVERY_PLAN_VMS_MAX {
+            let message = format!("a recovery plan can have at most {RECOVERY_PLAN_VMS_MAX} VMs");
+            return Some(("vms".to_owned(), message));
+        }
+        for (at, step) in self.vms.iter().enumerate() {
+            if self.vms[..at].iter().any(|other| other.name == step.name) {
+                return Some((
+                    format!("vms/{at}/name"),
+                    format!("VM {} is listed twice", step.name),
+                ));
+            }
+            if step.delay_s > START_DELAY_S_MAX {
+                let message = format!("a delay must be at most {START_DELAY_S_MAX} seconds");
+                return Some((format!("vms/{at}/delay_s"), message));
+            }
+        }
+        let is_reversible = self.mappings.inverted().inverted() == self.mappings;
+        let ambiguous = || "two names map to the same one, so a failback would be ambiguous".into();
+        let error = self.mappings.error().or_else(|| (!is_reversible).then(ambiguous));
+        error.map(|message| ("mappings".to_owned(), message))
+    }
+}
+
+/// Whether a cluster may run the VMs of a recovery plan, or stores their replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum RecoveryRole {
+    Owner,
+    Standby,
+}
+
+/// What a recovery plan is doing.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    PartialOrd,
+    Ord,
+    Display,
+    VariantArray,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum RecoveryState {
+    /// A replica is missing or was requested, or the plan has a problem.
+    #[default]
+    Syncing,
+    /// The standby cluster could start all VMs from their replicas.
+    Ready,
+    /// The owner is stopping the VMs for a planned failover or failback.
+    Stopping,
+    /// The owner is sending the last changes of the stopped VMs.
+    FinalSync,
+    /// The VMs, or their test copies, are being started in order.
+    Starting,
+    /// The plan is deleted once the peer has dropped its replicas.
+    Deleting,
+}
+
+/// A recovery plan as one of its two clusters knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryPlanView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: RecoveryPlanSpec,
+    /// The role of this cluster.
+    pub role: RecoveryRole,
+    /// Whether the VMs are away from the cluster that created the plan.
+    pub failed_over: bool,
+    /// Number of failovers and failbacks so far.
+    pub epoch: u32,
+    pub state: RecoveryState,
+    /// What keeps the plan from being ready or from making progress.
+    pub problem: Option<String>,
+    pub vms: Vec<RecoveryVmView>,
+}
+
+/// The replica of a VM in a recovery plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryVmView {
+    pub id: VmId,
+    pub name: Name,
+    /// The replica holds the VM's data as of this time; `null` until it is complete.
+    pub replica_at: Option<UtcTime>,
+    /// Name of the VM's copy in a test failover.
+    pub test_vm: Option<Name>,
+    /// State of the VM in this cluster, or else of its test copy.
+    pub state: Option<VmStatus>,
+}
+
+/// Request for a failover or failback.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryFailover {
+    /// Take the VMs over without the owner. This loses their writes since the last replica, and
+    /// they run in both clusters until the owner is reachable again or has been switched off.
+    pub force: bool,
+}
+
+/// Request for a test failover.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryTest {
+    /// Managed network for all NICs of the test VMs. Without it, they have no NICs.
+    pub network: Option<Name>,
+}
+
+/// One cluster's side of a recovery plan, for the other cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanReport {
+    pub plan: ObjectId,
+    pub project: Name,
+    pub name: Name,
+    pub epoch: u32,
+    /// Orders the reports of one epoch. It begins with the sender's clock, because a restore of
+    /// its control plane may set the log index back.
+    pub sequence: (Timestamp, LogIndex),
+    pub side: PlanSide,
+}
+
+/// The part of a [`PlanReport`] that depends on the sender's role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PlanSide {
+    Owner(OwnerReport),
+    Standby(StandbyReport),
+}
+
+/// What the standby cluster needs to start the VMs without their owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnerReport {
+    /// Changes whenever `vms` or `mappings` do.
+    pub revision: LogIndex,
+    pub vms: Vec<PlanVm>,
+    pub mappings: VmMappings,
+    /// The VMs that the sender took over in this epoch, which the previous owner must give up.
+    pub taken: BTreeSet<VmId>,
+    /// The VMs that a user removed from the plan. Only their replicas may be deleted.
+    pub removed: BTreeSet<VmId>,
+    pub state: RecoveryState,
+}
+
+/// The definition of a VM in a recovery plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanVm {
+    pub id: VmId,
+    pub name: Name,
+    /// Its user-data is plain text between the clusters, and encrypted within each.
+    pub spec: VmSpec,
+    pub pin: Option<PlatformPin>,
+    /// Whether the VM starts after a failover.
+    pub starts: bool,
+    pub delay_s: u16,
+    /// The owner's host that sends the replica.
+    pub host: Option<HostId>,
+}
+
+/// Where the standby cluster stores the replicas, and whether it could start the VMs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyReport {
+    /// The [`OwnerReport::revision`] that the sender has accepted completely.
+    pub accepted: Option<LogIndex>,
+    pub replicas: BTreeMap<VmId, PeerReplica>,
+    pub problem: Option<String>,
+}
+
+/// A VM's replica in the peer cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerReplica {
+    pub host: HostId,
+    pub address: SocketAddr,
+    /// The time of the replica's data. `None` until it is complete.
+    pub at: Option<Timestamp>,
+}
+
+impl PlanReport {
+    /// Whether the report keeps to the limits of a plan. VM specs are checked one by one later.
+    pub fn is_bounded(&self) -> bool {
+        let is_small = match &self.side {
+            PlanSide::Owner(owner) => {
+                let ids: BTreeSet<VmId> = owner.vms.iter().map(|vm| vm.id).collect();
+                ids.len() == owner.vms.len()
+                    && ids.len().max(owner.taken.len()).max(owner.removed.len())
+                        <= RECOVERY_PLAN_VMS_MAX
+                    && owner.vms.iter().all(|vm| vm.delay_s <= START_DELAY_S_MAX)
+                    && owner.mappings.error().is_none()
+            }
+            PlanSide::Standby(standby) => {
+                standby.replicas.len() <= RECOVERY_PLAN_VMS_MAX
+                    && standby.problem.as_ref().is_none_or(|text| text.len() <= TEXT_LEN_MAX)
+            }
+        };
+        is_small && self.epoch < u32::MAX - 1
+    }
+
+    /// The VM definitions in the report.
+    pub fn vms(&self) -> &[PlanVm] {
+        match &self.side {
+            PlanSide::Owner(owner) => &owner.vms,
+            PlanSide::Standby(_) => &[],
+        }
+    }
+
+    /// The VM definitions in the report, whose user-data must be encrypted or decrypted.
+    pub fn vms_mut(&mut self) -> &mut [PlanVm] {
+        match &mut self.side {
+            PlanSide::Owner(owner) => &mut owner.vms,
+            PlanSide::Standby(_) => &mut [],
+        }
+    }
+}
