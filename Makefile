@@ -36,7 +36,8 @@ TRACES ?=
 DATA ?=
 # `make bench-telemetry CASES=agent` selects cases: gauges (the default), counters, paced, replicated, agent.
 CASES ?=
-# Directory of prebuilt programs for test-dashboard, screenshots, bench-dashboard, package and release.
+# Directory of prebuilt programs for test-dashboard, screenshots, bench-dashboard, package, release,
+# terraform-test and inventory-test.
 NOVACRON_BIN_DIR ?=
 
 NPM := npm --prefix dashboard
@@ -53,6 +54,8 @@ BUILD := $(CARGO) build --locked --workspace --test tidy \
 # One build serves both simulator programs. Only novacron-sim-bugs activates the injected bugs.
 BUILD_SIMULATOR := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
 	--features novacron-simulator/planted --bin novacron-sim --bin novacron-sim-bugs
+TERRAFORM := --manifest-path cli/terraform/Cargo.toml
+TERRAFORM_BUILD := $(TERRAFORM) --locked --target-dir target/terraform
 LONG_TESTS := --locked --workspace --tests
 BUILD_RELEASE := $(CARGO) build --release --features novacron-controlplane/jemalloc \
 	--package novacron-controlplane --package novacron-agent --package novacron-cli --package novacron-bench
@@ -78,8 +81,8 @@ dashboard/dist/index.html: $(NODE_MODULES) $(DASHBOARD_SOURCES) docs/openapi.jso
 dashboard: dashboard/dist/index.html ## Build the web dashboard, which members embed
 
 # Targets that compile a member. A missing dashboard would not fail their build.
-build demo test test-long test-integrations check chaos soak: dashboard
-bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start bench-backup: dashboard
+build demo demo-federation test test-long test-integrations check chaos soak: dashboard
+bench-fleet bench-consensus bench-scale bench-migration bench-telemetry bench-import bench-start bench-backup bench-federation: dashboard
 
 .PHONY: build
 build: ## Build the programs and the lab
@@ -92,8 +95,14 @@ demo: ## Run 3 members and 3 hosts with real VMs; ONCE=1 stops them afterwards
 	$(BUILD)
 	NOVACRON_BIN_DIR=target/debug $(LAB) demo $(if $(ONCE),--once)
 
+.PHONY: demo-federation
+demo-federation: ## Run two peered clusters 100 ms apart and migrate a VM between them; ONCE=1
+	@packaging/setup.sh build lab
+	$(BUILD) --bin novacron-link
+	NOVACRON_BIN_DIR=target/debug $(LAB) demo --federation $(if $(ONCE),--once)
+
 .PHONY: demo-down
-demo-down: ## Stop the demo
+demo-down: ## Stop both demos
 	@[ ! -x $(LAB) ] || $(LAB) down demo
 
 .PHONY: lab-down
@@ -132,11 +141,31 @@ test-integrations: ## Test against Prometheus, Vault, an OIDC provider and other
 	tests/scripts/integrations.sh $(CARGO) test --locked --workspace --tests --no-fail-fast -- \
 		$(or $(FILTER),integrations::)
 
+.PHONY: terraform-provider
+terraform-provider: ## Build the Terraform and OpenTofu provider into target/terraform/release
+	@if command -v apt-get >/dev/null; then packaging/setup.sh terraform; fi
+	$(CARGO) build $(TERRAFORM_BUILD) --release
+
+.PHONY: terraform-test
+terraform-test: $(if $(NOVACRON_BIN_DIR),,build) ## Lint the provider, and test it with OpenTofu (root, micromamba)
+	@packaging/setup.sh terraform automation tools
+	$(CARGO) clippy $(TERRAFORM_BUILD) --all-targets --quiet -- -D warnings
+	$(CARGO) deny --log-level error $(TERRAFORM) check bans licenses sources
+	$(CARGO) test $(TERRAFORM_BUILD) --quiet
+	$(CARGO) build $(TERRAFORM_BUILD)
+	cli/terraform/test/run.sh opentofu target/terraform/debug/terraform-provider-novacron
+
+.PHONY: inventory-test
+inventory-test: $(if $(NOVACRON_BIN_DIR),,build) ## Test `novacron inventory` with Ansible (root)
+	@packaging/setup.sh automation
+	cli/terraform/test/run.sh ansible
+
 .PHONY: check
 check: ## Check formatting, types, lints, licences, source rules and systemd units
 	@packaging/setup.sh build check
 	$(NPM) run --silent check
 	$(CARGO) fmt --all --check
+	$(CARGO) fmt $(TERRAFORM) --check
 	$(CARGO) clippy --workspace --all-targets --locked --quiet -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
 	tests/scripts/check-advisories.sh
@@ -151,6 +180,7 @@ advisories: ## Check dependencies against the RustSec database (needs network ac
 .PHONY: fix
 fix: $(NODE_MODULES) ## Format the code and apply the linters' suggestions
 	@$(CARGO) fmt --all
+	$(CARGO) fmt $(TERRAFORM)
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(NPM) run --silent fix
 
@@ -189,7 +219,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@tests/fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-scheduler bench-dwcp bench-site bench-predict bench-hde bench-migration bench-start bench-import bench-backup $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
+bench: bench-dashboard bench-fleet bench-consensus bench-scale bench-scheduler bench-dwcp bench-site bench-predict bench-hde bench-migration bench-federation bench-start bench-import bench-backup $(if $(DATA),bench-telemetry) ## Run every benchmark; bench-telemetry only with DATA=PATH
 
 .PHONY: bench-fleet
 bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
@@ -249,6 +279,12 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 	@packaging/setup.sh build lab
 	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick) $(if $(SHARED),--shared)
+
+.PHONY: bench-federation
+bench-federation: ## Compare migration and VM lists across clusters with those within one (root); QUICK=1
+	@packaging/setup.sh build lab
+	$(BUILD_RELEASE) --package novacron-emulator
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench federation $(if $(QUICK),--quick)
 
 .PHONY: bench-telemetry
 bench-telemetry: ## Compare metrics with Prometheus, VictoriaMetrics and node_exporter (root); DATA=PATH, QUICK=1

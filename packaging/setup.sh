@@ -16,6 +16,8 @@
 #   packaging/setup.sh debian     tools that build a Debian guest image
 #   packaging/setup.sh kubernetes tools that build, unpack and run the image for the Helm chart's test
 #   packaging/setup.sh ansible    SSH and Python, for the Ansible role's test
+#   packaging/setup.sh terraform  protoc, for building the Terraform provider
+#   packaging/setup.sh automation tools for the tests with OpenTofu and Ansible's inventory
 #   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
 #   packaging/setup.sh backup-peers   restic and borg, for the backup benchmark
 #   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs
@@ -189,9 +191,11 @@ for mode in $MODES; do
     backup-peers) packages="$packages borgbackup e2fsprogs mtools restic syslinux" ;;
     kubernetes) packages="$packages curl iproute2 openssl procps python3 qemu-utils skopeo umoci" ;;
     ansible) packages="$packages iproute2 openssh-client procps python3-venv" ;;
+    terraform) packages="$packages gcc libc6-dev libprotobuf-dev protobuf-compiler" ;;
+    automation) packages="$packages $LAB openssl python3-venv" ;;
     hbal) packages="$packages ganeti-htools" ;;
     tools | coverage) ;;
-    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, release, publish, pipeline, coverage, fuzz, debian, kubernetes, ansible, hbal, backup-peers, integrations" ;;
+    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, release, publish, pipeline, coverage, fuzz, debian, kubernetes, ansible, terraform, automation, hbal, backup-peers, integrations" ;;
     esac
 done
 
@@ -199,7 +203,7 @@ done
 install_packages $packages
 for mode in $MODES; do
     case "$mode" in
-    build) require_rust ;;
+    build | terraform) require_rust ;;
     dashboard) require_node ;;
     check | tools)
         require_rust

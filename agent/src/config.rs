@@ -132,7 +132,15 @@ impl Config {
         path: &Path,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigError> {
-        let mut config: Self = novacron_daemon::config::load(path, variables)?;
+        novacron_daemon::config::load::<Self>(path, variables)?.validated(path)
+    }
+
+    /// Validates the settings that were read from `path`, and makes their paths absolute.
+    ///
+    /// # Errors
+    /// If a value is out of range.
+    pub fn validated(self, path: &Path) -> Result<Self, ConfigError> {
+        let mut config = self;
         let invalid = |detail| ConfigError::Invalid { path: path.to_owned(), detail };
         config.check().map_err(invalid)?;
         let absolute = |dir: &Path| {

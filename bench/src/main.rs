@@ -10,6 +10,7 @@ use clap::{Parser, Subcommand};
 mod backup;
 mod consensus;
 mod dwcp;
+mod federation;
 mod fleet;
 mod harness;
 mod hde;
@@ -54,6 +55,8 @@ enum Benchmark {
     Backup(backup::BackupArguments),
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
+    /// Compare operations across clusters with the same operations within one cluster
+    Federation(federation::FederationArguments),
     /// Compare `novacron vm start` with `virsh start`
     Start(fleet::start::StartArguments),
     /// Compare metrics with Prometheus, VictoriaMetrics and node_exporter
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),
         Benchmark::Migration(arguments) => migration::run(arguments),
+        Benchmark::Federation(arguments) => federation::run(arguments),
         Benchmark::Start(arguments) => fleet::start::run(arguments),
         Benchmark::Telemetry(arguments) => telemetry::run(&arguments),
         Benchmark::Predict(arguments) => predict::run(arguments),

@@ -49,6 +49,8 @@ pub(crate) struct Client {
     /// Source of the token, which changes when a login is refreshed.
     context: Arc<Mutex<Context>>,
     project: Option<Name>,
+    /// The peer cluster to which the API forwards the requests.
+    peer: Option<Name>,
     /// Index of the API endpoint that responded most recently, which the next request tries first.
     preferred: AtomicUsize,
     /// Whether any endpoint has responded to this process.
@@ -149,6 +151,7 @@ impl Client {
             endpoints: context.endpoints.clone(),
             context: Arc::new(Mutex::new(context.clone())),
             project: context.project.clone(),
+            peer: None,
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
             outage_reported: AtomicBool::new(false),
@@ -161,6 +164,16 @@ impl Client {
     #[must_use]
     pub(crate) fn with_stale_reads(self, reads_stale: bool) -> Self {
         Self { reads_stale, ..self }
+    }
+
+    /// Sets the peer cluster in which requests act.
+    #[must_use]
+    pub(crate) fn with_peer(self, peer: Option<Name>) -> Self {
+        Self { peer, ..self }
+    }
+
+    pub(crate) fn acts_in_peer(&self) -> bool {
+        self.peer.is_some()
     }
 
     /// Sets how long failed requests are retried.
@@ -177,6 +190,7 @@ impl Client {
             endpoints: vec![endpoint.clone()],
             context: Arc::clone(&self.context),
             project: self.project.clone(),
+            peer: self.peer.clone(),
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
             outage_reported: AtomicBool::new(false),
@@ -445,11 +459,18 @@ impl Client {
         self.agent.run(self.with_timeouts(request, built))
     }
 
-    /// Adds the selected project to `target`, unless it names one.
+    /// Adds the selected project and peer to `target`, unless it names them.
     fn in_project(&self, target: &str) -> String {
-        match &self.project {
+        let target = match &self.project {
             Some(project) => with_default(target, "project", project.as_str()),
             None => target.to_owned(),
+        };
+        match &self.peer {
+            // The list of kinds describes the API, and is needed to build other requests.
+            Some(peer) if !target.starts_with("/kinds") => {
+                with_default(&target, "cluster", peer.as_str())
+            }
+            _ => target,
         }
     }
 

@@ -3,6 +3,7 @@
 mod apply;
 mod backup;
 pub(crate) mod cluster;
+pub(crate) mod federation;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod host;
@@ -92,6 +93,12 @@ enum Command {
     /// Inspect and back up the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Peer with other clusters, and show their state
+    #[command(subcommand)]
+    Peer(federation::PeerCommand),
+    /// Replicate VMs to a peer cluster, and fail them over and back
+    #[command(subcommand)]
+    Recovery(federation::recovery::RecoveryCommand),
     /// Upgrade members and hosts with automatic rollback, or reboot hosts
     #[command(subcommand)]
     Upgrade(cluster::upgrade::UpgradeCommand),
@@ -177,6 +184,9 @@ enum Command {
     Get(resource::GetArgs),
     /// Delete a resource of any kind
     Delete(resource::DeleteArgs),
+    /// Print VMs as a dynamic inventory for Ansible
+    #[command(after_help = vm::inventory::AFTER_HELP)]
+    Inventory(vm::inventory::InventoryArgs),
     /// Diagnose configuration, connectivity and cluster health
     #[command(after_help = cluster::doctor::AFTER_HELP)]
     Doctor,
@@ -196,6 +206,11 @@ enum Command {
 impl CommandLine {
     pub(crate) fn run(self) -> CliResult {
         let invocation = Invocation::new(self.options);
+        let is_create = matches!(self.command, Command::Vm(vm::VmCommand::Create { .. }));
+        if invocation.chooses_cluster() && !is_create {
+            return Err(CliError::new("only `vm create` accepts `--cluster auto`")
+                .hint("name a cluster from `novacron peer list`"));
+        }
         match invocation.local() {
             Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
             None => self.command.run(&invocation),
@@ -237,6 +252,8 @@ impl Command {
             Self::Usage(args) => scheduling::capacity::usage(invocation, &args),
             Self::Member(command) => member::run(invocation, command),
             Self::Cluster(command) => cluster::run(invocation, command),
+            Self::Recovery(command) => federation::recovery::run(invocation, command),
+            Self::Peer(command) => federation::run(invocation, command),
             Self::Upgrade(command) => cluster::upgrade::run(invocation, command),
             Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
             Self::Token(command) => token::run(invocation, command),
@@ -267,6 +284,7 @@ impl Command {
             }
             Self::Get(args) => resource::run_get(invocation, &args),
             Self::Delete(args) => resource::run_delete(invocation, &args),
+            Self::Inventory(args) => vm::inventory::run(invocation, &args),
             Self::Doctor => cluster::doctor::run(invocation),
             Self::SupportBundle(args) => cluster::support_bundle::run(invocation, args),
             Self::Completions { shell } => completions(invocation, shell),

@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use novacron_protocol::federation::peer::AUTO_CLUSTER;
 use novacron_protocol::{Name, Timestamp};
 
 use crate::client::{ApiRequest, Client};
@@ -20,7 +21,7 @@ pub(crate) const AGENT_SOCKET: &str = "/var/lib/novacron/agent/local.sock";
 const GLOBAL: &str = "Global options";
 
 /// Options that every command takes.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct GlobalOptions {
     /// Read endpoints, CA and token from this context file [default: the selected context, or
     /// ~/.config/novacron/config.toml]
@@ -48,6 +49,10 @@ pub(crate) struct GlobalOptions {
         help_heading = GLOBAL
     )]
     project: Option<Name>,
+
+    /// Act in the same project of this peer cluster; `auto` lets `vm create` choose the cluster
+    #[arg(long, global = true, value_name = "NAME", conflicts_with = "local", help_heading = GLOBAL)]
+    cluster: Option<Name>,
 
     /// Use this API endpoint instead of those in the context file (repeatable, for failover)
     #[arg(long = "endpoint", global = true, value_name = "URL", help_heading = GLOBAL)]
@@ -144,6 +149,22 @@ impl Invocation {
         self.options.project.as_ref()
     }
 
+    /// Returns the value of `--cluster`.
+    pub(crate) fn cluster(&self) -> Option<&Name> {
+        self.options.cluster.as_ref()
+    }
+
+    /// Whether `--cluster auto` was given. Requests then go to the context's own cluster.
+    pub(crate) fn chooses_cluster(&self) -> bool {
+        self.cluster().is_some_and(|name| name.as_str() == AUTO_CLUSTER)
+    }
+
+    /// Returns the same invocation as if `--cluster` named `cluster`.
+    pub(crate) fn for_cluster(&self, cluster: Name) -> Self {
+        let options = GlobalOptions { cluster: Some(cluster), ..self.options.clone() };
+        Self { started: self.started, ..Self::new(options) }
+    }
+
     /// Returns the project that the options or the context select.
     pub(crate) fn project(&self) -> CliResult<Option<Name>> {
         Ok(self.context()?.project)
@@ -177,6 +198,7 @@ impl Invocation {
 
     /// Creates a separate client, for commands that need their own retry timeout.
     pub(crate) fn new_client(&self) -> CliResult<Client> {
-        Ok(Client::new(&self.context()?).with_stale_reads(self.options.stale))
+        let peer = self.cluster().filter(|_| !self.chooses_cluster()).cloned();
+        Ok(Client::new(&self.context()?).with_stale_reads(self.options.stale).with_peer(peer))
     }
 }

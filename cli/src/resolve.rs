@@ -34,6 +34,7 @@ resource_views! {
     api::user::UserView => "user",
     novacron_protocol::identity::secret::SecretView => "secret",
     api::vm::VmView => "vm",
+    novacron_protocol::federation::peer::PeerView => "peer",
     novacron_protocol::storage::pool::StoragePoolView => "pool",
     api::volume::VolumeView => "volume",
     novacron_protocol::backup::view::BackupView => "backup",
@@ -41,6 +42,7 @@ resource_views! {
     novacron_protocol::identity::access::BindingView => "binding",
     novacron_protocol::identity::access::RoleView => "role",
     novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
+    novacron_protocol::federation::recovery::RecoveryPlanView => "recovery-plan",
     novacron_protocol::backup::schedule::ScheduleView => "schedule",
     novacron_protocol::network::security::SecurityGroupView => "security-group",
 }
@@ -116,6 +118,9 @@ pub(crate) fn find_in<T: DeserializeOwned>(
 /// Resolves a host's name, ID or ID prefix to its ID. For a user who may not read hosts, returns
 /// `reference` unchanged, because the API also accepts a full name.
 pub(crate) fn host_reference(client: &Client, reference: &str) -> CliResult<String> {
+    if client.acts_in_peer() {
+        return Ok(reference.to_owned());
+    }
     match client.get::<AnyResource>(&format!("/hosts/{}", encode(reference))) {
         Ok(host) => Ok(host.view.id()),
         Err(error) if error.is(ProblemCode::Forbidden) => Ok(reference.to_owned()),

@@ -13,6 +13,7 @@ pub mod backup;
 pub mod blobs;
 pub mod cluster;
 pub mod config;
+pub mod federation;
 pub mod leader;
 pub mod node;
 pub mod outbound;

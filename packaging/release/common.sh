@@ -6,6 +6,7 @@
 PACKAGES=(
     novacron:novacron-cli
     novacron-agent:novacron-agent
+    novacron-cloud-agent:novacron-cloud-agent
     novacron-controlplane:novacron-controlplane
     novacron-updater:novacron-updater
 )

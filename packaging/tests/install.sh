@@ -137,12 +137,12 @@ step "doctor reports no problems; resident: member $(rss_mib novacron-controlpla
 must nc doctor
 
 step "removal stops the daemons and keeps VMs and data"
-must dpkg -r novacron novacron-agent novacron-controlplane novacron-updater
+must dpkg -r novacron novacron-agent novacron-cloud-agent novacron-controlplane novacron-updater
 if pgrep -x 'novacron.*' >/dev/null; then die "still running: $(pgrep -ax 'novacron.*')"; fi
 must test ! -e /usr/bin/novacron-agent
 same_vms removal
 must test -s /var/lib/novacron/controlplane/identity.pem
-must dpkg -P novacron novacron-agent novacron-controlplane novacron-updater
+must dpkg -P novacron novacron-agent novacron-cloud-agent novacron-controlplane novacron-updater
 must test ! -e /etc/novacron/agent.toml
 if grep -r novacron /etc/apparmor.d/{local,abstractions}; then die "AppArmor rules are left"; fi
 [ -z "$(systemctl list-unit-files --no-legend 'novacron-[ac]*')" ] || die "unit files are left"

@@ -41,5 +41,7 @@ pub const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
 /// Response header with the Raft log index of the state that was read.
 pub const INDEX_HEADER: &str = "x-novacron-index";
+/// Response header with the name of the peer cluster that handled a forwarded request.
+pub const CLUSTER_HEADER: &str = "novacron-cluster";
 /// Response header with the milliseconds since the responding member's last contact with a leader.
 pub const STALENESS_HEADER: &str = "x-novacron-staleness-ms";

@@ -10,6 +10,7 @@ use strum::{Display, IntoStaticStr};
 
 use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
+use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::pool::PoolReport;
 use crate::storage::volume::Volume;
@@ -50,6 +51,9 @@ pub struct HostInventory {
     /// Detached volumes, sorted by id. The manager of a shared pool lists all of its volumes, and
     /// another host only those that it has made itself.
     pub volumes: Vec<Volume>,
+    /// Set if the host is an account and region of a cloud.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud: Option<Box<CloudOffer>>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -73,6 +77,7 @@ impl HostInventory {
             labels: Labels::default(),
             address: None,
             volumes: Vec::new(),
+            cloud: None,
         }
     }
 

@@ -7,6 +7,7 @@
 pub mod api;
 pub mod backup;
 pub mod encoding;
+pub mod federation;
 pub mod host;
 pub mod identity;
 pub mod limits;

@@ -130,6 +130,10 @@ pub const BLOB_UPLOADS_RETAINED: usize = CHUNKS_MAX + 1;
 pub const IMAGES_MAX: usize = 10_000;
 /// Maximum number of valid join tokens.
 pub const TOKENS_MAX: usize = 1_000;
+/// Maximum number of peer clusters, and of peer tokens.
+pub const PEERS_MAX: usize = 64;
+/// Maximum number of projects that one peer cluster is granted.
+pub const PEER_PROJECTS_MAX: usize = 256;
 /// Maximum number of API users.
 pub const USERS_MAX: usize = 1_000;
 /// Maximum number of groups in a user's spec.
@@ -373,3 +377,27 @@ pub const DRILLS_RETAINED: usize = 100;
 /// Lowest configurable bandwidth cap. A lower cap would not even let a host renew its lease to run
 /// HA VMs.
 pub const CAP_MIN: Bitrate = Bitrate::kbit(8);
+
+/// Maximum number of reservations in a cluster.
+pub const RESERVATIONS_MAX: usize = 1_000;
+/// Time after which an unused reservation expires, unless its request says otherwise.
+pub const RESERVATION_TTL_DEFAULT: Millis = Millis(2 * 60_000);
+/// Maximum lifetime of a reservation.
+pub const RESERVATION_TTL_MAX: Millis = Millis(60 * 60_000);
+/// Maximum encoded size of the VMs, of the hosts and of the alerts in one page of a peer's summary.
+pub const SUMMARY_LIST_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of pages in a peer's summary.
+pub const SUMMARY_PAGES_MAX: usize = 64;
+
+/// Maximum number of migrations between one cluster and all its peers, including those whose end
+/// a peer has not confirmed.
+pub const CLUSTER_MOVES_MAX: usize = 256;
+/// Maximum number of network mappings, and of pool mappings, between two clusters.
+pub const MAPPINGS_MAX: usize = 64;
+
+/// Maximum number of recovery plans in a cluster, as owner or standby.
+pub const RECOVERY_PLANS_MAX: usize = 100;
+/// Maximum number of VMs in a recovery plan.
+pub const RECOVERY_PLAN_VMS_MAX: usize = 32;
+/// Maximum encoded size of the VM specs in a recovery plan, which must fit in one command.
+pub const RECOVERY_PLAN_BYTES_MAX: ByteCount = ByteCount(160 << 10);

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub const ALPN_SESSION: &[u8] = b"novacron/1";
 /// ALPN name used by a joining node, which has a token but no certificate yet.
 pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
+/// ALPN name for sessions between nodes of two peered clusters.
+pub const ALPN_FOREIGN: &[u8] = b"novacron-federation/1";
 
 /// One version of the protocol.
 #[derive(
@@ -23,6 +25,8 @@ pub struct Version(pub u16);
 impl Version {
     /// The protocol version of the first release.
     pub const FIRST: Self = Self(1);
+    /// The version that added peering between clusters.
+    pub const FEDERATION: Self = Self(2);
 }
 
 impl Default for Version {
@@ -45,7 +49,8 @@ pub struct VersionRange {
 }
 
 /// The protocol versions that this build supports.
-pub const SUPPORTED: VersionRange = VersionRange { oldest: Version::FIRST, newest: Version::FIRST };
+pub const SUPPORTED: VersionRange =
+    VersionRange { oldest: Version::FIRST, newest: Version::FEDERATION };
 
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,5 +1,6 @@
 //! Desired and observed state of VMs.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bincode::{Decode, Encode};
@@ -11,15 +12,18 @@ use crate::backup::repository::RepositoryAccess;
 use crate::backup::restore::{DesiredRestore, ObservedRestore};
 use crate::backup::schedule::DesiredSchedule;
 use crate::encoding::tagged::is_default;
+use crate::federation::migration::DesiredMove;
+use crate::identity::pki::TrustBundle;
 use crate::migration::{MigrationOutcome, MigrationRole};
 use crate::network::security::DesiredFirewall;
 use crate::network::{DesiredNetwork, NetworkPort};
+use crate::scheduling::cloud::{CloudPolicy, DesiredCloud};
 use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
 use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::pool::DesiredPool;
-use crate::storage::replica::DesiredReplica;
-use crate::{Generation, Millis, Name, Timestamp, VmId};
+use crate::storage::replica::{DesiredReplica, ReplicationSide};
+use crate::{ClusterId, Generation, Millis, Name, Timestamp, VmId};
 
 mod address;
 mod cloud_init;
@@ -230,6 +234,9 @@ pub struct DesiredVm {
     /// The NICs that are on managed networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<NetworkPort>,
+    /// Set if the other host in `migration_role` belongs to another cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_move: Option<DesiredMove>,
 }
 
 impl DesiredVm {
@@ -319,9 +326,35 @@ pub struct DesiredSet {
     /// The storage pools of this host, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<DesiredPool>,
+    /// The CAs of the other clusters with whose hosts this host exchanges a VM or a replica.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub foreign_clusters: BTreeMap<ClusterId, TrustBundle>,
+    /// Set once an operator has given the host credentials for a cloud.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud: Option<Box<DesiredCloud>>,
 }
 
 crate::impl_tagged!(DesiredVm, DesiredSet);
+
+impl DesiredSet {
+    /// Removes what an agent from before federation cannot decode. Such an agent then fails to
+    /// connect to the other cluster, which aborts a migration.
+    pub fn strip_federation(&mut self) {
+        self.foreign_clusters.clear();
+        self.cloud = None;
+        for vm in &mut self.vms {
+            vm.cluster_move = None;
+            vm.spec.placement.cloud = CloudPolicy::Never;
+        }
+        self.replicas.retain(|it| !matches!(it.side, ReplicationSide::PeerSender { .. }));
+        for replica in &mut self.replicas {
+            // The agent would delete a replica that is not listed.
+            if matches!(replica.side, ReplicationSide::PeerReceiver { .. }) {
+                replica.side = ReplicationSide::Receiver { from: None };
+            }
+        }
+    }
+}
 
 /// An agent's report on one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]

@@ -47,7 +47,7 @@ seed tagged "${PROTOCOL}tagged" '(vm-spec|desired|inventory)/'
 seed manifest "${PROTOCOL}manifest" bytes
 seed command "${CORE}log_entry_has_not_changed" '(plain|once)'
 mkdir -p corpus/join_token corpus/snapshot corpus/page_token
-grep -ho 'novacron1\..*' ../../protocol/tests/it/snapshots/it__golden__join_token.snap |
+grep -Eho 'novacron(-peer)?1\..*' ../../protocol/tests/it/snapshots/it__golden__join_token.snap |
     while read -r text; do printf %s "$text" >"corpus/join_token/golden-${#text}"; done
 
 # Small HDE inputs. The first byte selects the decoder.

@@ -29,4 +29,7 @@ if [ ! -x "$dir/python/bin/schemathesis" ] || [ ! -x "$dir/python/bin/openapi-py
     python3 -m venv "$dir/python"
     "$dir/python/bin/pip" install --quiet 'schemathesis==4.32.*' 'openapi-python-client==0.29.*'
 fi
+if [ ! -x "$dir/python/bin/moto_server" ]; then
+    "$dir/python/bin/pip" install --quiet 'moto[ec2]==5.2.7' 'flask==3.1.*' 'flask-cors==6.0.*'
+fi
 exec tests/scripts/monitoring.sh "$@"

@@ -14,6 +14,7 @@ use crate::lab::{Lab, Plan, binaries, privilege, teardown};
 use crate::wait;
 
 mod dashboard;
+pub mod federation;
 pub mod narrator;
 
 use narrator::Narrator;
@@ -52,12 +53,13 @@ pub fn run(ending: Ending) -> Result<()> {
     end(&mut narrator, lab, ending, started)
 }
 
-/// Tears down the demo fleet and removes its CLI wrapper.
+/// Tears down the fleets of both demos and removes their CLI wrappers.
 ///
 /// # Errors
 /// If the fleet's network namespaces or files cannot be removed.
 pub fn down() -> Result<()> {
     teardown::down(NAME)?;
+    federation::down()?;
     let _ = fs::remove_dir_all(wrapper()?.parent().context("the wrapper has no parent directory")?);
     Ok(())
 }

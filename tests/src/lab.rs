@@ -22,6 +22,8 @@ pub mod agent;
 pub mod binaries;
 pub mod ceph;
 pub mod cli;
+pub mod counter;
+pub mod federation;
 pub mod fleet;
 pub mod guest;
 pub mod hypervisor;
@@ -44,7 +46,7 @@ use fleet::Fleet;
 use guest::Guest;
 use hypervisor::{Acceleration, Driver};
 use member::Member;
-use network::Network;
+use network::{Network, Subnet};
 
 use crate::wait;
 
@@ -71,6 +73,7 @@ pub struct Lab {
     pub network: Network,
     pub members: Vec<Member>,
     pub hosts: Vec<Host>,
+    pub cluster_name: &'static str,
     dir: PathBuf,
     /// Whether [`Self::take_down`] or [`Self::leave_running`] was called. If not, dropping the lab
     /// assumes that the test failed and saves the logs.
@@ -86,6 +89,10 @@ impl Lab {
     /// # Errors
     /// If `plan` is invalid or the process does not run as root.
     pub fn lay_out(plan: Plan) -> Result<Self> {
+        Self::lay_out_cluster(plan, "lab", Subnet::default())
+    }
+
+    fn lay_out_cluster(plan: Plan, cluster_name: &'static str, subnet: Subnet) -> Result<Self> {
         ensure!(is_lab_name(&plan.name), "invalid lab name {:?}", plan.name);
         ensure!((1..=MEMBERS_MAX).contains(&plan.members), "1 to {MEMBERS_MAX} members");
         ensure!(plan.hosts <= HOSTS_MAX, "at most {HOSTS_MAX} hosts");
@@ -95,7 +102,7 @@ impl Lab {
         interrupt::guard(&plan.name);
         let dir = teardown::state_dir(&plan.name);
         teardown::make_state_dir(&plan.name)?;
-        let network = Network::create(&plan.name, plan.members).inspect_err(|_| {
+        let network = Network::create(&plan.name, plan.members, subnet).inspect_err(|_| {
             let _ = teardown::down(&plan.name);
         })?;
         let mut lab = Self {
@@ -105,6 +112,7 @@ impl Lab {
             network,
             members: Vec::new(),
             hosts: Vec::new(),
+            cluster_name,
             dir,
             is_settled: false,
             _name_lock: None,
@@ -195,7 +203,7 @@ impl Lab {
     /// # Errors
     /// If initialization fails or the API does not respond in time.
     pub fn start_first_member(&mut self) -> Result<()> {
-        self.members[0].init()?;
+        self.members[0].init(self.cluster_name)?;
         self.members[0].daemon.start()?;
         wait::for_true("the first member to answer", START_LIMIT, || {
             self.members[0].daemon.expect_running()?;
@@ -250,14 +258,14 @@ impl Lab {
         // member is down.
         let made = self.members[0].admin_context();
         if !context.exists() && made.exists() {
-            let _ = fleet::write_context(&made, &context, self.plan.members);
+            let _ = fleet::write_context(&made, &context, self.network.subnet, self.plan.members);
         }
         Cli::new(&self.network.net, &self.binaries.cli, &context)
     }
 
     /// Returns a client that queries and changes the cluster through the CLI.
     pub fn fleet(&self) -> Fleet {
-        Fleet::new(self.cli())
+        Fleet::in_subnet(self.cli(), self.network.subnet)
     }
 
     /// Restarts all agents as one site whose link has the bandwidth `caps`.
@@ -367,16 +375,21 @@ impl Lab {
         teardown::down(&self.plan.name)
     }
 
-    fn prepare(&mut self) -> Result<()> {
-        for number in 1..=self.plan.members {
-            let member = Member::prepare(number, &self.dir, &self.network.net, &self.binaries)?;
-            self.members.push(member);
-        }
+    fn hypervisor(&self) -> Result<(Driver, Acceleration)> {
         let acceleration = match self.plan.driver {
             Driver::Qemu => Acceleration::probe(&self.guest, &self.binaries.guest_cache())?,
             Driver::LibvirtTest | Driver::Simulated => Acceleration::Tcg,
         };
-        let hypervisor = (self.plan.driver, acceleration);
+        Ok((self.plan.driver, acceleration))
+    }
+
+    fn prepare(&mut self) -> Result<()> {
+        let Network { net, subnet } = &self.network;
+        for number in 1..=self.plan.members {
+            let member = Member::prepare(number, &self.dir, net, *subnet, &self.binaries)?;
+            self.members.push(member);
+        }
+        let hypervisor = self.hypervisor()?;
         for number in 1..=self.plan.hosts {
             let net = self.network.attach_host(&self.plan.name, number)?;
             let host = Host::prepare(number, &self.dir, net, hypervisor, &self.binaries)?;

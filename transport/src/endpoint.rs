@@ -1,13 +1,15 @@
 //! A transport endpoint: opens sessions, and accepts sessions and join requests.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::api::cluster::drill::PacketFault;
+use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
-use novacron_protocol::{DialAddress, MemberId, ObjectId};
+use novacron_protocol::{ClusterId, DialAddress, MemberId, ObjectId};
 use quinn::VarInt;
 use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -17,9 +19,10 @@ use crate::dns::{self, ResolveError};
 use crate::driver::config;
 use crate::driver::fault::FAULT_START_DELAY;
 use crate::driver::{self, DialPurpose};
+use crate::pki::certificate::PeerCertificate;
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
-use crate::pki::tls;
+use crate::pki::tls::{self, ExpectedServer};
 use crate::session::connection::EndpointClosing;
 use crate::session::{Session, SessionParams};
 
@@ -103,6 +106,9 @@ pub enum IncomingPeer {
     Join(JoinExchange),
     /// A rejected connection, reported for the audit log. These reports are dropped under load.
     Rejected(RejectedPeer),
+    /// A session with a node of [another cluster](Endpoint::set_foreign_trust). Its
+    /// [`Session::peer`] identifies a node only within [`Session::cluster`].
+    Foreign(Session),
 }
 
 /// A connection that was rejected during its handshake.
@@ -204,6 +210,7 @@ impl Endpoint {
         expected: Option<Peer>,
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
+        let expected = core.expect(expected);
         dial::session(core, addr, expected, DialPurpose::General, core.options.idle_timeout).await
     }
 
@@ -235,7 +242,8 @@ impl Endpoint {
             DialPurpose::LowPriority => LOW_PRIORITY_IDLE_TIMEOUT,
             DialPurpose::General | DialPurpose::Bulk => core.options.idle_timeout,
         };
-        let connect = |addr| dial::session(core, addr, expected, purpose, idle_timeout);
+        let connect =
+            |addr| dial::session(core, addr, core.expect(expected), purpose, idle_timeout);
         let redial = async {
             let addr = last?;
             loop {
@@ -275,11 +283,42 @@ impl Endpoint {
         expected: Option<Peer>,
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
-        let (purpose, idle_timeout) = match dial::is_near(addr).await {
-            true => (DialPurpose::Bulk, core.options.idle_timeout),
-            false => (DialPurpose::General, FAR_BULK_IDLE_TIMEOUT),
+        let (purpose, idle_timeout) = core.bulk_settings(addr).await;
+        dial::session(core, addr, core.expect(expected), purpose, idle_timeout).await
+    }
+
+    /// Opens a session with the node `expected` of another trusted cluster. `None` accepts any of
+    /// its members. With `bulk`, the session is set up as in [`Self::connect_for_bulk`].
+    ///
+    /// # Errors
+    /// As for [`Self::connect`]. Members accept only members, and hosts only hosts.
+    pub async fn connect_foreign(
+        &self,
+        addr: SocketAddr,
+        cluster: ClusterId,
+        expected: Option<Peer>,
+        bulk: bool,
+    ) -> Result<Session, ConnectError> {
+        let core = &self.shared.core;
+        let (purpose, idle_timeout) = match bulk {
+            true => core.bulk_settings(addr).await,
+            false => (DialPurpose::General, core.options.idle_timeout),
         };
+        let store = Arc::clone(&core.identity);
+        let expected = ExpectedServer::Foreign { store, cluster, peer: expected };
         dial::session(core, addr, expected, purpose, idle_timeout).await
+    }
+
+    /// Replaces the CAs of the other clusters with which sessions are allowed, as in SPIFFE
+    /// federation. Live sessions with any other cluster close immediately.
+    pub fn set_foreign_trust(&self, mut bundles: BTreeMap<ClusterId, TrustBundle>) {
+        let identity = &self.shared.core.identity;
+        bundles.remove(&identity.current().cluster());
+        identity.foreign.send_if_modified(|current| {
+            let is_changed = *current != bundles;
+            *current = bundles;
+            is_changed
+        });
     }
 
     /// Waits for the next inbound connection, or returns `None` after [`Self::close`]. Cancel-safe.
@@ -342,7 +381,36 @@ fn serve_tcp(quic: &driver::QuicEndpoint, identity: &Arc<IdentityStore>) -> std:
 }
 
 impl EndpointContext {
+    /// Describes a node of this cluster. `None` is any member.
+    fn expect(&self, peer: Option<Peer>) -> ExpectedServer {
+        match peer {
+            Some(peer) => ExpectedServer::Peer(self.identity.current(), peer),
+            None => ExpectedServer::AnyMember(self.identity.current()),
+        }
+    }
+
+    /// Returns the purpose and idle timeout of a session for a large transfer to `addr`.
+    async fn bulk_settings(&self, addr: SocketAddr) -> (DialPurpose, Duration) {
+        match dial::is_near(addr).await {
+            true => (DialPurpose::Bulk, self.options.idle_timeout),
+            false => (DialPurpose::General, FAR_BULK_IDLE_TIMEOUT),
+        }
+    }
+
+    /// Whether this cluster has revoked `theirs`. Its list says nothing about other clusters, whose
+    /// members have the same ids.
+    fn is_revoked(&self, theirs: &PeerCertificate) -> bool {
+        !self.is_foreign(theirs) && self.revoked.borrow().covers(theirs)
+    }
+
+    fn is_foreign(&self, theirs: &PeerCertificate) -> bool {
+        theirs.cluster != self.identity.current().cluster()
+    }
+
     fn start_session(&self, params: SessionParams) -> Session {
+        if self.is_foreign(&params.theirs) {
+            return Session::start(params);
+        }
         let (Some(runtime), Peer::Member(_)) = (&self.options.members_runtime, params.theirs.peer)
         else {
             return Session::start(params);

@@ -8,6 +8,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
+use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
+use novacron_protocol::federation::token::PeerToken;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinRequest, JoinResponse};
@@ -39,6 +41,23 @@ pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinRe
         ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
     let request = AdmissionRequest::Join(request.clone());
     request_admission(&token.members, &pinned, &request)
+        .await
+        .expect("a token names at least one member")
+}
+
+/// Asks the cluster that created `token` to accept `cluster`, with `contact`, as its peer.
+///
+/// # Errors
+/// As for [`join_any`].
+pub async fn request_peering(
+    token: &PeerToken,
+    cluster: ClusterId,
+    contact: PeerContact,
+) -> Result<JoinResponse, JoinError> {
+    let pinned =
+        ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
+    let request = PeeringRequest { token: token.id, secret: token.secret, cluster, contact };
+    request_admission(&token.members, &pinned, &AdmissionRequest::Peer(request))
         .await
         .expect("a token names at least one member")
 }
@@ -97,9 +116,8 @@ async fn send_request(
         })?;
     let response = codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
     connection.close(CloseReason::Finished);
-    let (expected, pin) = pinned.pin();
-    match named_cluster(&response) {
-        Some((cluster, trust))
+    match named_cluster(&response).zip(pinned.pin()) {
+        Some(((cluster, trust), (expected, pin)))
             if cluster != expected
                 || trust.authorities.iter().all(|ca| fingerprint(&ca.root) != pin) =>
         {
@@ -141,6 +159,7 @@ fn named_cluster(response: &JoinResponse) -> Option<(ClusterId, &TrustBundle)> {
     match response {
         JoinResponse::Host(welcome) => Some((welcome.cluster, &welcome.trust)),
         JoinResponse::Member(welcome) => Some((welcome.cluster, &welcome.trust)),
+        JoinResponse::Peer { cluster, contact } => Some((*cluster, &contact.trust)),
         JoinResponse::Rejected(_) => None,
     }
 }

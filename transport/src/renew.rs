@@ -117,7 +117,7 @@ pub async fn reenrol(
             Ok(welcome.certificate)
         }
         JoinResponse::Rejected(rejection) => Err(rejection.into()),
-        JoinResponse::Member(_) => Err(RenewError::UnexpectedResponse),
+        JoinResponse::Member(_) | JoinResponse::Peer { .. } => Err(RenewError::UnexpectedResponse),
     }
 }
 

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use bincode::Encode;
 use bytes::Bytes;
-use novacron_protocol::Bitrate;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{Bitrate, ClusterId};
 use novacron_transport_core::header::StreamHeader;
 use novacron_transport_core::pba::TypicalBandwidth;
 use tokio::io::AsyncRead;
@@ -184,6 +184,11 @@ impl Session {
 
     pub fn peer(&self) -> Peer {
         self.shared.peer
+    }
+
+    /// Returns the cluster of the peer. It is this node's own, unless the session is foreign.
+    pub fn cluster(&self) -> ClusterId {
+        self.certificate().cluster
     }
 
     /// Returns the peer's most recent certificate.

@@ -96,7 +96,7 @@ pub async fn join(
     let welcome = match join_any(token, &request).await? {
         JoinResponse::Host(welcome) if welcome.cluster == token.cluster => welcome,
         JoinResponse::Rejected(rejection) => return Err(rejection.into()),
-        JoinResponse::Host(_) | JoinResponse::Member(_) => {
+        JoinResponse::Host(_) | JoinResponse::Member(_) | JoinResponse::Peer { .. } => {
             return Err(HostJoinError::WrongResponse);
         }
     };

@@ -19,7 +19,7 @@ use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::{DialAddress, Digest, HostId, ImageId, MemberId, VmId};
+use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, ImageId, MemberId, VmId};
 use novacron_transport::dns::wildcard_for;
 use novacron_transport::renew::{self, RenewError};
 use novacron_transport::{
@@ -37,7 +37,7 @@ use crate::control::rpc::RpcHandler;
 use crate::control::trust::TrustHandler;
 use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
-use crate::replication::ReplicaStore;
+use crate::replication::{ReplicaSource, ReplicaStore};
 use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
 
 /// The agent's network endpoint and its sessions to all members.
@@ -143,11 +143,15 @@ impl Uplink {
         let endpoint = self.endpoint.clone();
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
-                if let IncomingPeer::Session(session) = incoming
-                    && let Peer::Host(host) = session.peer()
-                {
+                let (cluster, session) = match incoming {
+                    IncomingPeer::Session(session) => (None, session),
+                    IncomingPeer::Foreign(session) => (Some(session.cluster()), session),
+                    _ => continue,
+                };
+                if let Peer::Host(host) = session.peer() {
                     tokio::spawn(serve_host(
                         host,
+                        cluster,
                         session,
                         inbound.clone(),
                         replica_store.clone(),
@@ -369,12 +373,14 @@ async fn receive_messages(
     }
 }
 
-/// Serves migration, image and disk replication RPCs from the agent of another host.
+/// Serves migration, image and disk replication RPCs from the agent of another host. `cluster` is
+/// set if that host belongs to another cluster.
 ///
 /// This function does not limit concurrent RPCs; only the transport does. Migration RPCs stay open
 /// for a long time, so they would use up a lower limit and block other RPCs.
 async fn serve_host(
     host: HostId,
+    cluster: Option<ClusterId>,
     session: Session,
     inbound: MigrationDestination,
     replica_store: ReplicaStore,
@@ -386,14 +392,19 @@ async fn serve_host(
         let images = Arc::clone(&images);
         calls.spawn(async move {
             let sent = match *call.request() {
-                CallRequest::ImageChunk { file, index, ticket } => {
+                CallRequest::ImageChunk { file, index, ticket } if cluster.is_none() => {
                     images.serve_chunk(call, file, index, ticket).await
                 }
                 CallRequest::Replica { .. }
                 | CallRequest::ReplicaBase { .. }
                 | CallRequest::ReplicaFile { .. }
-                | CallRequest::CommitReplica { .. } => replica_store.handle(host, call).await,
-                _ => inbound.handle(host, id, call).await,
+                | CallRequest::CommitReplica { .. } => {
+                    let peer = |cluster| ReplicaSource::Peer(cluster, host);
+                    replica_store
+                        .handle(cluster.map_or(ReplicaSource::Local(host), peer), call)
+                        .await
+                }
+                _ => inbound.handle(host, cluster, id, call).await,
             };
             if let Err(error) = sent {
                 tracing::debug!(%host, %error, "cannot send RPC response");

@@ -462,9 +462,8 @@ fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
     if let Some(source) = source {
         xml.empty("source", &[source]);
     }
-    if let NicLink::Managed { tap, mtu, .. } = link {
+    if let NicLink::Managed { tap, .. } = link {
         xml.empty("target", &[("dev", tap.as_str())]);
-        xml.empty("mtu", &[("size", &mtu.to_string())]);
     }
     if let NicLink::OpenVswitch(_) = link {
         xml.empty("virtualport", &[("type", "openvswitch")]);
@@ -473,6 +472,9 @@ fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
 
 fn render_nic(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec, boot: Option<usize>) {
     open_nic(xml, &nic.link);
+    if let NicLink::Managed { mtu, .. } = &nic.link {
+        xml.empty("mtu", &[("size", &mtu.to_string())]);
+    }
     xml.empty("mac", &[("address", &nic.mac.to_string())]);
     if let Some(vlan) = nic.vlan {
         xml.open("vlan", &[]);

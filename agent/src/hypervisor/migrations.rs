@@ -10,10 +10,11 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use novacron_agent_core::migration::source::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
-use novacron_protocol::vm::{MacAddress, VmSnapshot};
+use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
 use super::binding::HostBinding;
+use super::nic_mapping::NicMoves;
 use super::{DiskKind, DomainDisk, HypervisorResult, NicLink};
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 
@@ -160,9 +161,8 @@ pub struct MigrationRoute {
     pub dir: PathBuf,
     /// Pairs of a path on the migration source and the corresponding path on the destination.
     pub path_map: Vec<(String, String)>,
-    /// The bridge or network to which each listed NIC attaches on the migration destination, by MAC
-    /// address.
-    pub nics: Vec<(MacAddress, NicLink)>,
+    /// The bridges or networks to which the NICs attach on the migration destination.
+    pub nics: NicMoves,
     /// The guest's host CPUs and NUMA nodes on the destination.
     pub binding: HostBinding,
     /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.

@@ -29,9 +29,10 @@ use std::sync::Arc;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
 use novacron_protocol::host::{HostNetworks, HostPlatform, PoolCapacity};
+use novacron_protocol::scheduling::cloud::CloudOffer;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
-use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
+use novacron_protocol::vm::{ConsoleKind, DesiredSet, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use serde::Deserialize;
 
@@ -260,9 +261,28 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Whether images and disks must exist before a domain is defined.
     fn needs_images(&self) -> bool;
+
+    /// Returns the cloud interface, if this driver manages instances in a cloud. Does not block.
+    fn cloud(&self) -> Option<&dyn CloudDriver> {
+        None
+    }
 }
 
-fn unsupported(feature: &str) -> HypervisorError {
+/// What a driver for a cloud needs beyond [`Hypervisor`]. No method blocks.
+pub trait CloudDriver {
+    /// Declares the driver's capabilities, instance types and images.
+    fn offer(&self) -> CloudOffer;
+
+    /// Receives the desired state, with the credentials and user-data, before any task that it
+    /// causes. Called often with an unchanged generation.
+    fn sync(&self, desired: &DesiredSet);
+
+    /// Names the settings of a VM's instance that were changed outside NovaCron.
+    fn drift(&self, vm: VmId) -> Vec<String>;
+}
+
+/// Returns the error for a `feature` that a driver lacks.
+pub fn unsupported(feature: &str) -> HypervisorError {
     HypervisorError::Refused(format!("this hypervisor does not support {feature}"))
 }
 

@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
+use novacron_protocol::Name;
 use roxmltree::Document;
 
-use crate::hypervisor::domain::DomainDisk;
+use crate::hypervisor::domain::{DiskKind, DomainDisk};
 use crate::hypervisor::xml::{element, escape};
 
 /// Matches the migration source's `(name, path)` entries with the destination's by name. Returns
@@ -16,6 +17,15 @@ pub(crate) fn pair(
 ) -> Vec<(String, String)> {
     let path = |wanted: &str| theirs.iter().find(|(name, _)| name == wanted).map(|(_, path)| path);
     ours.iter().filter_map(|(name, here)| Some((here.clone(), path(name)?.clone()))).collect()
+}
+
+/// Lists the path of each writable disk, for a migration in which disks can change pools.
+pub(crate) fn disk_entries(disks: &[DomainDisk]) -> Vec<(String, String)> {
+    let entry = |disk: &DomainDisk| {
+        let name = disk.name.as_ref().map_or("", Name::as_str);
+        Some((format!("disk/{name}"), disk.location.file()?.to_string_lossy().into_owned()))
+    };
+    disks.iter().filter(|disk| disk.kind == DiskKind::Writable).filter_map(entry).collect()
 }
 
 /// Returns the destination's path for the source's `path`, if `paths` covers it.

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use novacron_agent_core::DestinationReadiness;
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, NVRAM_BYTES_MAX};
 use novacron_protocol::migration::MigrationSocket;
+use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, DestinationStatus};
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{ClusterId, HostId, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use parking_lot::Mutex;
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -25,7 +26,9 @@ use super::socket_dir::SocketDir;
 use crate::blocking;
 use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping};
+use crate::hypervisor::{
+    DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping, path_map,
+};
 use crate::migration::tunnel;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
@@ -48,6 +51,8 @@ pub(crate) struct MigrationDestination {
 pub(crate) struct SourceAttempt {
     pub(crate) vm: VmId,
     pub(crate) host: HostId,
+    /// The cluster of `host`, if that is not this host's.
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) attempt: u32,
 }
 
@@ -75,6 +80,8 @@ pub(crate) type MigrationRequest = (SourceAttempt, MigrationQuery);
 pub(crate) enum MigrationQuery {
     /// Asks whether this host is ready for the VM. The response includes its NICs and host CPUs.
     Prepare(oneshot::Sender<(DestinationReadiness, Vec<DomainNic>, HostBinding)>),
+    /// Asks for the desired state of the VM.
+    Desired(oneshot::Sender<Option<Arc<DesiredVm>>>),
     /// Hands ownership of the VM to this host.
     HandOver(oneshot::Sender<bool>),
 }
@@ -125,14 +132,16 @@ impl MigrationDestination {
         self.incoming.lock().retain(|_, migration| migration.session_id != session_id);
     }
 
-    /// Handles a migration RPC from the agent of `host` on session `session_id`.
+    /// Handles a migration RPC from the agent of `host` on session `session_id`. `cluster` is set if
+    /// `host` belongs to another cluster.
     pub(crate) async fn handle(
         &self,
         host: HostId,
+        cluster: Option<ClusterId>,
         session_id: u64,
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
-        let from = |vm, attempt| SourceAttempt { vm, host, attempt };
+        let from = |vm, attempt| SourceAttempt { vm, host, cluster, attempt };
         let response = match *call.request() {
             CallRequest::PrepareMigration { vm, attempt, socket_dir_id } => {
                 let status = self.prepare(from(vm, attempt), session_id, socket_dir_id).await;
@@ -226,9 +235,15 @@ impl MigrationDestination {
             }
         }
         let no_network = |error| format!("the destination cannot attach the VM's NICs: {error}");
-        let default = self.resolve_links(nics).await.map_err(no_network)?;
+        let links = self.resolve_links(nics).await.map_err(no_network)?;
         let mut paths = self.vms.migration_paths(vm, &self.images);
-        paths.extend(default.as_ref().and_then(nic_mapping::default_link_entry));
+        let default = links.iter().rfind(|(nic, _)| nic.link == NicLink::HostDefault);
+        paths.extend(default.and_then(|(_, link)| nic_mapping::default_link_entry(link)));
+        if from.cluster.is_some() {
+            // Networks and pools have other names and numbers in another cluster.
+            paths.extend(links.iter().map(|(nic, link)| nic_mapping::nic_entry(nic.mac, link)));
+            paths.extend(self.disk_entries(from).await?);
+        }
         paths.push(binding.to_entry());
         // The migration source repeats its prepare request if the response is lost. Keep the VM's
         // cached pages open across such a retry, because the source may send references to them.
@@ -247,20 +262,28 @@ impl MigrationDestination {
         Ok(DestinationStatus::Ready(paths))
     }
 
-    /// Activates the networks of `nics`. Returns this host's default bridge or network if any NIC
-    /// uses it.
-    async fn resolve_links(&self, nics: Vec<DomainNic>) -> HypervisorResult<Option<NicLink>> {
+    /// Activates the networks of `nics`. Returns each NIC with its bridge or network on this host.
+    async fn resolve_links(
+        &self,
+        nics: Vec<DomainNic>,
+    ) -> HypervisorResult<Vec<(DomainNic, NicLink)>> {
         let resolved = self.workers.call_unlimited(move |hypervisor| {
-            let mut default = None;
-            for nic in nics {
+            let resolve = |nic: DomainNic| {
                 let link = hypervisor.migrations()?.resolve_link(&nic.link)?;
-                if nic.link == NicLink::HostDefault {
-                    default = Some(link);
-                }
-            }
-            Ok(default)
+                Ok((nic, link))
+            };
+            nics.into_iter().map(resolve).collect()
         });
         resolved.await
+    }
+
+    /// Lists the path of each of the VM's disks on this host.
+    async fn disk_entries(&self, from: SourceAttempt) -> Result<Vec<(String, String)>, String> {
+        let desired = self.query_loop(from, MigrationQuery::Desired).await;
+        let desired = desired.ok_or(STOPPING)?.ok_or(UNEXPECTED)?;
+        let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
+        let spec = blocking::run(move || vms.domain_spec(&desired, &images)).await;
+        Ok(path_map::disk_entries(&spec.map_err(|error| error.to_string())?.disks))
     }
 
     /// Polls the event loop until this host is ready for the VM, or [`PREPARE_TIMEOUT`] expires.
@@ -546,8 +569,12 @@ mod tests {
             MigrationCache::open(path("migration-cache"), ByteCount::ZERO),
             requests_tx,
         );
-        let from =
-            SourceAttempt { vm: vm_id(1), host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
+        let from = SourceAttempt {
+            vm: vm_id(1),
+            host: HostId::from_uuid(Uuid::from_u128(1)),
+            cluster: None,
+            attempt: 1,
+        };
         let mut states = [
             DestinationReadiness::Unexpected,
             DestinationReadiness::Preparing,

@@ -34,7 +34,7 @@ impl MigrationSource {
         desired: &DesiredVm,
         to: &MigrationTarget,
     ) -> Result<MigrationProgress, String> {
-        let session = self.dial(to).await?;
+        let session = self.dial(desired, to).await?;
         let mut estimator =
             ConvergenceEstimator::begin(&self.workers, desired, session.clone()).await;
         let (bandwidth, dirty_rate, (memory, disk)) = tokio::join!(

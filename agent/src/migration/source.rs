@@ -17,6 +17,7 @@ use novacron_agent_core::migration::mirror::MirrorLag;
 use novacron_agent_core::migration::source::{
     MigrationEnd, MigrationMode, MigrationStep, SourceMigration,
 };
+use novacron_protocol::federation::migration::DesiredMove;
 use novacron_protocol::migration::{
     MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
 };
@@ -45,6 +46,7 @@ use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
     SnapshotMetadata,
 };
+use crate::hypervisor::nic_mapping::NicMoves;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{HypervisorError, HypervisorResult, nic_mapping, path_map};
 use crate::storage::backend::PoolDisk;
@@ -236,7 +238,7 @@ impl MigrationSource {
             Ok::<_, StorageError>((vms.domain_spec(&wanted, &images)?, shared.collect::<Vec<_>>()))
         });
         let (spec, shared) = resolved.await.map_err(|error| error.to_string())?;
-        let session = self.dial(to).await?;
+        let session = self.dial_destination(desired, to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
         let socket_dir = SocketDir::create(id).map_err(io)?;
@@ -249,7 +251,12 @@ impl MigrationSource {
         let mut path_map = path_map::pair(&self.vms.migration_paths(vm, &self.images), &remote);
         let adopted = self.vms.linked_disk_paths(desired, &remote);
         path_map.extend(adopted.map_err(|error| error.to_string())?);
-        let (dir, nics) = (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &remote));
+        path_map.extend(path_map::pair(&path_map::disk_entries(&spec.disks), &remote));
+        let nics = match desired.cluster_move {
+            Some(_) => NicMoves::All(nic_mapping::all_of(&remote)),
+            None => NicMoves::Default(nic_mapping::moves(&spec.nics, &remote)),
+        };
+        let dir = socket_dir.dir().to_owned();
         let binding =
             HostBinding::from_entries(&remote).ok_or("the destination sent no CPU binding")?;
         let route = MigrationRoute {
@@ -544,7 +551,7 @@ impl MigrationSource {
         for pause in CONFIRM_DELAYS {
             sleep(pause).await;
             if session.as_ref().is_none_or(|session| session.ended().is_some()) {
-                session = self.dial(to).await.ok();
+                session = self.dial(desired, to).await.ok();
             }
             let Some(open) = &session else { continue };
             match open.call(TrafficClass::Lease, &request).await {
@@ -576,10 +583,37 @@ impl MigrationSource {
         }
     }
 
-    pub(super) async fn dial(&self, to: &MigrationTarget) -> Result<Session, String> {
-        let mut reason = String::new();
+    /// Connects to the destination at the start of a migration. A host of another cluster refuses
+    /// the connection until its control plane has told it about the migration.
+    async fn dial_destination(
+        &self,
+        desired: &DesiredVm,
+        to: &MigrationTarget,
+    ) -> Result<Session, String> {
+        let until = Instant::now() + PREPARE_TIMEOUT;
+        loop {
+            let session = self.dial(desired, to).await;
+            if session.is_ok() || desired.cluster_move.is_none() || Instant::now() >= until {
+                return session;
+            }
+            sleep(PREPARE_RETRY_DELAY).await;
+        }
+    }
+
+    pub(super) async fn dial(
+        &self,
+        desired: &DesiredVm,
+        to: &MigrationTarget,
+    ) -> Result<Session, String> {
+        let (mut reason, host) = (String::new(), Some(Peer::Host(to.to)));
         for _ in 0..DIALS {
-            match self.endpoint.connect_for_bulk(to.address, Some(Peer::Host(to.to))).await {
+            let connected = match desired.cluster_move {
+                Some(DesiredMove { cluster, .. }) => {
+                    Box::pin(self.endpoint.connect_foreign(to.address, cluster, host, true)).await
+                }
+                None => Box::pin(self.endpoint.connect_for_bulk(to.address, host)).await,
+            };
+            match connected {
                 Ok(session) => return Ok(session),
                 Err(error) => reason = error.to_string(),
             }

@@ -19,24 +19,24 @@ use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
 };
 
-pub(crate) use sender::{ReplicationErrors, ReplicationJob, ReplicationJobs, Replicator};
-pub(crate) use store::{ReplicaStore, ReplicaTimes};
+pub(crate) use sender::{ReplicationJob, ReplicationJobs, Replicator, SenderStatuses};
+pub(crate) use store::{ReplicaSource, ReplicaStore, ReplicaTimes};
 
 /// Returns the status of each disk replica that this host must send or store. A replica on
 /// unmounted storage may still be intact, so it is left out instead of being reported as missing.
 pub(crate) fn observed(
     desired: &[DesiredReplica],
     stored: &ReplicaTimes,
-    last_errors: &ReplicationErrors,
+    sent: &SenderStatuses,
 ) -> Vec<ObservedReplica> {
     let observed = desired.iter().filter_map(|replica| {
         let status = match replica.side {
-            ReplicationSide::Sender { .. } => {
-                ReplicaStatus::Sender(last_errors.get(&replica.vm).cloned().unwrap_or_default())
+            ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. } => {
+                sent.get(&replica.vm).cloned().unwrap_or(ReplicaStatus::Sender(String::new()))
             }
-            ReplicationSide::Receiver { .. } | ReplicationSide::Retain(_) => {
-                ReplicaStatus::Receiver(*stored.get(&replica.vm)?)
-            }
+            ReplicationSide::Receiver { .. }
+            | ReplicationSide::PeerReceiver { .. }
+            | ReplicationSide::Retain(_) => ReplicaStatus::Receiver(*stored.get(&replica.vm)?),
         };
         Some(ObservedReplica { vm: replica.vm, status })
     });

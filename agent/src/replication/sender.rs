@@ -15,12 +15,12 @@ use novacron_daemon::{Clock, clock};
 use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaVersion};
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaStatus, ReplicaVersion};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ByteCount, HostId, ObjectId, Timestamp, VmId};
+use novacron_protocol::{ByteCount, ClusterId, HostId, ObjectId, Timestamp, VmId};
 use novacron_transport::{Endpoint, Session};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
@@ -39,13 +39,17 @@ pub(crate) struct ReplicationJob {
     pub(crate) vm: Arc<DesiredVm>,
     pub(crate) to: HostId,
     pub(crate) address: SocketAddr,
+    /// The cluster of host `to`, if it is a peer.
+    pub(crate) cluster: Option<ClusterId>,
+    /// Identifies the latest request for an immediate copy. Zero if there is none.
+    pub(crate) request: u64,
 }
 
 /// All replication jobs of this host.
 pub(crate) type ReplicationJobs = BTreeMap<VmId, ReplicationJob>;
 
-/// The error of each VM whose last replication failed.
-pub(crate) type ReplicationErrors = BTreeMap<VmId, String>;
+/// The status of each VM whose last replication failed or served a request.
+pub(crate) type SenderStatuses = BTreeMap<VmId, ReplicaStatus>;
 
 #[derive(Debug)]
 pub(crate) struct Replicator {
@@ -53,7 +57,7 @@ pub(crate) struct Replicator {
     endpoint: Endpoint,
     clock: Clock,
     jobs_rx: watch::Receiver<ReplicationJobs>,
-    last_errors: watch::Sender<ReplicationErrors>,
+    statuses: watch::Sender<SenderStatuses>,
     /// For each VM, the disk replica that this agent process sent last. If the VM's disks have not
     /// changed since then, they are not sent again.
     copied: BTreeMap<VmId, LastReplica>,
@@ -75,6 +79,8 @@ enum ReplicationError {
     Preempted,
     #[error("{0}")]
     Failed(String),
+    #[error("cannot reach the replica host in the peer cluster: {0}")]
+    PeerUnreachable(String),
 }
 
 /// At startup, the agent aborts disk copy jobs left by its previous process. This is the retry
@@ -100,26 +106,27 @@ impl Replicator {
         clock: Clock,
         jobs_rx: watch::Receiver<ReplicationJobs>,
     ) -> Self {
-        let last_errors = watch::Sender::default();
-        Self { copier, endpoint, clock, jobs_rx, last_errors, copied: BTreeMap::new() }
+        let statuses = watch::Sender::default();
+        Self { copier, endpoint, clock, jobs_rx, statuses, copied: BTreeMap::new() }
     }
 
-    pub(crate) fn last_errors(&self) -> watch::Receiver<ReplicationErrors> {
-        self.last_errors.subscribe()
+    pub(crate) fn statuses(&self) -> watch::Receiver<SenderStatuses> {
+        self.statuses.subscribe()
     }
 
     /// Runs replication until the job channel closes.
     pub(crate) async fn run(mut self) {
         self.abort_stale_copies().await;
         let mut schedule = ReplicationSchedule::default();
-        let mut replica_hosts: BTreeMap<VmId, HostId> = BTreeMap::new();
+        let mut replica_hosts: BTreeMap<VmId, (HostId, u64)> = BTreeMap::new();
         loop {
             let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
             let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
             schedule.handle_wanted(now, &wanted);
             replica_hosts.retain(|vm, _| jobs.contains_key(vm));
             for (vm, job) in &jobs {
-                if replica_hosts.insert(*vm, job.to).is_some_and(|before| before != job.to) {
+                let current = (job.to, job.request);
+                if replica_hosts.insert(*vm, current).is_some_and(|before| before != current) {
                     schedule.schedule_now(now, *vm);
                 }
             }
@@ -139,13 +146,24 @@ impl Replicator {
             match copied {
                 Ok(age) => {
                     schedule.handle_copied(now, vm, age);
-                    self.set_error(vm, None);
+                    self.set_status(
+                        vm,
+                        (job.request != 0).then_some(ReplicaStatus::Synced(job.request)),
+                    );
+                }
+                Err(failure @ ReplicationError::PeerUnreachable(_)) => {
+                    tracing::info!(to = %job.to, %failure, "replication failed");
+                    // A timeout for each VM would delay the replication to other hosts.
+                    for other in jobs.values().filter(|other| other.to == job.to) {
+                        schedule.handle_failed(now, other.vm.id);
+                        self.set_error(other.vm.id, failure.to_string());
+                    }
                 }
                 Err(failure) => {
                     schedule.handle_failed(now, vm);
                     tracing::info!(%vm, to = %job.to, %failure, "replication failed");
                     if let ReplicationError::Failed(text) = failure {
-                        self.set_error(vm, Some(text));
+                        self.set_error(vm, text);
                     }
                 }
             }
@@ -169,21 +187,31 @@ impl Replicator {
 
     fn forget_others(&mut self, jobs: &ReplicationJobs) {
         self.copied.retain(|vm, copied| jobs.get(vm).is_some_and(|job| job.to == copied.to));
-        self.last_errors.send_if_modified(|last_errors| {
-            let before = last_errors.len();
-            last_errors.retain(|vm, _| jobs.contains_key(vm));
-            last_errors.len() < before
+        self.statuses.send_if_modified(|statuses| {
+            let before = statuses.len();
+            statuses.retain(|vm, _| jobs.contains_key(vm));
+            statuses.len() < before
         });
     }
 
-    fn set_error(&self, vm: VmId, error: Option<String>) {
-        self.last_errors.send_if_modified(|last_errors| match error {
-            None => last_errors.remove(&vm).is_some(),
-            Some(text) => {
-                let text = truncate_error(text);
-                last_errors.insert(vm, text.clone()) != Some(text)
-            }
+    fn set_error(&self, vm: VmId, text: String) {
+        self.set_status(vm, Some(ReplicaStatus::Sender(truncate_error(text))));
+    }
+
+    fn set_status(&self, vm: VmId, status: Option<ReplicaStatus>) {
+        self.statuses.send_if_modified(|statuses| match status {
+            None => statuses.remove(&vm).is_some(),
+            Some(status) => statuses.insert(vm, status.clone()) != Some(status),
         });
+    }
+
+    async fn connect(&self, job: &ReplicationJob) -> Result<Session, ReplicationError> {
+        let host = Some(Peer::Host(job.to));
+        let Some(cluster) = job.cluster else {
+            return self.endpoint.connect_for_bulk(job.address, host).await.map_err(failed);
+        };
+        let session = self.endpoint.connect_foreign(job.address, cluster, host, true).await;
+        session.map_err(|error| ReplicationError::PeerUnreachable(error.to_string()))
     }
 
     /// Replicates a VM's disks, unless the receiving host already has a recent copy. Returns the
@@ -206,19 +234,21 @@ impl Replicator {
         job: &ReplicationJob,
         cancellation: &CancellationToken,
     ) -> Result<Duration, ReplicationError> {
-        let session = self.endpoint.connect_for_bulk(job.address, Some(Peer::Host(job.to))).await;
-        let session = session.map_err(failed)?;
+        let session = self.connect(job).await?;
         let vm = job.vm.id;
+        let is_requested = job.request != 0
+            && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));
         let interval = job.interval().unwrap_or_default();
         let (age, parent) = request_state(&session, vm).await?;
         // If this agent process has not replicated the VM yet, the receiving host may still have a
         // recent replica, from before an agent restart or a migration. If so, skip this transfer.
-        if let Some(age) = age.filter(|age| *age < interval)
+        if let Some(age) = age.filter(|age| *age < interval && !is_requested)
             && !self.copied.contains_key(&vm)
         {
             return Ok(age);
         }
         if let Some(copied) = self.copied.get(&vm).cloned()
+            && !is_requested
             && parent == Some(copied.point)
             && self.file_stamps(job).await? == copied.file_stamps
         {

@@ -16,6 +16,8 @@
 //! is removed last. After a crash, a remaining manifest lets an unfinished promotion continue. A
 //! finished promotion leaves no manifest, so it cannot run again.
 
+mod peer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -37,7 +39,7 @@ use novacron_protocol::storage::replica::{
 use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{
-    ByteCount, Digest, Generation, HostId, Millis, Name, ObjectId, Timestamp, VmId,
+    ByteCount, ClusterId, Digest, Generation, HostId, Millis, Name, ObjectId, Timestamp, VmId,
 };
 use novacron_transport::{IncomingCall, SessionError};
 use parking_lot::Mutex;
@@ -65,13 +67,23 @@ pub(crate) struct ReplicaStore {
 /// storage are omitted.
 pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<Timestamp>>;
 
+/// A host that sends a replica. A peer cluster chooses the ids of its hosts, so an id alone does not
+/// identify one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplicaSource {
+    Local(HostId),
+    Peer(ClusterId, HostId),
+}
+
 /// In-memory state of the disk replicas stored on this host. Never hold its mutex during I/O: the
 /// agent's event loop also takes the mutex and must not block.
 #[derive(Debug, Default)]
 struct StoreState {
     /// The VMs whose disk replicas this host must store. Each maps to the host that is allowed to
     /// send the disks, if any.
-    wanted: BTreeMap<VmId, Option<HostId>>,
+    wanted: BTreeMap<VmId, Option<ReplicaSource>>,
+    /// The VMs in `wanted` that belong to a peer cluster, with their disks and virtual sizes.
+    peer_disks: BTreeMap<VmId, Vec<(ReplicaFile, ByteCount)>>,
     /// VMs that are failing over to this host. Their disk replicas must be kept, because the VMs
     /// will start from them.
     promoting: BTreeSet<VmId>,
@@ -164,11 +176,16 @@ impl ReplicaStore {
             return;
         }
         let wanted = set.replicas.iter().filter_map(|replica| match replica.side {
-            ReplicationSide::Receiver { from } => Some((replica.vm, from)),
+            ReplicationSide::Receiver { from } => {
+                Some((replica.vm, from.map(ReplicaSource::Local)))
+            }
+            ReplicationSide::PeerReceiver { cluster, from, .. } => {
+                Some((replica.vm, from.map(|host| ReplicaSource::Peer(cluster, host))))
+            }
             ReplicationSide::Retain(_) => Some((replica.vm, None)),
-            ReplicationSide::Sender { .. } => None,
+            ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. } => None,
         });
-        let wanted: BTreeMap<VmId, Option<HostId>> = wanted.collect();
+        let wanted: BTreeMap<VmId, Option<ReplicaSource>> = wanted.collect();
         let is_promoted =
             |vm: &&DesiredVm| vm.origin == DiskOrigin::Replica && vm.target != TargetState::Absent;
         let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
@@ -179,6 +196,11 @@ impl ReplicaStore {
             _ => None,
         });
         state.retaining = retaining.collect();
+        let peer_disks = set.replicas.iter().filter_map(|it| match &it.side {
+            ReplicationSide::PeerReceiver { disks, .. } => Some((it.vm, disks.clone())),
+            _ => None,
+        });
+        state.peer_disks = peer_disks.collect();
         state.forget_gone();
         self.notify(&state);
         drop(state);
@@ -293,10 +315,10 @@ impl ReplicaStore {
     /// Handles a replication RPC from the agent of `host`.
     pub(crate) async fn handle(
         &self,
-        host: HostId,
+        host: ReplicaSource,
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
-        let request = call.request().clone();
+        let mut request = call.request().clone();
         let (CallRequest::Replica { vm }
         | CallRequest::ReplicaBase { vm, .. }
         | CallRequest::ReplicaFile { vm, .. }
@@ -309,6 +331,13 @@ impl ReplicaStore {
             Ok(lock) => lock,
             Err(rejection) => return call.respond(&CallResponse::Rejected(rejection)).await,
         };
+        if matches!(host, ReplicaSource::Peer(..))
+            && let Err(error) = self.confine(vm, &mut request)
+        {
+            drop(lock);
+            let rejection = CallRejection::Rejected(error.to_string());
+            return call.respond(&CallResponse::Rejected(rejection)).await;
+        }
         let store = self.clone();
         let result = match request {
             CallRequest::ReplicaBase { file, is_patch, len, .. } => {
@@ -368,7 +397,7 @@ impl ReplicaStore {
         call.respond(&response).await
     }
 
-    fn lock_for_host(&self, host: HostId, vm: VmId) -> Result<ReplicaLock, CallRejection> {
+    fn lock_for_host(&self, host: ReplicaSource, vm: VmId) -> Result<ReplicaLock, CallRejection> {
         if !self.expects(host, vm) {
             return Err(CallRejection::NotFound(UNEXPECTED.to_owned()));
         }
@@ -381,7 +410,7 @@ impl ReplicaStore {
     ///
     /// A running transfer checks this periodically and aborts once it is false. The transfer holds
     /// a lock on the replica's files, so letting it continue would block a failover of the VM.
-    fn expects(&self, host: HostId, vm: VmId) -> bool {
+    fn expects(&self, host: ReplicaSource, vm: VmId) -> bool {
         self.state.lock().wanted.get(&vm) == Some(&Some(host))
     }
 
@@ -389,7 +418,7 @@ impl ReplicaStore {
     ///
     /// Polls on a timer. Checking only when data arrives would be too slow, because a mostly
     /// unchanged disk can produce no data for minutes.
-    async fn unexpected(&self, host: HostId, vm: VmId) {
+    async fn unexpected(&self, host: ReplicaSource, vm: VmId) {
         while self.expects(host, vm) {
             sleep(EXPECTED_POLL).await;
         }
@@ -431,7 +460,7 @@ impl ReplicaStore {
 
     fn sign(
         &self,
-        (host, vm): (HostId, VmId),
+        (host, vm): (ReplicaSource, VmId),
         file: &ReplicaFile,
         is_patch: bool,
         len: ByteCount,
@@ -455,7 +484,7 @@ impl ReplicaStore {
 
     fn write(
         &self,
-        (host, vm): (HostId, VmId),
+        (host, vm): (ReplicaSource, VmId),
         file: &ReplicaFile,
         is_patch: bool,
         (len, digest): (ByteCount, Digest),
@@ -483,6 +512,7 @@ impl ReplicaStore {
         decoded.map_err(|error| {
             StorageError::Unavailable(format!("cannot receive {name}: {error}"))
         })?;
+        self.check_received((host, vm), &file.role, &temp_path)?;
         written.sync_all().map_err(disk)?;
         let new = dir.join(format!("{NEW}.{name}"));
         files::rename_durably(&temp_path, &new).map_err(disk)

@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 use super::drift_check::{self, LiveState};
 use super::input::LoopInput;
 use crate::hypervisor::workers::{DriverCall, HypervisorWorkers};
-use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
+use crate::hypervisor::{CloudDriver, Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::copy::DiskCopier;
 
@@ -81,6 +81,10 @@ impl HypervisorCalls {
         }
     }
 
+    pub(super) fn cloud(&self) -> Option<&dyn CloudDriver> {
+        self.workers.hypervisor().cloud()
+    }
+
     pub(super) fn is_describing(&self) -> bool {
         self.is_describing
     }
@@ -94,7 +98,8 @@ impl HypervisorCalls {
     /// workers.
     pub(super) fn look_up_addresses(&mut self, due: impl FnOnce() -> Vec<VmId>) {
         let is_idle = self.address_lookup.as_ref().is_none_or(JoinHandle::is_finished);
-        if !is_idle || !self.workers.hypervisor().needs_images() {
+        let has_guests = self.workers.hypervisor().needs_images() || self.cloud().is_some();
+        if !is_idle || !has_guests {
             return;
         }
         let (vms, workers, inputs_tx) = (due(), self.slow.clone(), self.inputs_tx.clone());

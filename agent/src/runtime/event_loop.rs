@@ -56,6 +56,7 @@ impl Agent {
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
         loop {
+            self.trust_foreign_clusters(uplink);
             self.act();
             self.backups.sync(&self.core);
             // A finished task may have turned a disk into a volume. Report the volume first.
@@ -125,6 +126,14 @@ impl Agent {
         }
     }
 
+    /// Accepts sessions only from the other clusters that the desired state names.
+    fn trust_foreign_clusters(&mut self, uplink: &Uplink) {
+        let desired = self.core.desired();
+        if self.trusted_at.replace(desired.generation) != Some(desired.generation) {
+            uplink.endpoint().set_foreign_trust(desired.foreign_clusters.clone());
+        }
+    }
+
     fn update_storage(&mut self) {
         if let Some(inventory) = &mut self.inventory {
             // Read the reports first, because they promise that certain volumes are listed.
@@ -140,6 +149,9 @@ impl Agent {
     }
 
     fn act(&mut self) {
+        if let Some(cloud) = self.executor.calls.cloud() {
+            cloud.sync(self.core.desired());
+        }
         self.executor.network.sync(self.core.desired());
         self.pools.sync(self.core.desired());
         self.executor.restorer.sync(&mut self.core);
@@ -235,9 +247,25 @@ impl Agent {
     }
 
     fn handle_migration(&mut self, request: MigrationRequest) {
-        let (SourceAttempt { vm, host: from, attempt }, query) = request;
+        let (SourceAttempt { vm, host: from, cluster, attempt }, query) = request;
         let now = clock::since_boot();
+        // Another cluster can issue a certificate for any host id, so the id alone proves nothing.
+        let is_expected = match self.core.vm(vm) {
+            Some((desired, _)) => desired.cluster_move.map(|it| it.cluster) == cluster,
+            None => cluster.is_none(),
+        };
         match query {
+            MigrationQuery::Prepare(response_tx) if !is_expected => {
+                let (nics, binding) = Default::default();
+                let _ = response_tx.send((DestinationReadiness::Unexpected, nics, binding));
+            }
+            MigrationQuery::HandOver(response_tx) if !is_expected => {
+                let _ = response_tx.send(false);
+            }
+            MigrationQuery::Desired(response_tx) => {
+                let desired = self.core.vm(vm).filter(|_| is_expected);
+                let _ = response_tx.send(desired.map(|(it, _)| std::sync::Arc::clone(it)));
+            }
             MigrationQuery::Prepare(response_tx) => {
                 let readiness = match self.executor.network.readiness(vm) {
                     NetworkReadiness::Ready => {
@@ -498,6 +526,7 @@ impl Agent {
                 }
             }
         }
+        let cloud = self.executor.calls.cloud().map(|cloud| Box::new(cloud.offer()));
         let seen = || uplink.own_address().or_else(|| self.inventory.as_ref()?.address);
         HostInventory {
             name: self.name.clone(),
@@ -514,6 +543,7 @@ impl Agent {
             labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),
+            cloud,
         }
     }
 

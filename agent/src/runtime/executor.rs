@@ -188,6 +188,8 @@ impl Executor {
         if self.needs_images {
             let vms = self.vms.clone();
             self.calls.compare(vm, move |hypervisor| drift_check::changes(&vms, hypervisor, vm));
+        } else if let Some(changes) = self.calls.cloud().map(|cloud| cloud.drift(vm)) {
+            self.calls.compare(vm, move |_| Ok(changes));
         }
     }
 
@@ -290,6 +292,11 @@ impl Executor {
             let copied = match desired.origin {
                 DiskOrigin::Image => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
+                DiskOrigin::Vm(source) if replica_store.is_from_peer(source) => {
+                    let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
+                    let copied = blocking::run(move || replica_store.copy_to(source, &vm, &images));
+                    copied.await.map(|()| TaskOutcome::Done)
+                }
                 DiskOrigin::Vm(source) => copier.copy(&desired, source, &cancellation).await,
                 DiskOrigin::Replica => {
                     let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));

@@ -33,7 +33,7 @@ use novacron_protocol::host::HostInventory;
 use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{MemberId, Name, VmId};
+use novacron_protocol::{Generation, HostId, MemberId, Name, VmId};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
 use novacron_transport::{Identity, IdentityStore};
@@ -49,7 +49,7 @@ use crate::control::throttle::LinkThrottle;
 use crate::control::uplink::Uplink;
 use crate::files::make_dir;
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{self, EventSink, HostInfo, HypervisorError};
+use crate::hypervisor::{self, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult};
 use crate::journal::signature::SignatureVerifier;
 use crate::journal::{self, JournalError, JournalStore};
 use crate::migration::{MigrationCache, MigrationDestination, MigrationRequest, MigrationSource};
@@ -100,6 +100,22 @@ const INPUTS_MAX: usize = 1024;
 /// # Errors
 /// If the data directory, identity or journal is unusable, or a journal or lease write fails.
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
+    let open = |config: &Config, _: HostId, events: EventSink| {
+        let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
+        hypervisor::open(uri, config.acceleration, bridge, &config.data_dir, events)
+    };
+    Box::pin(run_with(config, open, stop)).await
+}
+
+/// Like [`run`], with the driver that `open` returns for this host.
+///
+/// # Errors
+/// As for [`run`], or if `open` fails.
+pub async fn run_with(
+    config: Config,
+    open: impl FnOnce(&Config, HostId, EventSink) -> HypervisorResult<Arc<dyn Hypervisor>>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), RunError> {
     let io =
         |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
     let data_dir = config.data_dir.clone();
@@ -128,9 +144,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
     let (queries_tx, queries_rx) = mpsc::channel(1);
-    let events = sink(inputs_tx.clone());
-    let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
-    let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, events)?;
+    let hypervisor = open(&config, host_id, sink(inputs_tx.clone()))?;
     let workers = HypervisorWorkers::new(&hypervisor);
     let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
     copier.end_stale_captures();
@@ -159,7 +173,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     uplink.receive(inbound, replica_store.clone(), Arc::clone(&images));
     let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
     let replication =
-        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
+        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
     let outbound = MigrationSource::new(
         workers.clone(),
         uplink.endpoint().clone(),
@@ -237,6 +251,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         migration_cache: migration_cache.clone(),
         members,
         handovers: BTreeMap::new(),
+        trusted_at: None,
         scheduled_actions: BTreeMap::new(),
         queries_rx,
         migrations_rx,
@@ -283,6 +298,8 @@ struct Agent {
     gauge: DiskGauge,
     usage: SharedUsage,
     reporter: Reporter,
+    /// The generation of the desired state whose foreign clusters the endpoint trusts.
+    trusted_at: Option<Generation>,
     /// Limits the bandwidth used between this host and the control plane. `None` if no limit is
     /// configured.
     link: Option<CappedLink>,

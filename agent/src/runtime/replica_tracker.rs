@@ -9,7 +9,7 @@ use novacron_protocol::vm::{DiskOrigin, TargetState};
 use tokio::sync::watch;
 
 use crate::replication::{
-    ReplicaStore, ReplicaTimes, ReplicationErrors, ReplicationJob, ReplicationJobs, observed,
+    ReplicaStore, ReplicaTimes, ReplicationJob, ReplicationJobs, SenderStatuses, observed,
 };
 use crate::watched;
 
@@ -18,7 +18,7 @@ pub(super) struct ReplicationTracker {
     replica_store: ReplicaStore,
     jobs_tx: watch::Sender<ReplicationJobs>,
     replicas_rx: watch::Receiver<ReplicaTimes>,
-    errors_rx: watch::Receiver<ReplicationErrors>,
+    statuses_rx: watch::Receiver<SenderStatuses>,
     /// Value of [`HostReconciler::report_version`] when the list of VMs to replicate was last
     /// built. A different value means that VM states may have changed, so the list must be rebuilt.
     version: Option<u64>,
@@ -30,7 +30,7 @@ impl ReplicationTracker {
     pub(super) fn new(
         replica_store: ReplicaStore,
         jobs_tx: watch::Sender<ReplicationJobs>,
-        errors_rx: watch::Receiver<ReplicationErrors>,
+        statuses_rx: watch::Receiver<SenderStatuses>,
     ) -> Self {
         let replicas_rx = replica_store.watch();
         let (version, generation) = (None, None);
@@ -38,7 +38,7 @@ impl ReplicationTracker {
             replica_store,
             jobs_tx,
             replicas_rx,
-            errors_rx,
+            statuses_rx,
             version,
             generation,
             observed: Vec::new(),
@@ -63,21 +63,22 @@ impl ReplicationTracker {
         let has_changed = |changed: Result<bool, _>| changed.unwrap_or(false);
         if is_new
             || has_changed(self.replicas_rx.has_changed())
-            || has_changed(self.errors_rx.has_changed())
+            || has_changed(self.statuses_rx.has_changed())
         {
-            let (stored, last_errors) =
-                (self.replicas_rx.borrow_and_update(), self.errors_rx.borrow_and_update());
-            self.observed = observed(&desired.replicas, &stored, &last_errors);
+            let (stored, sent) =
+                (self.replicas_rx.borrow_and_update(), self.statuses_rx.borrow_and_update());
+            self.observed = observed(&desired.replicas, &stored, &sent);
         }
         &self.observed
     }
 
     /// Completes when the replica status changes.
     pub(super) async fn changed(&self) {
-        let (mut replicas_rx, mut errors_rx) = (self.replicas_rx.clone(), self.errors_rx.clone());
+        let (mut replicas_rx, mut statuses_rx) =
+            (self.replicas_rx.clone(), self.statuses_rx.clone());
         tokio::select! {
             Ok(()) = replicas_rx.changed() => {}
-            Ok(()) = errors_rx.changed() => {}
+            Ok(()) = statuses_rx.changed() => {}
             else => std::future::pending().await,
         }
     }
@@ -86,7 +87,13 @@ impl ReplicationTracker {
 /// Builds the disk replication job for `replica`. Returns `None` unless this host is the sender,
 /// has the VM and has finished creating its disks.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
-    let ReplicationSide::Sender { to, address } = replica.side else { return None };
+    let (to, address, cluster, request) = match replica.side {
+        ReplicationSide::Sender { to, address } => (to, address, None, 0),
+        ReplicationSide::PeerSender { cluster, to, address, request } => {
+            (to, address, Some(cluster), request)
+        }
+        _ => return None,
+    };
     let (vm, state) = core.vm(replica.vm)?;
     let has_disks = !matches!(
         state,
@@ -94,5 +101,5 @@ fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob
     );
     let owns_disks = vm.origin == DiskOrigin::Image && vm.migration_role.is_resident();
     let is_wanted = has_disks && owns_disks && vm.target != TargetState::Absent;
-    is_wanted.then(|| ReplicationJob { vm: vm.clone(), to, address })
+    is_wanted.then(|| ReplicationJob { vm: vm.clone(), to, address, cluster, request })
 }

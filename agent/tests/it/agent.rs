@@ -88,5 +88,6 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
         ports: Vec::new(),
+        cluster_move: None,
     }
 }

@@ -70,6 +70,16 @@ impl Api {
         self.http.get(&format!("{}/cluster?consistency=stale", self.members[at]))
     }
 
+    /// Sends a GET for `target`, such as `/vms`, to the first member.
+    pub(crate) fn get<T: serde::de::DeserializeOwned>(&self, target: &str) -> Result<T> {
+        self.http.get(&format!("{}{target}", self.members[0]))
+    }
+
+    /// Like [`Self::get`], for a POST.
+    pub(crate) fn post(&self, target: &str, body: &serde_json::Value) -> Result<serde_json::Value> {
+        self.http.post(&format!("{}{target}", self.members[0]), body)
+    }
+
     /// Counts the voting members.
     pub(crate) fn voters(&self) -> Result<usize> {
         let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;

@@ -19,7 +19,7 @@ use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::hypervisor::{Acceleration, Driver, virsh};
 use novacron_tests::lab::member::Member;
 use novacron_tests::lab::namespace::NetNamespace;
-use novacron_tests::lab::network::{self, Network};
+use novacron_tests::lab::network::{self, Network, Subnet};
 use novacron_tests::lab::{process, teardown};
 use novacron_tests::wait;
 use serde_json::{Value, json};
@@ -175,7 +175,7 @@ impl LinkProfile {
     /// control-plane member, the first host and the second host.
     fn create_network(self) -> Result<(HostLink, [NetNamespace; 3])> {
         if self == Self::Clean {
-            let network = Network::create(LAB, 1)?;
+            let network = Network::create(LAB, 1, Subnet::default())?;
             let hosts = [network.attach_host(LAB, 1)?, network.attach_host(LAB, 2)?];
             let [first, second] = hosts;
             let member = network.net.clone();
@@ -206,8 +206,8 @@ impl Testbed {
         let dir = teardown::state_dir(LAB);
         fs::create_dir_all(&dir)?;
         let (link, [net, first, second]) = wire.create_network()?;
-        let mut member = Member::prepare(1, &dir, &net, binaries)?;
-        member.init()?;
+        let mut member = Member::prepare(1, &dir, &net, Subnet::default(), binaries)?;
+        member.init("lab")?;
         member.daemon.start()?;
         let cli = Cli::new(&net, &binaries.cli, &member.admin_context());
         let fleet = Fleet::new(cli);

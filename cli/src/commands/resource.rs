@@ -44,7 +44,7 @@ pub(crate) struct ProjectScope {
 
 impl ProjectScope {
     /// Adds the scope to the query of a list's `target`.
-    fn apply_to(self, target: &str) -> String {
+    pub(crate) fn apply_to(self, target: &str) -> String {
         match (self.all_projects, target.contains('?')) {
             (false, _) => target.to_owned(),
             (true, false) => format!("{target}?all_projects=true"),

@@ -11,6 +11,7 @@ mod export;
 mod guest;
 mod hardware;
 mod import;
+pub(super) mod inventory;
 pub(crate) mod local;
 mod nic;
 mod rename;
@@ -41,7 +42,9 @@ pub(super) use view::change_table;
 
 use super::metrics;
 use super::resource::{self, parse_label};
+use super::scheduling::cloud;
 use crate::client::{JsonResponse, encode};
+use crate::commands::federation::migrate::{self, MappingArgs};
 use crate::commands::storage::disk_move::DestinationPool;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -57,6 +60,7 @@ pub(crate) enum VmCommand {
   novacron vm create web --image debian --count 3 --network bridge:br0 --label tier=web
   novacron vm create win1 --os windows --iso win11 --cpus 2 --memory 8GiB --disk 80GiB
   novacron vm create web1 --image debian --dry-run
+  novacron vm create web1 --image debian --cluster auto --prefer cost
   novacron vm create -f vm.toml          # `novacron vm edit` shows the file format")]
     Create(Box<create::CreateVmArgs>),
     /// Edit a VM's spec in a text editor
@@ -171,13 +175,14 @@ pub(crate) enum VmCommand {
     Stop(StopArgs),
     /// Stop a VM and start it again
     Restart(StopArgs),
-    /// Migrate a VM to another host, live if it is running
+    /// Migrate a VM to another host or cluster, live if it is running
     ///
     /// If the migration fails or is cancelled, the VM stays on the source host.
     #[command(after_help = "Examples:
   novacron vm migrate web1
   novacron vm migrate web1 --to rack2-b --dry-run
   novacron vm migrate busy1 --auto-converge
+  novacron vm migrate web1 --to-cluster west --map-network lan=lan-west
   novacron vm migrate db1 --pool ceph")]
     Migrate {
         #[command(flatten)]
@@ -185,8 +190,14 @@ pub(crate) enum VmCommand {
         /// Migrate to this host [default: chosen by the scheduler]
         #[arg(long, value_name = "HOST")]
         to: Option<String>,
+        /// Migrate to this peer cluster, which chooses the host
+        #[arg(long, value_name = "PEER", conflicts_with_all = ["to", "pool", "dry_run"])]
+        to_cluster: Option<Name>,
+        #[command(flatten)]
+        mappings: MappingArgs,
         /// Stay on the host and move the disks to this pool; `-` is the host's default location
         #[arg(long, value_name = "POOL", conflicts_with_all = ["to", "auto_converge", "dry_run"])]
+        #[arg(conflicts_with_all = ["map_network", "map_pool"])]
         pool: Option<DestinationPool>,
         /// Move only this disk: a data disk's name, or `root`
         #[arg(long, value_name = "DISK", requires = "pool")]
@@ -200,6 +211,14 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         detach: Detach,
     },
+    /// Decide which cluster owns a VM whose migration between clusters is in doubt
+    ///
+    /// Use this only if the other cluster, or a host in the migration, is lost. The other cluster
+    /// is not asked, so a wrong decision can make the VM run twice.
+    #[command(after_help = "Examples:
+  novacron vm resolve-migration web1 --owner here
+  novacron vm resolve-migration web1 --owner peer")]
+    ResolveMigration(migrate::ResolveArgs),
     /// Pause a VM, keeping it in memory
     Pause(VmActionArgs),
     /// Resume a paused VM, even if it was paused outside NovaCron
@@ -266,6 +285,11 @@ pub(crate) enum VmCommand {
         /// Name or ID of the VM
         vm: String,
     },
+    /// Compare the price of a VM on your own hosts and on cloud hosts
+    #[command(after_help = "Examples:
+  novacron vm estimate --cpus 4 --memory 16GiB --disk 100GiB
+  novacron vm estimate web1")]
+    Estimate(cloud::EstimateArgs),
     /// Chart a VM's resource usage over time
     Metrics {
         /// Name or ID of the VM
@@ -327,8 +351,10 @@ pub(crate) enum VmCommand {
 pub(crate) struct VmFilter {
     #[command(flatten)]
     scope: resource::ProjectScope,
+    #[command(flatten)]
+    clusters: super::federation::view::ClusterScope,
     /// List only VMs on this host
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", conflicts_with = "all_clusters")]
     host: Option<String>,
     /// List only VMs in this state
     #[arg(long, value_parser = ["pending", "placed", "preparing", "stopped", "running", "paused",
@@ -402,6 +428,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             await_operation(invocation, &args.name, import::import(invocation, &args)?, args.detach)
         }
         VmCommand::Export(args) => export::run(invocation, &args),
+        VmCommand::List(filter) if filter.clusters.all_clusters => {
+            super::federation::view::vms(invocation, filter.scope, &filter.query())
+        }
         VmCommand::List(filter) => {
             resource::list_in(invocation, filter.scope, &filter.query(), view::list)
         }
@@ -431,19 +460,22 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             let request = MoveDisks { pool, disk };
             vms.change(invocation, detach, |vm| client.post(&format!("{vm}/move-disks"), &request))
         }
-        VmCommand::Migrate { vms, to, auto_converge, dry_run: true, .. } => {
+        VmCommand::Migrate { vms, to, mappings, auto_converge, dry_run: true, .. } => {
+            let mappings = mappings.mappings();
             let vm = resolve::find::<VmView>(client, &vms.vm.unwrap_or_default())?.view;
             let target = format!("/vms/{}/migrate?dry_run=true", vm.meta.id);
-            let plan: JsonResponse<MigrationPlan> =
-                client.post(&target, &MigrateVm { to, auto_converge })?;
+            let plan: JsonResponse<MigrationPlan> = client
+                .post(&target, &MigrateVm { to, auto_converge, to_cluster: None, mappings })?;
             let render = || Ok(view::migration_plan(&vm.meta.name, &plan.view));
             invocation.output.show(&plan.value, render)
         }
-        VmCommand::Migrate { vms, to, auto_converge, detach, .. } => {
-            let request = MigrateVm { to, auto_converge };
+        VmCommand::Migrate { vms, to, to_cluster, mappings, auto_converge, detach, .. } => {
+            let request =
+                MigrateVm { to, auto_converge, to_cluster, mappings: mappings.mappings() };
             let change = |target: &str| client.post(&format!("{target}/migrate"), &request);
             vms.change(invocation, detach, change)
         }
+        VmCommand::ResolveMigration(args) => migrate::resolve(invocation, &args),
         VmCommand::Pause(args) => action(args, "pause"),
         VmCommand::Resume(args) => action(args, "resume"),
         VmCommand::Reset(args) => action(args, "reset"),
@@ -460,6 +492,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
             let change = |target: &str| client.delete(&format!("{target}{query}"))?.json();
             vms.change(invocation, detach, change)
         }
+        VmCommand::Estimate(args) => cloud::estimate(invocation, &args),
         VmCommand::Explain { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let target = format!("/vms/{}/explain", vm.view.meta.id);
@@ -485,7 +518,9 @@ impl VmCommand {
             Some(LocalRequest::Stop { vm: args.vms.vm.clone()?, how: args.request() })
         };
         Some(match self {
-            Self::List(filter) if filter.query().is_empty() => vec![LocalRequest::List],
+            Self::List(filter) if filter.query().is_empty() && !filter.clusters.all_clusters => {
+                vec![LocalRequest::List]
+            }
             Self::Start(args) => vec![LocalRequest::Start { vm: args.vms.vm.clone()? }],
             Self::Stop(args) => vec![stop(args)?],
             Self::Restart(args) => {
@@ -572,6 +607,9 @@ fn summary(invocation: &Invocation, name: &Name, operation: &OperationView) -> C
     let took = invocation.took();
     match invocation.client()?.get::<VmView>(&format!("/vms/{}", encode(&operation.subject.id))) {
         Ok(vm) => Ok(format!("{} ({took})\n", view::state_summary(&vm.view))),
+        Err(error) if error.is(ProblemCode::NotFound) && operation.kind == "migrate-vm" => {
+            Ok(format!("{name} has migrated to another cluster ({took})\n"))
+        }
         Err(error) if error.is(ProblemCode::NotFound) => {
             Ok(format!("{name} is deleted ({took})\n"))
         }

@@ -6,6 +6,7 @@
 mod alert;
 mod backup;
 mod cluster;
+mod federation;
 mod host;
 mod identity;
 mod image;
@@ -108,6 +109,7 @@ impl Transaction<'_> {
             Command::Audit(command) => self.execute_audit(command),
             Command::Backup(command) => self.execute_backup(command),
             Command::Cluster(command) => self.execute_cluster(command),
+            Command::Federation(command) => self.execute_federation(command),
             Command::Group(command) => self.execute_group(command),
             Command::Host(command) => self.execute_host(command),
             Command::Login(command) => self.execute_login(command),
@@ -155,6 +157,7 @@ impl Transaction<'_> {
         match command {
             C::SetInventory { host, inventory } => self.set_inventory(*host, inventory),
             C::SetConnectivity { hosts } => self.set_connectivity(hosts),
+            C::SetCredentials { host, secret } => self.set_credentials(*host, secret.as_ref()),
             C::Cordon { host, reason } => self.set_cordon(*host, Some(reason)),
             C::Uncordon { host } => self.set_cordon(*host, None),
             C::Drain { host, reason, parallel, operation } => {
@@ -183,7 +186,7 @@ impl Transaction<'_> {
     fn execute_vm(&mut self, command: &VmCommand) -> ApplyResult {
         use VmCommand as C;
         match command {
-            C::Create(vm) => self.create_vm(vm),
+            C::Create(vm) => self.create_reserved_vm(vm),
             C::Clone { source, new, expected } => self.clone_vm(*source, new, *expected),
             C::Adopt { host, vm } => self.adopt_vm(*host, vm),
             C::SetSpec { vm, spec, operation, expected } => {

@@ -12,6 +12,7 @@ mod audit;
 mod backup;
 mod cluster;
 mod envelope;
+mod federation;
 mod group;
 mod host;
 mod key;
@@ -29,6 +30,7 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, ImageId, Labels, LogIndex, MemberId, Name, OperationId};
 use serde::{Deserialize, Serialize};
 
+use crate::resources::federation::recovery::RecoveryCommand;
 use crate::resources::{AnyManifest, Kind, ResourceId};
 
 pub use self::alert::AlertCommand;
@@ -36,6 +38,7 @@ pub use self::audit::AuditCommand;
 pub use self::backup::{BackupCommand, NewBackup};
 pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
+pub use self::federation::{FederationCommand, PeerCommand, PeerRedemption};
 pub use self::group::GroupCommand;
 pub use self::host::{FailoverScope, HostCommand};
 pub use self::key::{KeyCommand, ResealedValue};
@@ -47,6 +50,7 @@ pub use self::schedule::ScheduleCommand;
 pub use self::upgrade::{MemberRelease, UpgradeCommand, UpgradeProgress};
 pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
+pub use crate::resources::federation::cluster_move::MoveCommand;
 pub use crate::resources::vm::action::VmAction;
 pub use crate::store::Manifest;
 
@@ -75,6 +79,7 @@ pub enum Command {
     Repository(RepositoryCommand),
     Schedule(ScheduleCommand),
     Upgrade(UpgradeCommand),
+    Federation(FederationCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -101,10 +106,17 @@ impl Command {
         match self {
             Self::Vm(VmCommand::Create(vm) | VmCommand::Adopt { vm, .. }) => is_plain(&vm.spec),
             Self::Vm(VmCommand::SetSpec { spec, .. }) => is_plain(spec),
+            Self::Federation(FederationCommand::Move(MoveCommand::Accept { offer, .. })) => {
+                is_plain(&offer.spec)
+            }
             Self::Create(AnyManifest::InstanceGroup(group))
             | Self::Update { manifest: AnyManifest::InstanceGroup(group), .. } => {
                 is_plain(&group.spec.template)
             }
+            Self::Federation(FederationCommand::Recovery(RecoveryCommand::Receive {
+                report,
+                ..
+            })) => report.vms().iter().any(|vm| is_plain(&vm.spec)),
             Self::Host(HostCommand::ResyncVms { held, .. }) => {
                 held.iter().any(|(vm, _)| is_plain(&vm.spec))
             }
@@ -158,6 +170,7 @@ impl Command {
                 | UpgradeCommand::RollBack
                 | UpgradeCommand::Progress { .. },
             ) => Version::FIRST,
+            Self::Federation(_) => Version::FEDERATION,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),
@@ -186,7 +199,7 @@ macro_rules! impl_from {
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
 impl_from!(Backup(BackupCommand), Key(KeyCommand), Rebalance(RebalanceCommand));
-impl_from!(Repository(RepositoryCommand));
+impl_from!(Repository(RepositoryCommand), Federation(FederationCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 
 /// Raft commands that register VM boot images and track where their data is stored.

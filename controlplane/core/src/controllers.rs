@@ -4,6 +4,7 @@
 pub mod alert;
 pub mod autopilot;
 pub mod ca_rotation;
+pub mod cluster_move;
 pub mod fleet;
 pub mod group;
 pub mod lease;

@@ -5,6 +5,7 @@ pub mod alert;
 pub mod backup;
 pub mod cluster;
 pub mod event;
+pub mod federation;
 pub mod host;
 pub mod identity;
 pub mod image;
@@ -63,6 +64,10 @@ macro_rules! registry {
             Network(networks: novacron_protocol::network::NetworkSpec),
             Pool(pools: pool::StoragePoolSpec),
             Drill(drills: cluster::drill::DrillSpec),
+            Peer(peer_clusters: federation::peer::PeerClusterSpec),
+            PeerToken(peer_tokens: federation::peer::PeerTokenSpec),
+            Reservation(reservations: federation::reservation::ReservationSpec),
+            RecoveryPlan(recovery_plans: novacron_protocol::federation::recovery::RecoveryPlanSpec),
         }
     };
 }
@@ -76,6 +81,12 @@ pub trait Kind: Spec {
     fn any_manifest(manifest: Manifest<Self>) -> AnyManifest;
     fn store(resources: &Resources) -> &Store<Self>;
     fn store_mut(resources: &mut Resources) -> &mut Store<Self>;
+}
+
+/// Whether a snapshot omits `store`, so that a cluster that does not use a newer kind keeps writing
+/// the snapshots of the first release.
+fn is_unused<S: Spec>(store: &Store<S>) -> bool {
+    S::SINCE > Version::FIRST && store.is_empty()
 }
 
 macro_rules! define_kinds {
@@ -96,7 +107,9 @@ macro_rules! define_kinds {
         /// All resources in the cluster state, with one store per resource kind.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
-        pub struct Resources { $(pub(crate) $field: Store<$spec>,)* }
+        pub struct Resources {
+            $(#[serde(skip_serializing_if = "is_unused")] pub(crate) $field: Store<$spec>,)*
+        }
 
         impl ResourceId {
             pub fn kind(self) -> ResourceKind {
@@ -161,10 +174,12 @@ impl ResourceKind {
             Self::Repository => AccessKind::Repositories,
             Self::Pool => AccessKind::Pools,
             Self::Drill => AccessKind::Drills,
+            Self::Peer | Self::PeerToken => AccessKind::Peers,
             Self::Network => AccessKind::Networks,
             Self::Host => AccessKind::Hosts,
             Self::Image => AccessKind::Images,
             Self::Vm | Self::InstanceGroup => AccessKind::Vms,
+            Self::Reservation | Self::RecoveryPlan => AccessKind::Vms,
             Self::Operation => AccessKind::Operations,
             Self::Project => AccessKind::Projects,
             Self::Role => AccessKind::Roles,

@@ -4,12 +4,14 @@
 //! integers so that all members agree. [`explain`] does both for every host. [`choose`] and the
 //! leader's [`HostIndex`] reach the same choice with less work.
 
+pub mod cloud;
 pub(crate) mod colocation;
 pub mod dedicated;
 pub mod drain;
 pub mod failover;
 pub mod filter;
 mod fit;
+pub mod global;
 mod index;
 pub mod network;
 pub mod platform;

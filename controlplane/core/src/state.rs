@@ -5,11 +5,13 @@
 mod access;
 mod alert;
 mod backup;
+mod cloud;
 mod cost;
 pub mod credentials;
 pub mod group;
 mod idempotency;
 mod network;
+mod peer;
 mod policy;
 mod pool;
 mod project;
@@ -46,6 +48,8 @@ use crate::resources::alert::AlertState;
 use crate::resources::backup::schedule::ScheduleActivity;
 use crate::resources::cluster::Disarmed;
 use crate::resources::event::EventLog;
+use crate::resources::federation::cluster_move::FinishedMove;
+use crate::resources::federation::reservation::ReservationKey;
 use crate::resources::host::{Host, HostKey, ResourceUsage};
 use crate::resources::identity::login::AccessTokenKeys;
 use crate::resources::identity::pki::PkiState;
@@ -96,6 +100,8 @@ pub struct State {
     pub(crate) usage_ledger: UsageLedger,
     pub(crate) network_ledger: NetworkLedger,
     pub(crate) schedule_activities: OrdMap<ObjectId, Arc<ScheduleActivity>>,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) finished_moves: OrdMap<OperationId, FinishedMove>,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -257,6 +263,10 @@ impl State {
         let vms = self.vms_on(host).map(Vm::usage);
         let replicas = self.replicas_on(host).filter_map(|vm| vm.status.replicas.on(host));
         let all = vms.chain(replicas.map(Replica::usage));
+        let reservations = self.reservations_with(ReservationKey::Host(host));
+        let all = all.chain(reservations.map(|it| it.spec.usage.clone()));
+        let for_peers = self.plan_replicas_on(host).filter_map(|it| Some(it.reservation()?.1));
+        let all = all.chain(for_peers);
         all.fold(ResourceUsage::default(), |sum, usage| sum.plus(&usage))
     }
 
@@ -298,7 +308,10 @@ impl State {
 
     /// Whether a VM's migration may throttle the guest's CPUs to converge.
     pub fn auto_converges(&self, id: VmId) -> bool {
-        self.vm(id).and_then(|vm| vm.status.migration.as_ref()).is_none_or(|it| it.auto_converge)
+        self.vm(id).is_none_or(|vm| {
+            vm.status.migration.as_ref().is_none_or(|it| it.auto_converge)
+                && vm.status.cluster_move.as_ref().is_none_or(|it| it.auto_converge)
+        })
     }
 
     /// Operations that have not ended, oldest first.
@@ -406,6 +419,9 @@ impl State {
         let involved = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
         let mut replicas: Vec<DesiredReplica> =
             involved.filter_map(|vm| vm.desired_replica(host.meta.id)).collect();
+        let planned = self.plan_entries_on(host.meta.id);
+        replicas.retain(|replica| planned.iter().all(|entry| entry.vm != replica.vm));
+        replicas.extend(planned);
         let retained = &host.status.retained_replicas;
         replicas.retain(|replica| !retained.contains_key(&replica.vm));
         replicas.extend(retained.iter().map(|(&vm, project)| DesiredReplica {
@@ -422,6 +438,8 @@ impl State {
             vms,
             replicas,
             pools: self.desired_pools(host),
+            foreign_clusters: self.foreign_trust_on(host.meta.id),
+            cloud: self.desired_cloud(host),
             schedules: self.desired_schedules(host.meta.id),
             networks: self.desired_networks(host),
             firewall: self.desired_firewall(host.meta.id),
@@ -437,6 +455,9 @@ impl State {
     pub(crate) fn is_replica_update(&self, host: HostId, report: &ObservedReplica) -> bool {
         if self.is_retaining_replica(host, report.vm) {
             return report.status == ReplicaStatus::Receiver(None);
+        }
+        if let Some((plan, member)) = self.observed_member(host, report) {
+            return plan.status.member(report.vm) != Some(&member);
         }
         self.vm(report.vm).is_some_and(|vm| vm.is_replica_update(host, &report.status))
     }
@@ -468,6 +489,7 @@ impl State {
         vm.status.host == Some(host)
             && vm.status.migration.as_ref().is_none_or(is_over)
             && vm.status.disk_move.is_none()
+            && !vm.may_be_in_other_cluster()
     }
 
     pub(crate) fn is_connected(&self, host: HostId) -> bool {

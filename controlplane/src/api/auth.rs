@@ -7,6 +7,7 @@ pub mod bearer;
 pub(crate) mod caller;
 pub(crate) mod cookies;
 pub(crate) mod counts;
+pub(crate) mod forward;
 mod hash_queue;
 pub(crate) mod jwt;
 pub(crate) mod limits;

@@ -18,6 +18,7 @@ use crate::clock::Clock;
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
 use crate::config::LimitsConfig;
+use crate::federation::Federation;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
@@ -32,6 +33,7 @@ use crate::telemetry::spans::SpanForwarder;
 pub struct ApiContext {
     pub cluster: ClusterHandle,
     pub peers: PeerSessions,
+    pub federation: Federation,
     pub keyring: Keyring,
     pub blobs: BlobStore,
     pub telemetry: Telemetry,
@@ -54,6 +56,7 @@ pub struct ApiContext {
 pub(crate) struct Api {
     pub(crate) cluster: ClusterHandle,
     pub(crate) peers: PeerSessions,
+    pub(crate) federation: Federation,
     pub(crate) keyring: Keyring,
     pub(crate) blobs: BlobStore,
     pub(crate) telemetry: Telemetry,
@@ -90,6 +93,7 @@ impl Api {
         let ApiContext {
             cluster,
             peers,
+            federation,
             keyring,
             blobs,
             oidc,
@@ -127,6 +131,7 @@ impl Api {
             },
             cluster,
             peers,
+            federation,
             keyring,
             blobs,
             telemetry,

@@ -14,11 +14,11 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use futures_util::future::BoxFuture;
 use novacron_controlplane_core::store::default_project;
 use novacron_daemon::trace;
-use novacron_protocol::RequestId;
 use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::{API_BODY_BYTES_MAX, PUBLIC_BODY_BYTES_MAX};
+use novacron_protocol::{Name, RequestId, UserId};
 use novacron_transport::Endpoint;
 use tracing::{Instrument as _, Span};
 use uuid::Uuid;
@@ -27,6 +27,7 @@ use super::auth::audit;
 use super::auth::authenticate::request_key;
 use super::auth::authorize::{RouteAccess, authorize};
 use super::auth::caller::Caller;
+use super::auth::forward;
 use super::auth::limits::RequestPermit;
 use super::context::{Api, SharedApi};
 use super::http::body;
@@ -36,6 +37,7 @@ use super::http::problem::ApiError;
 use super::http::server::ClientConnection;
 use super::random;
 use crate::cluster::Consistency;
+use crate::federation::ForwardedCaller;
 
 /// Time to wait for the latest state before a denial based on the local state becomes final.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,6 +113,7 @@ async fn handle_request(
     let id = random::uuid(api.clock.timestamp());
     let (mut parts, body) = request.into_parts();
     let address = ClientConnection::of(&parts).map(|connection| connection.client.ip());
+    let address = address.or_else(|| Some(parts.extensions.get::<ForwardedCaller>()?.address));
     let origin = RequestOrigin::new(
         RequestId::from_uuid(id),
         address,
@@ -123,14 +126,23 @@ async fn handle_request(
     let (body, rest) = body::reclaimable(body);
     let (mut caller, mut span) = (None, Span::none());
     let response = match admit(&api, rule, &origin, &mut caller, &mut parts, body).await {
-        Ok((body, _permit)) => {
+        Ok(Admitted { body, peer, _permit }) => {
             // Only authorized requests are traced, so that outsiders cannot flood the collector.
             if caller.is_some() {
                 span = api.spans.request_span(&parts, &route);
                 trace::set(&span, "novacron.request.id", id);
             }
-            let request = Request::from_parts(parts, body);
-            let response = handler(request, Arc::clone(&api)).instrument(span.clone()).await;
+            let response = match (&caller, peer) {
+                (Some(caller), Some(peer)) => {
+                    let sent =
+                        forward::forward_request(&api, caller, rule.access, &peer, parts, body);
+                    Box::pin(sent).instrument(span.clone()).await.into_response()
+                }
+                _ => {
+                    let request = Request::from_parts(parts, body);
+                    handler(request, Arc::clone(&api)).instrument(span.clone()).await
+                }
+            };
             match cache {
                 Some(cache) => cache.apply_to_json(response).await,
                 None => response,
@@ -183,6 +195,14 @@ async fn handle_request(
     response
 }
 
+/// A request that has passed the access checks.
+struct Admitted {
+    body: Body,
+    /// The peer cluster that must handle the request instead of this one.
+    peer: Option<Name>,
+    _permit: Option<RequestPermit>,
+}
+
 /// Authorizes a request, then stores the caller and the query parameters in its extensions; a
 /// public route gets the origin instead. If the route streams its body, the body is returned
 /// unread. Otherwise the body is buffered in the extensions too.
@@ -195,25 +215,37 @@ async fn admit(
     identified: &mut Option<Caller>,
     parts: &mut Parts,
     mut body: Body,
-) -> Result<(Body, Option<RequestPermit>), ApiError> {
+) -> Result<Admitted, ApiError> {
     // A failed liveness probe would restart the member, and so end the fault.
     if api.drill_endpoint.as_ref().is_some_and(Endpoint::has_fault) && parts.uri.path() != "/health"
     {
         let stopped = ApiError::new(ProblemCode::Unavailable, "a drill has stopped this member");
         return Err(stopped.retry_after(Duration::from_secs(1)));
     }
-    if rule.access == RouteAccess::Public {
+    let forwarded = parts.extensions.remove::<ForwardedCaller>();
+    if rule.access == RouteAccess::Public && forwarded.is_none() {
         if !rule.streams_body && parts.method != Method::GET {
             let bytes = body::buffer(std::mem::take(&mut body), PUBLIC_BODY_BYTES_MAX).await?;
             parts.extensions.insert(BufferedBody(bytes));
         }
         parts.extensions.insert(origin.clone());
-        return Ok((body, None));
+        return Ok(Admitted { body, peer: None, _permit: None });
     }
-    let principal = api.authenticator.authenticate(parts).await?;
-    let caller = identified.insert(Caller::new(principal, default_project(), origin.clone()));
-    let permit = api.limits.admit(caller.user)?;
+    let caller = identified.insert(match &forwarded {
+        Some(forwarded) => forward::identify(api, forwarded, origin)?,
+        None => {
+            let principal = api.authenticator.authenticate(parts).await?;
+            Caller::new(principal, default_project(), origin.clone())
+        }
+    });
+    // The users of a peer share one rate limit, because the peer can invent any number of them.
+    let account = caller.peer().map_or(caller.user, |peer| UserId::from_uuid(peer.as_uuid()));
+    let permit = Some(api.limits.admit(account)?);
     let mut params = QueryParams::of(&parts.uri)?;
+    if forwarded.is_some() {
+        forward::check_forwarded(rule.access, &params)?;
+    }
+    let peer = forward::take_target(api, rule.access, &mut params)?;
     if let Some(project) = params.one("project")? {
         caller.project = project;
     }
@@ -235,11 +267,14 @@ async fn admit(
     }
     if !rule.streams_body {
         let bytes = body::buffer(std::mem::take(&mut body), API_BODY_BYTES_MAX).await?;
+        if peer.is_some() {
+            return Ok(Admitted { body: bytes.into(), peer, _permit: permit });
+        }
         caller.request = request_key(caller.user, parts, &bytes)?;
         parts.extensions.insert(BufferedBody(bytes));
     }
     parts.extensions.insert((caller.clone(), params));
-    Ok((body, Some(permit)))
+    Ok(Admitted { body, peer, _permit: permit })
 }
 
 /// Authorizes a request, and only then charges it to its project's rate limit, so that outsiders

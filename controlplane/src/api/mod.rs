@@ -16,7 +16,7 @@ mod find;
 pub mod http;
 mod middleware;
 mod openapi;
-mod random;
+pub(crate) mod random;
 mod request;
 mod routes;
 mod v1;

@@ -119,6 +119,7 @@ fn parameters(group: &RouteGroup, route: &Route) -> Vec<Value> {
     }
     if access.in_project() {
         add("query", "project", "The project to act in; `default` if omitted", &string);
+        add("query", "cluster", "The peer cluster to act in; this one if omitted", &string);
     }
     if access.in_project() && group.verb_of(route) == Some(ResourceVerb::List) {
         let flag = json!({ "type": "boolean" });

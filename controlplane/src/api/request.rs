@@ -7,23 +7,26 @@ use std::sync::atomic::Ordering;
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::Method;
 use axum::http::request::Parts;
+use axum::response::Response;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::store::Object;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
-use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::{IDEMPOTENCY_KEY_HEADER, ProblemCode};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::AuditResult;
 use novacron_protocol::identity::project::{ProjectSpec, unless_default};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, LogIndex, Name, OperationId};
+use novacron_protocol::{ClusterId, HostId, LogIndex, Name, OperationId};
 use uuid::Uuid;
 
 use super::auth::caller::Caller;
+use super::auth::forward::{self, OutgoingRequest};
 use super::context::SharedApi;
+use super::http::ShutdownSignal;
 use super::http::extract::{QueryParams, if_match};
 use super::http::problem::ApiError;
 use super::{find, random};
@@ -234,6 +237,42 @@ impl RequestContext {
         request: &CallRequest,
     ) -> Result<CallResponse, ApiError> {
         Ok(self.api.peers.call(Peer::Host(host), TrafficClass::Command, request).await?.0)
+    }
+
+    /// Fails with 403 if a peer forwarded the request. A route that makes this cluster call its own
+    /// peers needs this check, because trust is not transitive.
+    pub(crate) fn refuse_peers(&self) -> Result<(), ApiError> {
+        if self.caller.peer().is_none() {
+            return Ok(());
+        }
+        let detail = "a peer cannot make a request that involves this cluster's peers";
+        Err(ApiError::new(ProblemCode::Forbidden, detail)
+            .hint("log in to this cluster, and send the request there"))
+    }
+
+    /// Runs a request in the cluster `peer`, as the caller and in the caller's project. `uri` is a
+    /// path and query. The peer's problem document becomes the error.
+    pub(crate) async fn forward(
+        &self,
+        peer: ClusterId,
+        method: Method,
+        uri: &str,
+        json: Option<Vec<u8>>,
+        idempotency_key: Option<&str>,
+    ) -> Result<Response, ApiError> {
+        self.refuse_peers()?;
+        let media_type = json.as_ref().map(|_| ("content-type", "application/json"));
+        let key = idempotency_key.map(|key| (IDEMPOTENCY_KEY_HEADER, key));
+        let headers = media_type.into_iter().chain(key);
+        let request = OutgoingRequest {
+            method,
+            uri: uri.to_owned(),
+            headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            body: json.unwrap_or_default().into(),
+            class: TrafficClass::Command,
+            stopping: ShutdownSignal::default(),
+        };
+        Box::pin(forward::send(&self.api, &self.caller, peer, request)).await
     }
 
     fn envelope(&self, command: Command) -> Envelope {

@@ -5,6 +5,7 @@ mod backup;
 mod blob;
 mod cluster;
 mod event;
+mod federation;
 mod host;
 mod identity;
 mod image;
@@ -25,7 +26,7 @@ use super::routes::RouteTable;
 /// List each resource kind after the kinds that it depends on, because `novacron apply` creates
 /// resources in this order.
 pub(super) fn routes() -> RouteTable {
-    RouteTable(vec![
+    let mut groups = vec![
         about::health_group(),
         about::group(),
         identity::oidc::group(),
@@ -74,5 +75,7 @@ pub(super) fn routes() -> RouteTable {
         scheduling::forecast::group(),
         scheduling::rebalance::group(),
         cluster::drill::group(),
-    ])
+    ];
+    groups.extend(federation::groups());
+    RouteTable(groups)
 }

@@ -70,7 +70,7 @@ impl RepositoryWorker<'_> {
         let (context, state) = (self.context, self.context.state());
         let home =
             self.repository.spec.settings.host.as_ref().and_then(|it| state.host_by_name(it));
-        let mut machines: Vec<_> = (state.hosts())
+        let mut machines: Vec<_> = (state.own_hosts())
             .filter(|host| home.is_none_or(|home| home.site() == host.site()))
             .map(|host| (Peer::Host(host.meta.id), host.to_string()))
             .collect();

@@ -27,6 +27,7 @@ use novacron_daemon::{Clock, trace};
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
@@ -479,6 +480,9 @@ fn send_desired_set(
     host: HostId,
 ) -> bool {
     let Some(mut set) = state.desired_set(host) else { return false };
+    if session.version() < Version::FEDERATION {
+        set.strip_federation();
+    }
     // Never send a VM without its user-data: the guest would boot as a new, unconfigured instance.
     for vm in &mut set.vms {
         match keyring.open_vm(vm) {
@@ -506,6 +510,11 @@ fn send_desired_set(
             Err(KeyringError::Locked(_)) => return false,
             Err(error) => tracing::error!(repository = %access.name, %error, "cannot read the key"),
         }
+    }
+    match set.cloud.as_deref_mut().map_or(Ok(()), |cloud| keyring.open_cloud(cloud)) {
+        Ok(()) => {}
+        Err(KeyringError::Locked(_)) => return false,
+        Err(error) => tracing::error!(%host, %error, "cannot read the cloud credentials"),
     }
     let mut signed = SignedDesiredSet::unsigned(&set);
     let text = signed.signing_input(host);

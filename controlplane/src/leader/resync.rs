@@ -149,10 +149,9 @@ impl HostResyncer {
         }
         let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
         let (count, generation) = (vms.len(), desired.generation);
-        let replicas = desired
-            .replicas
-            .into_iter()
-            .filter(|it| !matches!(it.side, ReplicationSide::Sender { .. }));
+        let replicas = desired.replicas.into_iter().filter(|it| {
+            !matches!(it.side, ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. })
+        });
         let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
         for held in batches(desired.vms.into_iter().zip(states))? {
             self.propose(HostCommand::ResyncVms { host, held }.into()).await?;

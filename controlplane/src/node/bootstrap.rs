@@ -14,7 +14,7 @@ use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::limits::MEMBERS_MAX;
-use novacron_protocol::version::SUPPORTED;
+use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::{JoinRejection, JoinRequest, JoinResponse, MemberAddress};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
@@ -74,13 +74,25 @@ pub struct NewCluster {
 /// # Errors
 /// If the directory already contains a member or cannot be written.
 pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, BootstrapError> {
+    init_with_version(config, name, clock, SUPPORTED.newest)
+}
+
+/// Like [`init`], with the cluster version that an older release would choose.
+///
+/// # Errors
+/// As for [`init`].
+pub fn init_with_version(
+    config: &Config,
+    name: Name,
+    clock: &Clock,
+    version: Version,
+) -> Result<NewCluster, BootstrapError> {
     let dir = prepare(&config.data_dir)?;
     let cluster = ClusterId::from_uuid(Uuid::now_v7());
     let first = FirstMember::new(config, ClusterAuthority::create(cluster)?, MemberId(1), "admin")?;
     let (member, admin) = (first.member.clone(), first.admin.clone());
     let command = ClusterCommand::Initialise { cluster, name, member, admin }.into();
-    let envelope =
-        Envelope { version: SUPPORTED.newest, ..Envelope::system(clock.timestamp(), command) };
+    let envelope = Envelope { version, ..Envelope::system(clock.timestamp(), command) };
     let mut state = State::default();
     state.apply(FIRST_INDEX, &envelope).map_err(unexpected)?;
     let context = first.save(&dir, &state, FIRST_TERM)?;
@@ -171,8 +183,8 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
     let welcome = match novacron_transport::join::join_any(token, &join).await? {
         JoinResponse::Member(welcome) => welcome,
         JoinResponse::Rejected(rejection) => return Err(rejection.into()),
-        JoinResponse::Host(_) => {
-            return Err(unexpected("the cluster sent a join response for a host, not a member"));
+        JoinResponse::Host(_) | JoinResponse::Peer { .. } => {
+            return Err(unexpected("the cluster sent a join response that is not for a member"));
         }
     };
     let identity = request.into_identity_with(&welcome.certificate, welcome.trust.clone())?;

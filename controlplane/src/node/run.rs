@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, systemd};
+use novacron_protocol::limits::PEERS_MAX;
 use novacron_protocol::wire::call::CallRejection;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_protocol::{DialAddress, MemberId, Millis};
@@ -29,6 +30,7 @@ use crate::blobs::{self, BlobError, BlobStore};
 use crate::cluster::ClusterHandle;
 use crate::cluster::audit::Auditor;
 use crate::config::Config;
+use crate::federation::{Federation, FederationContext};
 use crate::leader::forecast::ForecastService;
 use crate::leader::group::GroupService;
 use crate::leader::rebalance::RebalanceService;
@@ -186,7 +188,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         UpgradeService::new(cluster.clone(), peers.clone(), blobs.clone(), Arc::clone(&requests));
     tokio::spawn(upgrades.clone().run(clock));
     let drill_endpoint = config.chaos.enabled.then(|| endpoint.clone());
+    let (foreign_sessions_tx, foreign_sessions) = mpsc::channel(PEERS_MAX);
     let sessions = Arc::new(SessionServer {
+        foreign_sessions: foreign_sessions_tx,
         drill_endpoint: drill_endpoint.clone(),
         upgrades,
         keyring: keyring.clone(),
@@ -302,7 +306,18 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     }));
 
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests));
+    let federation = Federation::new(FederationContext {
+        cluster: cluster.clone(),
+        endpoint: endpoint.clone(),
+        peers: peers.clone(),
+        keyring: keyring.clone(),
+        blobs: blobs.clone(),
+        auditor: auditor.clone(),
+        queries: queries.clone(),
+        clock,
+    });
     let context = ApiContext {
+        federation: federation.clone(),
         drill_endpoint,
         requests,
         keyring: keyring.clone(),
@@ -325,6 +340,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         let _ = api_stopped.await;
     };
     let router = api::router(context);
+    federation.start(router.clone(), foreign_sessions);
     let api = api_runtime.spawn(api::serve(listener, tls, router, config.limits, shutdown));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));

@@ -1,13 +1,16 @@
-//! Admits hosts and members that present a join token, and renews their certificates.
+//! Admits hosts, members and peer clusters that present a token, and renews node certificates.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use novacron_controlplane_core::command::{ClusterCommand, HostCommand, Redemption};
+use novacron_controlplane_core::command::{
+    ClusterCommand, HostCommand, PeerCommand, PeerRedemption, Redemption,
+};
 use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_daemon::Clock;
+use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::wire::join::{
     AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress,
@@ -16,6 +19,7 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{HostId, MemberId, Millis, RequestId};
 use novacron_transport::pki::authority::key_digest;
+use novacron_transport::pki::trust::check_contact;
 use novacron_transport::{AuthorityError, JoinExchange, Peer, RevokedSet};
 use uuid::Uuid;
 
@@ -45,6 +49,10 @@ impl Admission {
             }
             AdmissionRequest::Reenrol(proof) => {
                 ("re-enrolment".to_owned(), self.reenrol(proof, from.to_string()).await)
+            }
+            AdmissionRequest::Peer(peer) => {
+                let action = format!("peering with cluster {}", peer.cluster);
+                (action, Box::pin(self.admit_peer(peer, from.to_string())).await)
             }
         };
         let response = match result {
@@ -179,6 +187,36 @@ impl Admission {
         let (cluster, trust) = (authority.cluster(), authority.trust().clone());
         let members = addresses(&state);
         Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members }))
+    }
+
+    /// Makes the cluster that presents a peer token a peer.
+    async fn admit_peer(
+        &self,
+        request: &PeeringRequest,
+        from: String,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let unavailable = |error: ClusterError| JoinRejection::Unavailable(error.to_string());
+        let rejected = |rejection: Rejection| JoinRejection::Rejected(rejection.message);
+        check_contact(request.cluster, &request.contact).map_err(|error| {
+            JoinRejection::Rejected(format!("invalid CA certificates: {error}"))
+        })?;
+        let redemption = PeerRedemption {
+            token: request.token,
+            secret: request.secret.digest(),
+            cluster: request.cluster,
+            contact: request.contact.clone(),
+        };
+        // Checking first keeps requests with invalid tokens out of the Raft log.
+        let state = self.cluster.read(Consistency::Linearizable).await.map_err(unavailable)?.state;
+        state.check_peer_redemption(&redemption, self.clock.timestamp()).map_err(rejected)?;
+        let action = format!("peer with cluster {}", request.cluster);
+        let envelope = self.audited(from, action, PeerCommand::Redeem(redemption).into());
+        let written = self.cluster.propose(envelope).await.map_err(unavailable)?;
+        written.applied.map_err(rejected)?;
+        let authority = self.authority.current();
+        let addresses = addresses(&state).into_iter().map(|member| member.cluster).collect();
+        let contact = PeerContact { trust: authority.trust().clone(), addresses };
+        Ok(JoinResponse::Peer { cluster: authority.cluster(), contact })
     }
 
     /// Wraps the command of a node at address `from`, so that applying it writes an audit record.

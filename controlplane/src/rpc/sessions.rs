@@ -70,6 +70,8 @@ pub struct SessionServer {
     pub metrics: SetOnce<MetricsServices>,
     pub spans: SpanForwarder,
     pub agent_events: mpsc::Sender<AgentEvent>,
+    /// Receives the sessions of peer clusters, which no handler here may serve.
+    pub foreign_sessions: mpsc::Sender<Session>,
     pub snapshot_receiver: SnapshotReceiver,
     pub cluster_info: watch::Receiver<ClusterInfo>,
     pub bandwidth_profiles: BandwidthProfiles,
@@ -143,6 +145,8 @@ impl SessionServer {
                     };
                     runtime.spawn(Arc::clone(&self).serve(session));
                 }
+                // A full queue drops the session, and the peer reconnects.
+                IncomingPeer::Foreign(session) => drop(self.foreign_sessions.try_send(session)),
                 IncomingPeer::Rejected(rejected) => {
                     let actor = Actor::Unknown { address: rejected.from.ip().to_string() };
                     self.auditor.record(actor, "session", rejected.reason.to_string());

@@ -14,6 +14,7 @@ use novacron_daemon::Clock;
 use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
+use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
 use novacron_protocol::storage::pool::{CephKey, DesiredPool};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
@@ -146,6 +147,15 @@ impl Keyring {
         if let Some(sealed) = vm.spec.cloud_init.sealed_user_data.take() {
             let plain = self.open_cached(SealPurpose::of_vm(vm), &sealed)?;
             vm.spec.cloud_init.user_data = Some(into_text(plain)?);
+        }
+        Ok(())
+    }
+
+    /// Decrypts the credentials of a cloud host.
+    pub(crate) fn open_cloud(&self, cloud: &mut DesiredCloud) -> Result<(), KeyringError> {
+        if let Some((project, sealed)) = cloud.sealed.take() {
+            let plain = self.open_cached(SealPurpose::Project(&project), &sealed)?;
+            cloud.credentials = Some(CloudCredentials(into_text(plain)?));
         }
         Ok(())
     }

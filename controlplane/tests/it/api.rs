@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod conformance;
 mod dashboard;
+mod federation;
 pub(crate) mod fixture;
 mod guests;
 mod hosts;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::common::time::UtcTime;
 use crate::api::resource::ResourceMeta;
 use crate::host::{Connectivity, HostCpu, HostNetworks, HostPlatform};
+use crate::scheduling::cloud::{CloudOffer, SecretRef};
 use crate::scheduling::dedicated::DedicatedPoolView;
 use crate::scheduling::rules::Taint;
 use crate::vm::VmState;
@@ -148,6 +149,12 @@ pub struct HostView {
     /// The virtual CPUs, machine types and firmware that the host offers, if it reports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<HostPlatform>,
+    /// What a cloud host offers. Absent for other hosts, and until the credentials have worked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud: Option<CloudOffer>,
+    /// The secret that holds the credentials of a cloud host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<SecretRef>,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

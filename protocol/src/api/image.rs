@@ -77,3 +77,24 @@ pub struct CatalogueImage {
     pub name: String,
     pub url: String,
 }
+
+/// Request body of `POST /images/{image}/replicate`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReplicateImage {
+    /// The peer that receives the image.
+    pub to_cluster: Name,
+    /// Name of the copy. The default is the image's name.
+    pub name: Option<Name>,
+}
+
+/// Response to `POST /images/{image}/replicate`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImageReplicated {
+    /// The image's name in the peer. A copy that existed before keeps its name.
+    pub name: Name,
+    /// Compressed size of the blobs that the peer lacked.
+    pub sent: ByteCount,
+}

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Name;
 use crate::api::host::HostRef;
+use crate::federation::mapping::VmMappings;
 use crate::migration::{MigrationForecast, MigrationProgress};
 
 /// Request body of `POST /vms/{vm}/migrate`. With an empty body the scheduler chooses the
@@ -18,6 +20,12 @@ pub struct MigrateVm {
     /// guest's dirty rate is several times the link bandwidth.
     #[serde(default)]
     pub auto_converge: bool,
+    /// Name of the peer to migrate to. That cluster chooses the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to_cluster: Option<Name>,
+    /// The networks and pools that the VM uses in `to_cluster`.
+    #[serde(default, skip_serializing_if = "VmMappings::is_empty")]
+    pub mappings: VmMappings,
 }
 
 /// Response to `POST /vms/{vm}/migrate?dry_run=true`: an estimate of the migration.

@@ -10,6 +10,7 @@ use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::api::resource::ResourceMeta;
 use crate::backup::restore::RestoreView;
+use crate::federation::migration::ClusterMigrationView;
 use crate::limits::STOP_GRACE_MAX;
 use crate::network::view::PortView;
 use crate::scheduling::dedicated::DedicatedAssignment;
@@ -172,6 +173,9 @@ pub struct VmView {
     /// The migration in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationView>,
+    /// The migration to or from another cluster. Both clusters list the VM until it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_migration: Option<ClusterMigrationView>,
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,

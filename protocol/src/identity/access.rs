@@ -82,6 +82,8 @@ pub enum AccessKind {
     Upgrades,
     /// Failure drills. `write` injects faults into members, hosts and VMs.
     Drills,
+    /// Peer clusters and the tokens that admit them.
+    Peers,
 }
 
 impl AccessKind {
@@ -110,6 +112,7 @@ impl AccessKind {
             | Self::Receivers
             | Self::Users
             | Self::Roles
+            | Self::Peers
             | Self::JoinTokens => &[Read, Write, Delete],
             Self::Operations | Self::Upgrades | Self::Ha | Self::Drills => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],

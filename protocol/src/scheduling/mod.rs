@@ -1,6 +1,7 @@
 //! Specs and API types of scheduling.
 
 pub mod capacity;
+pub mod cloud;
 pub mod cost;
 pub mod dedicated;
 pub mod forecast;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::cloud::CloudPolicy;
 use crate::encoding::tagged::is_default;
 use crate::limits::{RULES_MAX, SKEW_MAX, TAINTS_MAX, WEIGHT_MAX};
 use crate::{Labels, Name};
@@ -56,6 +57,9 @@ pub struct PlacementRules {
     /// Whether the rebalancer may migrate this VM. Defaults to `true`.
     #[serde(default = "enabled")]
     pub rebalance: bool,
+    /// When the VM may be placed on a cloud host. Defaults to `never`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cloud: CloudPolicy,
 }
 
 /// Relates a VM to other VMs of its project. The rule also constrains the selected VMs.
@@ -138,6 +142,7 @@ impl Default for PlacementRules {
             preempt: false,
             preemptible: false,
             rebalance: true,
+            cloud: CloudPolicy::Never,
         }
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
-use crate::{HostId, Millis, Name, ObjectId, Timestamp, VmId};
+use crate::{ByteCount, ClusterId, HostId, Millis, Name, ObjectId, Timestamp, VmId};
 
 /// Interval between two replications of a VM's disks, written like `15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -36,6 +36,12 @@ pub enum ReplicationSide {
     /// host turns it into volumes, and then reports that it has no replica. The volumes belong to
     /// the given project; `None` is the default project.
     Retain(Option<Name>),
+    /// This host runs the VM and replicates its disks to host `to` of a peer cluster. A new,
+    /// non-zero `request` asks for a copy now; see [`ReplicaStatus::Synced`].
+    PeerSender { cluster: ClusterId, to: HostId, address: SocketAddr, request: u64 },
+    /// This host stores the replica of a peer cluster's VM, and accepts updates from that cluster's
+    /// host `from`. `disks` gives the pool and the virtual size of each disk that it may send.
+    PeerReceiver { cluster: ClusterId, from: Option<HostId>, disks: Vec<(ReplicaFile, ByteCount)> },
 }
 
 /// An agent's report on a disk replica that its host sends or stores.
@@ -52,6 +58,9 @@ pub enum ReplicaStatus {
     /// Error of the last replication attempt, empty on success. At most `REPLICA_ERROR_LEN_MAX`
     /// bytes.
     Sender(String),
+    /// The last replication succeeded, and began after the agent had received this `request` of
+    /// [`ReplicationSide::PeerSender`].
+    Synced(u64),
 }
 
 /// Identifies the content of a replica after and before an update.
@@ -63,14 +72,14 @@ pub struct ReplicaVersion {
 }
 
 /// One file of a VM's disk replica: a disk, the UEFI NVRAM or the TPM state.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
 pub struct ReplicaFile {
     pub role: ReplicaFileRole,
     /// Storage pool in which to place this replicated file if the VM fails over.
     pub pool: Option<Name>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
 pub enum ReplicaFileRole {
     Root,
     Data(Name),

@@ -115,7 +115,7 @@ impl CloudInit {
     }
 
     /// Returns the size in bytes that counts against [`CLOUD_INIT_BYTES_MAX`].
-    fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         /// Encoding overhead per string or list, in bytes.
         const OVERHEAD: usize = 6;
         let text = |text: &Option<String>| OVERHEAD + text.as_ref().map_or(0, String::len);

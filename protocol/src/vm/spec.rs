@@ -17,6 +17,7 @@ use crate::limits::{
     NETWORKS_MAX, PRIORITY_MAX, RPO_MAX, RPO_MIN, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX,
     VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
 };
+use crate::scheduling::cloud::CloudPolicy;
 use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
 use crate::storage::replica::ReplicationInterval;
@@ -274,6 +275,7 @@ impl VmSpec {
         self.drive_errors(&mut errors);
         self.disk_errors(&mut errors);
         self.network_errors(&mut errors);
+        self.cloud_errors(&mut errors);
         if let Some((field, message)) = self.cloud_init.error() {
             errors.push(&format!("cloud_init/{field}"), message);
         }
@@ -363,6 +365,45 @@ impl VmSpec {
         let order = &self.boot_order;
         if order.is_empty() || (1..order.len()).any(|at| order[..at].contains(&order[at])) {
             errors.push("boot_order", "must list at least one device, and none twice");
+        }
+    }
+
+    /// Refuses the fields that a cloud host cannot honour, if the VM may be placed on one. A field
+    /// that is not listed here as supported is refused.
+    fn cloud_errors(&self, errors: &mut SpecErrors) {
+        if self.placement.cloud == CloudPolicy::Never {
+            return;
+        }
+        let mut plain = Self::new(self.cpus, self.memory, self.image);
+        // Normalization assigns device addresses.
+        (plain.root.slot, plain.root.pci_slot) = (self.root.slot, self.root.pci_slot);
+        if let Some(&Nic { slot, pci_slot, .. }) = self.networks.first() {
+            plain.networks = vec![Nic { slot, pci_slot, ..Nic::default() }];
+        }
+        const SUPPORTED: [&str; 12] = [
+            "disk",
+            "labels",
+            "host_labels",
+            "placement",
+            "cloud_init",
+            "priority",
+            "start_order",
+            "start_delay_s",
+            "on_drift",
+            "delete_protection",
+            "stop_timeout",
+            "description",
+        ];
+        let nested = [
+            self.cloud_init.network_config.is_some().then_some("cloud_init/network_config"),
+            self.placement.preempt.then_some("placement/preempt"),
+            self.placement.preemptible.then_some("placement/preemptible"),
+        ];
+        let changed = self.changed_fields(&plain).filter(|field| !SUPPORTED.contains(field));
+        for field in changed.chain(nested.into_iter().flatten()) {
+            let message = "is not supported on cloud hosts; leave it at its default, or set \
+                placement.cloud to `never`";
+            errors.push(field, message);
         }
     }
 

@@ -15,6 +15,7 @@ use crate::limits::{
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
+use crate::scheduling::cloud::{CloudOffer, OFFER_ENTRIES_MAX};
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
@@ -121,6 +122,8 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
     inventory.managed_networks.iter().try_for_each(check_managed_networks)?;
     check_dedicated(&inventory.dedicated)?;
+    let offered = inventory.cloud.as_deref().map_or(0, CloudOffer::longest_list);
+    check_count("entries of a cloud offer", offered, OFFER_ENTRIES_MAX)?;
     let Some(platform) = &inventory.platform else { return Ok(()) };
     check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;

@@ -175,6 +175,8 @@ pub enum CallRequest {
     Upgrade(Box<super::upgrade::NodeRequest>),
     /// Asks a node to apply the fault of a failure drill. Only members may ask.
     InjectFault(crate::api::cluster::drill::NodeFault),
+    /// A request to a member of a peer cluster.
+    Federation(Box<crate::federation::wire::FederationRequest>),
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -260,6 +262,8 @@ pub enum CallResponse {
     InProgress,
     /// The response to [`CallRequest::Upgrade`].
     Upgrade(Box<super::upgrade::NodeReport>),
+    /// The response to [`CallRequest::Federation`].
+    Federation(Box<crate::federation::wire::FederationResponse>),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -4,6 +4,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::federation::peer::{PeerContact, PeeringRequest};
 use crate::identity::pki::TrustBundle;
 use crate::wire::join_token::{JoinRole, Secret};
 use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
@@ -13,6 +14,8 @@ use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
 pub enum AdmissionRequest {
     Join(JoinRequest),
     Reenrol(ReenrolRequest),
+    /// Another cluster asks to become a peer.
+    Peer(PeeringRequest),
 }
 
 /// A host's request to replace a certificate that has expired or whose CA is retired.
@@ -54,6 +57,11 @@ pub enum JoinResponse {
     Host(HostWelcome),
     Member(MemberWelcome),
     Rejected(JoinRejection),
+    /// The requesting cluster is now a peer of `cluster`.
+    Peer {
+        cluster: ClusterId,
+        contact: PeerContact,
+    },
 }
 
 /// Identity, certificates and member addresses for a new host.

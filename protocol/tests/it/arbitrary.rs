@@ -416,6 +416,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             origin,
             retention,
             ports: Vec::new(),
+            cluster_move: None,
         },
     );
     let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))

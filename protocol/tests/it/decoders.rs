@@ -79,6 +79,8 @@ fn decoders() -> Vec<Decoder> {
         Decoder::of::<DesiredSet>("desired set", large, samples::desired()),
         Decoder::of::<CallRequest>("request", large, samples::request()),
         Decoder::of::<CallResponse>("response", large, samples::response()),
+        Decoder::of::<CallRequest>("peer request", large, samples::peer_requests()),
+        Decoder::of::<CallResponse>("peer response", large, samples::peer_responses()),
         Decoder::of::<FromMember>("from member", large, samples::from_member()),
         Decoder::of::<SeriesKey>("series", large, samples::telemetry()),
     ]

@@ -110,6 +110,8 @@ fn rpc_encoding_is_stable() {
             bytes_of("destination-status", samples::destination_status()),
             bytes_of("volume-request", samples::volume_request()),
             bytes_of("replica-file-role", samples::replica_file_role()),
+            bytes_of("request/peer", samples::peer_requests()),
+            bytes_of("response/peer", samples::peer_responses()),
         ]
         .concat()
     );
@@ -139,8 +141,9 @@ fn telemetry_encoding_is_stable() {
 
 #[test]
 fn join_token_format_is_stable() {
-    let lines: Vec<String> =
+    let mut lines: Vec<String> =
         samples::join_token().iter().map(|(name, token)| format!("{name}: {token}")).collect();
+    lines.push(format!("peer: {}", samples::peer_token()));
     insta::assert_snapshot!("join_token", lines.join("\n"));
 }
 

@@ -10,7 +10,14 @@ use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::backup::files::{BackupFileRequest, FileAction, FileQuery, FileReply};
 use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
+use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
+use novacron_protocol::federation::token::PeerToken;
+use novacron_protocol::federation::view::{ClusterSummary, SummaryRequest, SummaryResponse};
+use novacron_protocol::federation::wire::{
+    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
+};
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
+use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::migration::{
@@ -19,7 +26,7 @@ use novacron_protocol::migration::{
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{FileRole, ImageManifest};
 use novacron_protocol::storage::replica::{
-    DesiredReplica, ObservedReplica, ReplicaFileRole, ReplicaStatus, ReplicationSide,
+    DesiredReplica, ObservedReplica, ReplicaFile, ReplicaFileRole, ReplicaStatus, ReplicationSide,
 };
 use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::version::Version;
@@ -139,6 +146,13 @@ samples!(join_request: AdmissionRequest {
             csr: vec![3, 4],
             signature: vec![5, 6],
         }),
+    "peer": AdmissionRequest::Peer(PeeringRequest { token: _, secret: _, cluster: _, contact: _ }) =>
+        AdmissionRequest::Peer(PeeringRequest {
+            token: token_of(JoinRole::Host).id,
+            secret: token_of(JoinRole::Host).secret,
+            cluster: cluster(),
+            contact: contact(),
+        }),
 });
 
 samples!(join_response: JoinResponse {
@@ -162,7 +176,61 @@ samples!(join_response: JoinResponse {
         members: members(),
     }),
     "rejected": JoinResponse::Rejected(_) => JoinResponse::Rejected(JoinRejection::Expired),
+    "peer": JoinResponse::Peer { cluster: _, contact: _ } =>
+        JoinResponse::Peer { cluster: cluster(), contact: contact() },
 });
+
+fn contact() -> PeerContact {
+    PeerContact {
+        trust: TrustBundle::first(vec![3, 4]),
+        addresses: vec![address("192.0.2.1:7410")],
+    }
+}
+
+fn federation_request(request: FederationRequest) -> CallRequest {
+    CallRequest::Federation(Box::new(request))
+}
+
+/// The requests between members of peered clusters that all other work depends on.
+pub(crate) fn peer_requests() -> Samples<CallRequest> {
+    let forwarded = ForwardedRequest {
+        user: ForwardedUser {
+            id: "00000001-0000-7000-8000-000000000000".parse().unwrap(),
+            name: name("ann"),
+            project: name("shop"),
+            permissions: vec![PermissionRule {
+                verbs: vec![Verb::Read],
+                kinds: vec![AccessKind::Vms],
+            }],
+        },
+        method: "GET".to_owned(),
+        uri: "/api/v1/vms?limit=1".to_owned(),
+        headers: vec![("accept".to_owned(), "application/json".to_owned())],
+    };
+    let summary = SummaryRequest::First { known: Some(LogIndex(7)) };
+    vec![
+        ("announce", federation_request(FederationRequest::Announce(contact()))),
+        ("api", federation_request(FederationRequest::Api(forwarded))),
+        ("summary", federation_request(FederationRequest::Summary(summary))),
+    ]
+}
+
+pub(crate) fn peer_responses() -> Samples<CallResponse> {
+    let headers = vec![("etag".to_owned(), "\"7\"".to_owned())];
+    let summary = ClusterSummary { hosts: Some(Vec::new()), ..ClusterSummary::default() };
+    let page = SummaryResponse::Page { index: LogIndex(7), summary, has_more: false };
+    let all = [
+        ("pong", FederationResponse::Pong { known: Digest([1; 32]) }),
+        ("api", FederationResponse::Api { status: 200, headers }),
+        ("summary", FederationResponse::Summary(page)),
+    ];
+    all.map(|(name, response)| (name, CallResponse::Federation(Box::new(response)))).into()
+}
+
+pub(crate) fn peer_token() -> PeerToken {
+    let JoinToken { cluster, id, secret, ca_fingerprint, members, .. } = token_of(JoinRole::Host);
+    PeerToken { cluster, id, secret, ca_fingerprint, members }
+}
 
 samples!(join_rejection: JoinRejection {
     "unknown-token": JoinRejection::UnknownToken => JoinRejection::UnknownToken,
@@ -203,7 +271,7 @@ samples!(from_agent: FromAgent {
     }),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
-        replica_status().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
+        replica_status().into_iter().take(2).map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
     ),
 });
 
@@ -349,6 +417,7 @@ samples!(desired: DesiredSet {
         vms: Vec::new(),
         replicas: replication_side()
             .into_iter()
+            .take(3)
             .map(|(_, side)| DesiredReplica { vm: vm(), side })
             .collect(),
         ..DesiredSet::default()
@@ -367,11 +436,19 @@ samples!(replication_side: ReplicationSide {
         ReplicationSide::Sender { to: host(), address: address("192.0.2.7:7412") },
     "receiver": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
     "retain": ReplicationSide::Retain(_) => ReplicationSide::Retain(None),
+    "peer-sender": ReplicationSide::PeerSender { cluster: _, to: _, address: _, request: _ } =>
+        ReplicationSide::PeerSender { cluster: cluster(), to: host(), address: address("192.0.2.7:7412"), request: 9 },
+    "peer-receiver": ReplicationSide::PeerReceiver { cluster: _, from: _, disks: _ } => ReplicationSide::PeerReceiver {
+        cluster: cluster(),
+        from: Some(host()),
+        disks: vec![(ReplicaFile { role: ReplicaFileRole::Root, pool: None }, ByteCount::gib(1))],
+    },
 });
 
 samples!(replica_status: ReplicaStatus {
     "receiver": ReplicaStatus::Receiver(_) => ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
     "sender": ReplicaStatus::Sender(_) => ReplicaStatus::Sender("no room".to_owned()),
+    "synced": ReplicaStatus::Synced(_) => ReplicaStatus::Synced(9),
 });
 
 samples!(replica_file_role: ReplicaFileRole {
@@ -461,6 +538,7 @@ samples!(request: CallRequest {
         delay: Millis(200),
         exempt: vec![([192, 0, 2, 1], 7412).into()],
     })),
+    "federation": CallRequest::Federation(_) => federation_request(FederationRequest::Ping),
     "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
     "audit-block": CallRequest::AuditBlock { number: _ } => CallRequest::AuditBlock { number: 3 },
     "backup-files": CallRequest::BackupFiles(_) => CallRequest::BackupFiles(Box::new(BackupFileRequest {
@@ -620,6 +698,7 @@ samples!(response: CallResponse {
         errors: 4,
         update: Ok(UpdateStatus { phase: UpdatePhase::Refused, reason: "unsigned".to_owned() }),
     })),
+    "federation": CallResponse::Federation(_) => CallResponse::Federation(Box::new(FederationResponse::Done)),
     "audit-progress": CallResponse::AuditProgress { through: _ } => CallResponse::AuditProgress { through: 128 },
     "audit-block": CallResponse::AuditBlock(_) => CallResponse::AuditBlock(vec![1, 2, 3]),
     "backup-files": CallResponse::BackupFiles(_) =>

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 use novacron_tests::demo::{self, Ending};
+use novacron_tests::lab::federation::{Federation, FederationPlan};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{self, Privilege};
 use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, link_ends, teardown};
@@ -26,6 +27,9 @@ enum Command {
         /// Tear the fleet down at the end
         #[arg(long)]
         once: bool,
+        /// Show two peered clusters instead of one
+        #[arg(long)]
+        federation: bool,
     },
     /// Use every feature under random faults, and check invariants and resource use
     Soak {
@@ -47,6 +51,12 @@ enum Command {
         /// Select the hypervisor [default: qemu if installed, else test]
         #[arg(long, value_enum)]
         driver: Option<DriverName>,
+        /// Start two peered fleets, whose names are the given name followed by `e` and `w`
+        #[arg(long)]
+        federation: bool,
+        /// Set the round-trip time between the two fleets, in milliseconds
+        #[arg(long, default_value_t = 0, requires = "federation")]
+        rtt_ms: u64,
     },
     /// Tear a fleet down
     Down {
@@ -86,13 +96,22 @@ fn run() -> Result<()> {
         return Ok(());
     }
     match args.command {
-        Command::Demo { once: true } => demo::run(Ending::TakeDown),
-        Command::Demo { once: false } => demo::run(Ending::LeaveRunning),
+        Command::Demo { once, federation } => {
+            let ending = if once { Ending::TakeDown } else { Ending::LeaveRunning };
+            if federation { demo::federation::run(ending) } else { demo::run(ending) }
+        }
         Command::Soak { minutes, seed } => {
             let seed = seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
             soak::run(Duration::from_secs(60) * minutes, seed)
         }
-        Command::Up { name, members, hosts, driver } => up(name, members, hosts, driver),
+        Command::Up { name, members, hosts, driver, federation, rtt_ms } => {
+            let driver = choose_driver(driver);
+            if !federation {
+                return up(Plan { name, members, hosts, driver });
+            }
+            let rtt = Duration::from_millis(rtt_ms);
+            up_federation(FederationPlan { name, members, hosts, driver, rtt, rate_mbps: None })
+        }
         Command::Down { all: true, .. } => {
             link_ends::sweep()?;
             for name in teardown::existing()? {
@@ -107,15 +126,17 @@ fn run() -> Result<()> {
     }
 }
 
-fn up(name: String, members: u8, hosts: u8, driver: Option<DriverName>) -> Result<()> {
-    let driver = match driver {
+fn choose_driver(name: Option<DriverName>) -> Driver {
+    match name {
         Some(DriverName::Qemu) => Driver::Qemu,
         Some(DriverName::Test) => Driver::LibvirtTest,
         Some(DriverName::Sim) => Driver::Simulated,
         None => Driver::best(),
-    };
-    let wrapper = binaries::target_dir()?.join("lab").join(format!("novacron-{name}"));
-    let mut lab = Lab::lay_out(Plan { name, members, hosts, driver })?;
+    }
+}
+
+fn up(plan: Plan) -> Result<()> {
+    let mut lab = Lab::lay_out(plan)?;
     lab.assign_sites()?;
     for member in &lab.members {
         // Slower Raft ticks avoid spurious elections while guests and a browser compete for CPUs.
@@ -123,8 +144,23 @@ fn up(name: String, members: u8, hosts: u8, driver: Option<DriverName>) -> Resul
     }
     lab.start()?;
     lab.add_repository()?;
-    lab.cli().write_wrapper(&wrapper)?;
+    print_wrapper(&lab)?;
     lab.leave_running();
+    Ok(())
+}
+
+fn up_federation(plan: FederationPlan) -> Result<()> {
+    let clusters = Federation::start(plan)?;
+    clusters.peer()?;
+    clusters.labs().into_iter().try_for_each(print_wrapper)?;
+    clusters.leave_running();
+    Ok(())
+}
+
+/// Writes a script that runs the CLI against `lab`, and prints its path.
+fn print_wrapper(lab: &Lab) -> Result<()> {
+    let wrapper = binaries::target_dir()?.join("lab").join(format!("novacron-{}", lab.plan.name));
+    lab.cli().write_wrapper(&wrapper)?;
     println!("{}", wrapper.display());
     Ok(())
 }

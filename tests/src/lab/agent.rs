@@ -71,7 +71,7 @@ impl Host {
         match self.libvirtd.as_mut() {
             Some(libvirtd) => libvirtd.start(&self.space),
             None => {
-                self.libvirtd = Some(Libvirtd::start_on(&self.space, self.number)?);
+                self.libvirtd = Some(Libvirtd::start_on(&self.space)?);
                 Ok(())
             }
         }

@@ -69,6 +69,14 @@ impl Cli {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
+    /// Like [`Self::run`], with the arguments separated by whitespace.
+    ///
+    /// # Errors
+    /// As for [`Self::run`].
+    pub fn run_line(&self, line: &str) -> Result<String> {
+        self.run(&Vec::from_iter(line.split_whitespace()))
+    }
+
     /// Runs the CLI and returns its output, regardless of the exit status.
     ///
     /// # Errors

@@ -20,18 +20,23 @@ use serde_json::Value;
 
 use super::cli::Cli;
 use super::guest::{self, Guest};
-use super::network::member_address;
+use super::network::Subnet;
 use crate::wait;
 
 /// Queries and changes the cluster through the CLI.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     pub cli: Cli,
+    subnet: Subnet,
 }
 
 impl Fleet {
     pub fn new(cli: Cli) -> Self {
-        Self { cli }
+        Self::in_subnet(cli, Subnet::default())
+    }
+
+    pub fn in_subnet(cli: Cli, subnet: Subnet) -> Self {
+        Self { cli, subnet }
     }
 
     /// Returns the cluster status.
@@ -54,7 +59,7 @@ impl Fleet {
     /// Returns a client that sends all requests to member `number`.
     #[must_use]
     pub fn via(&self, number: u8) -> Self {
-        Self { cli: self.cli.via(&endpoint(number)) }
+        Self::in_subnet(self.cli.via(&endpoint(self.subnet, number)), self.subnet)
     }
 
     /// Asks each of `members` for the current Raft leader, and groups the leaders' names by term.
@@ -276,8 +281,8 @@ impl Fleet {
     }
 }
 
-fn endpoint(member: u8) -> String {
-    format!("https://{}:7411", member_address(member))
+fn endpoint(subnet: Subnet, member: u8) -> String {
+    format!("https://{}:7411", subnet.member_address(member))
 }
 
 /// Copies the CLI configuration file `made` to `context`. The copy lists the API endpoints of all
@@ -285,9 +290,10 @@ fn endpoint(member: u8) -> String {
 ///
 /// # Errors
 /// If the original cannot be read or parsed, or the copy cannot be written.
-pub fn write_context(made: &Path, context: &Path, members: u8) -> Result<()> {
+pub fn write_context(made: &Path, context: &Path, subnet: Subnet, members: u8) -> Result<()> {
     let mut table: toml::Table = fs::read_to_string(made)?.parse().context("read admin.toml")?;
-    let endpoints = (1..=members).map(|member| toml::Value::from(endpoint(member))).collect();
+    let endpoints =
+        (1..=members).map(|member| toml::Value::from(endpoint(subnet, member))).collect();
     table.insert("endpoints".to_owned(), toml::Value::Array(endpoints));
     fs::write(context, table.to_string())?;
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);

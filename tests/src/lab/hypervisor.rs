@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use novacron_protocol::Digest;
 use rustix::process::Signal;
 
 use super::guest::{self, Guest};
@@ -137,14 +138,14 @@ impl Libvirtd {
         self.daemon.pid()
     }
 
-    /// Configures and starts libvirtd. `number` gives the host a unique UUID.
+    /// Configures and starts libvirtd.
     ///
     /// # Errors
     /// If the configuration cannot be written, or libvirtd does not start or respond.
-    pub fn start_on(space: &HostNamespace, number: u8) -> Result<Self> {
+    pub fn start_on(space: &HostNamespace) -> Result<Self> {
         reaper::start();
         let etc = space.dir().join("etc");
-        fs::write(etc.join("libvirtd.conf"), libvirtd_conf(number))?;
+        fs::write(etc.join("libvirtd.conf"), libvirtd_conf(space.net.name()))?;
         fs::write(etc.join("qemu.conf"), QEMU_CONF)?;
         let mut argv = space.entry()?;
         argv.extend(["libvirtd", "--listen"].map(str::to_owned));
@@ -271,9 +272,11 @@ pub fn qemu_version() -> Result<String> {
 
 /// Returns a host's `libvirtd.conf`. It enables the TCP listener, so that plain libvirt migrations
 /// can be run for comparison.
-fn libvirtd_conf(number: u8) -> String {
+fn libvirtd_conf(namespace: &str) -> String {
+    // libvirt refuses to migrate between hosts with the same UUID, also across labs.
+    let unique = &Digest::of(namespace.as_bytes()).to_string()[..12];
     format!(
-        "host_uuid = \"00000000-0000-4000-8000-0000000000{number:02x}\"\n\
+        "host_uuid = \"00000000-0000-4000-8000-{unique}\"\n\
          auth_unix_ro = \"none\"\n\
          auth_unix_rw = \"none\"\n\
          listen_tls = 0\nlisten_tcp = 1\nauth_tcp = \"none\"\n"

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use super::binaries::Binaries;
 use super::cli::Cli;
 use super::namespace::NetNamespace;
-use super::network::member_address;
+use super::network::Subnet;
 use super::process::{self, Daemon};
 
 /// One member: its configuration, its data and its process.
@@ -32,13 +32,14 @@ impl Member {
         number: u8,
         lab_dir: &Path,
         net: &NetNamespace,
+        subnet: Subnet,
         binaries: &Binaries,
     ) -> Result<Self> {
         let dir = lab_dir.join(member_name(number));
         let data = dir.join("data");
         fs::create_dir_all(&data)?;
         let config = dir.join("controlplane.toml");
-        fs::write(&config, member_config(number, &data))?;
+        fs::write(&config, member_config(number, subnet, &data))?;
         let mut argv = net.entry();
         argv.extend([&binaries.member, Path::new("run"), Path::new("--config"), &config].map(text));
         let daemon = Daemon::new(&member_name(number), argv, &dir.join("member.log"));
@@ -50,8 +51,8 @@ impl Member {
     ///
     /// # Errors
     /// If the `init` command fails.
-    pub fn init(&self) -> Result<()> {
-        self.setup(&["init", "--cluster-name", "lab"]).map(drop)
+    pub fn init(&self, cluster_name: &str) -> Result<()> {
+        self.setup(&["init", "--cluster-name", cluster_name]).map(drop)
     }
 
     /// Joins this member to a running cluster with a join token.
@@ -120,8 +121,8 @@ pub fn member_name(number: u8) -> String {
     format!("m{number}")
 }
 
-fn member_config(number: u8, data: &Path) -> String {
-    let address = member_address(number);
+fn member_config(number: u8, subnet: Subnet, data: &Path) -> String {
+    let address = subnet.member_address(number);
     format!(
         "name = \"{}\"\n\
          data_dir = \"{}\"\n\

@@ -4,6 +4,7 @@
 //! All interfaces are inside the fleet's own network namespaces. Several fleets can therefore use
 //! the same addresses, and the machine's own network is unaffected.
 
+use std::fmt;
 use std::net::Ipv4Addr;
 
 use anyhow::Result;
@@ -15,6 +16,27 @@ use super::namespace::NetNamespace;
 #[derive(Debug)]
 pub struct Network {
     pub net: NetNamespace,
+    pub subnet: Subnet,
+}
+
+/// The subnet `10.77.N.0/24` of a test fleet. Only fleets that reach each other need different ones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Subnet(pub u8);
+
+impl Subnet {
+    pub fn member_address(self, member: u8) -> Ipv4Addr {
+        Ipv4Addr::new(10, 77, self.0, 10 + member)
+    }
+
+    pub fn host_address(self, host: u8) -> Ipv4Addr {
+        Ipv4Addr::new(10, 77, self.0, 100 + host)
+    }
+}
+
+impl fmt::Display for Subnet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "10.77.{}.0/24", self.0)
+    }
 }
 
 impl Network {
@@ -23,14 +45,15 @@ impl Network {
     ///
     /// # Errors
     /// If an `ip` command fails.
-    pub fn create(lab: &str, members: u8) -> Result<Self> {
+    pub fn create(lab: &str, members: u8, subnet: Subnet) -> Result<Self> {
         let net = NetNamespace::create(&namespace_name(lab))?;
         net.ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         for member in 1..=members {
-            net.ip(&["addr", "add", &format!("{}/24", member_address(member)), "dev", BRIDGE])?;
+            let address = format!("{}/24", subnet.member_address(member));
+            net.ip(&["addr", "add", &address, "dev", BRIDGE])?;
         }
         net.ip(&["link", "set", BRIDGE, "up"])?;
-        Ok(Self { net })
+        Ok(Self { net, subnet })
     }
 
     /// Creates the host's network namespace and connects it to the bridge.
@@ -43,7 +66,7 @@ impl Network {
         let peer = ["type", "veth", "peer", "name", "eth0", "netns", net.name()];
         self.net.ip(&[&["link", "add", &port], peer.as_slice()].concat())?;
         self.net.ip(&["link", "set", &port, "master", BRIDGE, "up"])?;
-        net.ip(&["addr", "add", &format!("{}/24", host_address(host)), "dev", "eth0"])?;
+        net.ip(&["addr", "add", &format!("{}/24", self.subnet.host_address(host)), "dev", "eth0"])?;
         net.ip(&["link", "set", "eth0", "up"])?;
         Ok(net)
     }
@@ -66,11 +89,11 @@ impl Network {
 }
 
 pub fn member_address(member: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 77, 0, 10 + member)
+    Subnet::default().member_address(member)
 }
 
 pub fn host_address(host: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 77, 0, 100 + host)
+    Subnet::default().host_address(host)
 }
 
 pub fn namespace_name(lab: &str) -> String {

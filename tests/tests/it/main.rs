@@ -7,6 +7,7 @@ mod backups;
 mod chaos;
 mod drain;
 mod failover;
+mod federation;
 mod guests;
 mod hardware;
 mod identity;

@@ -4,11 +4,12 @@
 //! within ten seconds. The limits are raised only after a valid hello message from a peer with a
 //! cluster certificate.
 
+use std::mem::discriminant;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION, Version};
+use novacron_protocol::version::{ALPN_FOREIGN, ALPN_JOIN, ALPN_SESSION, Version};
 use novacron_protocol::wire::hello::{HelloResponse, Peer};
 use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
@@ -120,23 +121,29 @@ impl Acceptor {
         let connection = PeerConnection::new(quic, Arc::clone(&self.core.closing));
         match alpn(&connection.quic).as_deref() {
             Some(ALPN_JOIN) => JoinExchange::receive(connection).await.map(IncomingPeer::Join),
-            Some(ALPN_SESSION) => {
+            Some(protocol @ (ALPN_SESSION | ALPN_FOREIGN)) => {
                 let Some(theirs) = peer_certificate(&connection.quic) else {
                     return Err(reject(&connection, CloseReason::NoCertificate));
                 };
-                let version = self.exchange_hello(&connection, &theirs).await?;
                 let own = self.core.identity.current().peer();
+                let is_foreign = self.core.is_foreign(&theirs);
+                let is_same_role = discriminant(&own) == discriminant(&theirs.peer);
+                if is_foreign != (protocol == ALPN_FOREIGN) || (is_foreign && !is_same_role) {
+                    return Err(reject(&connection, CloseReason::WrongCluster));
+                }
+                let version = self.exchange_hello(&connection, &theirs).await?;
                 let calls_max = match (own, theirs.peer) {
                     (Peer::Member(_), Peer::Host(_)) => HOST_CALLS_MAX,
                     _ => CALLS_MAX,
                 };
                 raise_limits(&connection.quic, calls_max);
-                self.limiter.register(theirs.peer, &connection, sessions_max(own, theirs.peer));
+                self.limiter.register(&theirs, &connection, sessions_max(own, theirs.peer));
                 let identity = Arc::clone(&self.core.identity);
                 let revoked = Arc::clone(&self.core.revoked);
                 let params =
                     SessionParams { connection, version, theirs, identity, presented, revoked };
-                Ok(IncomingPeer::Session(self.core.start_session(params)))
+                let kind = if is_foreign { IncomingPeer::Foreign } else { IncomingPeer::Session };
+                Ok(kind(self.core.start_session(params)))
             }
             _ => Err(connection.protocol_violation("unknown ALPN protocol")),
         }
@@ -151,9 +158,9 @@ impl Acceptor {
         let (mut send, frame) = connection.accept_first_request().await?;
         let fixed = hello::decode_fixed_fields(&frame)
             .map_err(|error| connection.protocol_violation(error))?;
-        let ours = (self.core.options.versions, self.core.identity.current().cluster());
-        let negotiated =
-            hello::negotiate(fixed, ours, || self.core.revoked.borrow().covers(theirs));
+        // The hello must name the cluster of the certificate, which TLS has verified.
+        let ours = (self.core.options.versions, theirs.cluster);
+        let negotiated = hello::negotiate(fixed, ours, || self.core.is_revoked(theirs));
         let response = match &negotiated {
             Ok(version) => HelloResponse::Welcome {
                 version: *version,

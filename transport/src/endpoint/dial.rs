@@ -44,7 +44,7 @@ const NEAR_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 pub(super) async fn session(
     core: &EndpointContext,
     addr: SocketAddr,
-    expected: Option<Peer>,
+    expected: ExpectedServer,
     purpose: DialPurpose,
     idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
@@ -59,15 +59,11 @@ pub(super) async fn session(
 async fn attempt(
     core: &EndpointContext,
     addr: SocketAddr,
-    expected: Option<Peer>,
+    expected: ExpectedServer,
     purpose: DialPurpose,
     idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
     let own = core.identity.current();
-    let expected = match expected {
-        Some(peer) => ExpectedServer::Peer(Arc::clone(&own), peer),
-        None => ExpectedServer::AnyMember(Arc::clone(&own)),
-    };
     let check = ServerVerifier::new(expected);
     let tls = tls::session_client(&own, Arc::clone(&check));
     let dial = DialConfig { tls, idle_timeout, purpose };
@@ -77,7 +73,7 @@ async fn attempt(
         addr,
         detail: "it presented no certificate".into(),
     })?;
-    if core.revoked.borrow().covers(&theirs) {
+    if core.is_revoked(&theirs) {
         connection.close(CloseReason::Revoked);
         return Err(ConnectError::Untrusted { addr, detail: "its identity was revoked".into() });
     }
@@ -86,7 +82,7 @@ async fn attempt(
             (error, own.peer(), theirs.peer),
             (ConnectError::NotAccepted { .. }, Peer::Host(_), Peer::Member(_))
         );
-        if is_refused && own.has_older_ca_than(&theirs) {
+        if is_refused && !core.is_foreign(&theirs) && own.has_older_ca_than(&theirs) {
             core.identity.handle_refused(own.serial());
         }
     })?;

@@ -3,9 +3,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use novacron_protocol::ClusterId;
 use novacron_protocol::wire::hello::Peer;
 
 use crate::close::CloseReason;
+use crate::pki::certificate::PeerCertificate;
 use crate::session::connection::PeerConnection;
 
 /// Maximum inbound sessions per peer. A peer needs one, or two after a restart until the old one
@@ -18,19 +20,21 @@ const HOST_TO_HOST_SESSIONS_MAX: usize = 64;
 /// Accepted connections by peer, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct SessionLimiter {
-    by_peer: Mutex<HashMap<Peer, VecDeque<Weak<PeerConnection>>>>,
+    by_peer: Mutex<HashMap<(ClusterId, Peer), Connections>>,
 }
+
+type Connections = VecDeque<Weak<PeerConnection>>;
 
 impl SessionLimiter {
     /// Registers a connection, and closes the peer's oldest if it has more than `sessions_max`.
     pub(super) fn register(
         &self,
-        peer: Peer,
+        theirs: &PeerCertificate,
         connection: &Arc<PeerConnection>,
         sessions_max: usize,
     ) {
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        let sessions = by_peer.entry(peer).or_default();
+        let sessions = by_peer.entry((theirs.cluster, theirs.peer)).or_default();
         sessions.push_back(Arc::downgrade(connection));
         sessions.retain(is_live);
         if sessions.len() > sessions_max

@@ -14,9 +14,8 @@ use rcgen::{KeyPair, SigningKey as _};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::clock;
 use crate::pki::authority::matches_key;
-use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, TlsRole};
+use crate::pki::certificate::{CertificateError, PeerCertificate, Serial, TlsRole};
 use crate::pki::{signature, trust};
 
 mod key_request;
@@ -203,25 +202,14 @@ impl Identity {
         self.endpoint_secret = old.endpoint_secret;
     }
 
-    /// Verifies a peer's certificate against the trusted roots.
-    ///
-    /// `cross_certificates` are used only for an unknown issuer, which this node meets if it missed
-    /// a rotation. The key of an old CA therefore cannot stand in for a known newer CA.
+    /// Verifies the certificate of a node of this cluster against the trusted roots.
     pub(crate) fn verify_peer(
         &self,
         leaf: &CertificateDer<'_>,
         cross_certificates: &[CertificateDer<'_>],
         role: TlsRole,
     ) -> Result<PeerCertificate, CertificateError> {
-        let (cluster, now) = (self.cluster(), clock::now());
-        match trust::issuer_of(&self.trust, &PeerCertificate::from_der(leaf)?) {
-            Some((issuer, _)) if self.trust.is_retired(issuer) => Err(CertificateError::Retired),
-            Some((_, root)) => certificate::verify(leaf, &[], root, cluster, role, now),
-            None => {
-                let root = self.trust.root(self.trust.issuing_generation()).unwrap_or_default();
-                certificate::verify(leaf, cross_certificates, root, cluster, role, now)
-            }
-        }
+        trust::verify(&self.trust, self.cluster(), leaf, cross_certificates, role)
     }
 
     /// Returns the generation of the CA that issued a verified certificate. `None` means that the

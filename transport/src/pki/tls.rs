@@ -7,7 +7,7 @@
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use novacron_protocol::ClusterId;
-use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION};
+use novacron_protocol::version::{ALPN_FOREIGN, ALPN_JOIN, ALPN_SESSION};
 use novacron_protocol::wire::hello::Peer;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -36,14 +36,19 @@ pub(crate) enum ExpectedServer {
     /// The server may be any control-plane member, if its certificate was issued by the CA with
     /// this fingerprint. A joining node gets the fingerprint from its join token.
     Pinned { cluster: ClusterId, fingerprint: [u8; 32] },
+    /// The server must be `peer` of another trusted cluster, or any of its members for `None`.
+    Foreign { store: Arc<IdentityStore>, cluster: ClusterId, peer: Option<Peer> },
 }
 
 impl ExpectedServer {
-    /// Returns the expected cluster and the fingerprint of one of its CAs.
-    pub(crate) fn pin(&self) -> (ClusterId, [u8; 32]) {
+    /// Returns the expected cluster and the fingerprint of one of its CAs, for a join request.
+    pub(crate) fn pin(&self) -> Option<(ClusterId, [u8; 32])> {
         match self {
-            Self::Peer(own, _) | Self::AnyMember(own) => (own.cluster(), fingerprint(own.ca())),
-            Self::Pinned { cluster, fingerprint } => (*cluster, *fingerprint),
+            Self::Peer(own, _) | Self::AnyMember(own) => {
+                Some((own.cluster(), fingerprint(own.ca())))
+            }
+            Self::Pinned { cluster, fingerprint } => Some((*cluster, *fingerprint)),
+            Self::Foreign { .. } => None,
         }
     }
 
@@ -61,12 +66,24 @@ impl ExpectedServer {
                 let ca = pinned.ok_or(CertificateError::NotSigned)?;
                 certificate::verify(leaf, others, ca, *cluster, TlsRole::Server, clock::now())?
             }
+            Self::Foreign { store, cluster, .. } => {
+                let found = store.verify_foreign(leaf, others, TlsRole::Server)?;
+                if found.cluster != *cluster {
+                    return Err(CertificateError::WrongCluster(found.cluster));
+                }
+                found
+            }
         };
-        let expected = match (self, found.peer) {
-            (Self::Peer(_, wanted), peer) if *wanted == peer => return Ok(found),
-            (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Member(_)) => return Ok(found),
-            (Self::Peer(_, wanted), _) => wanted.to_string(),
-            (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Host(_)) => "a member".into(),
+        let wanted = match self {
+            Self::Peer(_, peer) => Some(*peer),
+            Self::Foreign { peer, .. } => *peer,
+            Self::AnyMember(_) | Self::Pinned { .. } => None,
+        };
+        let expected = match (wanted, found.peer) {
+            (Some(wanted), peer) if wanted == peer => return Ok(found),
+            (None, Peer::Member(_)) => return Ok(found),
+            (Some(wanted), _) => wanted.to_string(),
+            (None, Peer::Host(_)) => "a member".into(),
         };
         Err(CertificateError::WrongPeer { expected, found: found.peer })
     }
@@ -135,7 +152,8 @@ impl ServerCertVerifier for ServerVerifier {
 }
 
 /// Verifies client certificates. They are optional here because joining nodes have none; the
-/// endpoint rejects sessions without one.
+/// endpoint rejects sessions without one. It also keeps nodes of other clusters out of the sessions
+/// of this cluster.
 #[derive(Debug)]
 struct ClientVerifier {
     identity: Arc<IdentityStore>,
@@ -153,13 +171,17 @@ impl ClientCertVerifier for ClientVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        _others: &[CertificateDer<'_>],
+        others: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.identity.current().verify_peer(leaf, &[], TlsRole::Client) {
-            Ok(_) => Ok(ClientCertVerified::assertion()),
-            Err(problem) => Err(alert(&problem)),
-        }
+        let own = self.identity.current();
+        let verified = match PeerCertificate::from_der(leaf) {
+            Ok(named) if named.cluster != own.cluster() => {
+                self.identity.verify_foreign(leaf, others, TlsRole::Client)
+            }
+            _ => own.verify_peer(leaf, &[], TlsRole::Client),
+        };
+        verified.map(|_| ClientCertVerified::assertion()).map_err(|problem| alert(&problem))
     }
 
     fn verify_tls12_signature(
@@ -199,8 +221,9 @@ impl ResolvesServerCert for CurrentCertificate {
 /// Returns the client configuration for a session authenticated as `identity`.
 pub(crate) fn session_client(identity: &Identity, check: Arc<ServerVerifier>) -> ClientConfig {
     let resolver = Arc::new(SingleCertAndKey::from(Arc::clone(identity.certified())));
+    let is_foreign = matches!(check.expected, ExpectedServer::Foreign { .. });
     let config = client_builder(check).with_client_cert_resolver(resolver);
-    finish_client(config, ALPN_SESSION)
+    finish_client(config, if is_foreign { ALPN_FOREIGN } else { ALPN_SESSION })
 }
 
 /// Returns the client configuration for a join request, without a client certificate.
@@ -214,7 +237,7 @@ pub(crate) fn server(identity: &Arc<IdentityStore>) -> ServerConfig {
     let mut config = server_builder()
         .with_client_cert_verifier(check)
         .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
-    config.alpn_protocols = vec![ALPN_SESSION.to_vec(), ALPN_JOIN.to_vec()];
+    config.alpn_protocols = vec![ALPN_SESSION.to_vec(), ALPN_JOIN.to_vec(), ALPN_FOREIGN.to_vec()];
     without_resumption(&mut config);
     config
 }

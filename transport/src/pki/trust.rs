@@ -1,12 +1,14 @@
 //! Verifies certificates against a trust bundle, and stores bundles in PEM files.
 
-use novacron_protocol::Digest;
 use novacron_protocol::encoding::codec;
+use novacron_protocol::federation::peer::PeerContact;
 use novacron_protocol::identity::pki::{AUTHORITIES_MAX, TrustBundle};
-use novacron_protocol::limits::HELLO_BYTES_MAX;
+use novacron_protocol::limits::{HELLO_BYTES_MAX, MEMBERS_MAX};
+use novacron_protocol::{ClusterId, Digest};
 use pem::Pem;
 use rustls_pki_types::CertificateDer;
 
+use crate::clock;
 use crate::pki::certificate::{self, CertificateError, PeerCertificate, TlsRole};
 use crate::pki::pem_file;
 
@@ -22,7 +24,7 @@ pub fn roots_pem(trust: &TrustBundle) -> String {
 
 /// Returns the generation and root certificate of the CA that `certificate` names as its issuer.
 /// Does not verify the signature.
-pub(super) fn issuer_of<'a>(
+pub(crate) fn issuer_of<'a>(
     trust: &'a TrustBundle,
     certificate: &PeerCertificate,
 ) -> Option<(u32, &'a [u8])> {
@@ -30,6 +32,44 @@ pub(super) fn issuer_of<'a>(
     roots.find(|(_, root)| {
         certificate::parse(root)
             .is_ok_and(|root| Digest::of(root.subject().as_raw()) == certificate.issuer)
+    })
+}
+
+/// Verifies the certificate of a node of `cluster` against that cluster's trusted roots.
+///
+/// `cross_certificates` are used only for an unknown issuer, which this node meets if it missed a
+/// rotation. The key of an old CA therefore cannot stand in for a known newer CA.
+pub(crate) fn verify(
+    trust: &TrustBundle,
+    cluster: ClusterId,
+    leaf: &CertificateDer<'_>,
+    cross_certificates: &[CertificateDer<'_>],
+    role: TlsRole,
+) -> Result<PeerCertificate, CertificateError> {
+    let now = clock::now();
+    match issuer_of(trust, &PeerCertificate::from_der(leaf)?) {
+        Some((issuer, _)) if trust.is_retired(issuer) => Err(CertificateError::Retired),
+        Some((_, root)) => certificate::verify(leaf, &[], root, cluster, role, now),
+        None => {
+            let root = trust.root(trust.issuing_generation()).unwrap_or_default();
+            certificate::verify(leaf, cross_certificates, root, cluster, role, now)
+        }
+    }
+}
+
+/// Validates what another cluster says about itself, before it is stored.
+///
+/// # Errors
+/// If the bundle or the address list is empty or too large, or a trusted root is not a CA of
+/// `cluster`.
+pub fn check_contact(cluster: ClusterId, contact: &PeerContact) -> Result<(), CertificateError> {
+    if !(1..=MEMBERS_MAX).contains(&contact.addresses.len()) {
+        return Err(CertificateError::Malformed("invalid number of member addresses".into()));
+    }
+    validate(&contact.trust)?;
+    contact.trust.trusted_roots().try_for_each(|root| match certificate::authority_cluster(root)? {
+        named if named == cluster => Ok(()),
+        named => Err(CertificateError::WrongCluster(named)),
     })
 }
 

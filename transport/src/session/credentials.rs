@@ -16,6 +16,7 @@ use super::connection::PeerConnection;
 use crate::pki::authority::fingerprint;
 use crate::pki::certificate::{CertificateError, PeerCertificate, Serial, TlsRole};
 use crate::pki::revocation::RevokedSet;
+use crate::pki::trust;
 use crate::{Identity, IdentityStore};
 
 /// The peer's latest certificate, which changes when the peer renews it. Also keeps the serial
@@ -68,8 +69,18 @@ impl PeerCredentials {
         let der = CertificateDer::from(update.certificate.as_slice());
         let theirs = !connection.quic.side();
         let role = if theirs == Side::Client { TlsRole::Client } else { TlsRole::Server };
-        let presented = own.verify_peer(&der, &[], role)?;
-        if presented.peer != self.current.borrow().peer {
+        let known = self.current();
+        let is_foreign = known.cluster != own.cluster();
+        let presented = match is_foreign {
+            false => own.verify_peer(&der, &[], role)?,
+            true => match self.identity.verify_foreign(&der, &[], role) {
+                // The other cluster has not announced its new CA yet. The session continues for as
+                // long as the old certificate is valid.
+                Err(CertificateError::NotSigned) => return Ok(()),
+                verified => verified?,
+            },
+        };
+        if (presented.cluster, presented.peer) != (known.cluster, known.peer) {
             return Err(UpdateError::OtherPeer);
         }
         let leaf = EndEntityCert::try_from(&der).map_err(|_| UpdateError::BadSignature)?;
@@ -78,7 +89,14 @@ impl PeerCredentials {
             .map_err(|_| UpdateError::BadSignature)?;
         tracing::debug!(peer = %presented.peer, serial = %presented.serial, "peer renewed its certificate");
         self.current.send_if_modified(|current| {
-            let order = |it: &PeerCertificate| (own.generation_of(it), it.not_after);
+            let generation = |it: &PeerCertificate| match is_foreign {
+                false => own.generation_of(it),
+                true => {
+                    let bundles = self.identity.foreign.borrow();
+                    Some(trust::issuer_of(bundles.get(&it.cluster)?, it)?.0)
+                }
+            };
+            let order = |it: &PeerCertificate| (generation(it), it.not_after);
             let later = order(&presented) > order(current);
             if later {
                 *current = presented;

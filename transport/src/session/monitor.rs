@@ -1,5 +1,6 @@
 //! Monitors a session's certificates. Closes the session when the peer's certificate expires, is
-//! revoked or has a retired CA. Sends the local certificate to the peer after each renewal.
+//! revoked or has a CA that is no longer trusted. Sends the local certificate to the peer after each
+//! renewal.
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use super::writer::framed;
 use crate::close::CloseReason;
 use crate::pki::certificate::Serial;
 use crate::pki::revocation::RevokedSet;
+use crate::pki::trust;
 use crate::{Identity, IdentityStore, clock};
 
 /// The certificate monitor task of one session.
@@ -28,25 +30,34 @@ pub(crate) struct CertificateMonitor {
 
 impl CertificateMonitor {
     /// Checks for certificate expiry, revocation and renewal until the session ends. `self` keeps
-    /// the senders of all three watch channels alive, so `changed` never fails.
+    /// the senders of all watch channels alive, so `changed` never fails.
     pub(crate) async fn run(mut self) {
         let mut revoked_rx = self.revoked.subscribe();
         let mut identity_rx = self.identity.subscribe();
         let mut certificate_rx = self.credentials.subscribe();
-        let first_epoch = self.identity.current().trust().epoch;
+        let mut foreign_rx = self.identity.foreign.subscribe();
+        let mut first_epoch = None;
         loop {
-            if self.credentials.is_revoked(&revoked_rx.borrow_and_update()) {
+            let own = Arc::clone(&identity_rx.borrow_and_update());
+            let theirs = certificate_rx.borrow_and_update().clone();
+            let is_foreign = theirs.cluster != own.cluster();
+            if self.credentials.is_revoked(&revoked_rx.borrow_and_update()) && !is_foreign {
                 return self.connection.close(CloseReason::Revoked);
             }
-            let left = certificate_rx.borrow_and_update().validity().remaining(clock::now());
+            let left = theirs.validity().remaining(clock::now());
             if left.is_zero() {
                 return self.connection.close(CloseReason::Expired);
             }
-            let own = Arc::clone(&identity_rx.borrow_and_update());
-            let is_retired = match own.generation_of(&self.credentials.current()) {
-                Some(generation) => own.trust().is_retired(generation),
+            let foreign = foreign_rx.borrow_and_update().get(&theirs.cluster).cloned();
+            let Some(bundle) = (if is_foreign { foreign.as_ref() } else { Some(own.trust()) })
+            else {
+                return self.connection.close(CloseReason::WrongCluster);
+            };
+            let is_first_epoch = *first_epoch.get_or_insert(bundle.epoch) == bundle.epoch;
+            let is_retired = match trust::issuer_of(bundle, &theirs) {
+                Some((generation, _)) => bundle.is_retired(generation),
                 // The handshake relied on a cross-certificate. The next bundle must list that CA.
-                None => own.trust().epoch != first_epoch,
+                None => !is_first_epoch,
             };
             if is_retired {
                 return self.connection.close(CloseReason::RetiredCa);
@@ -59,6 +70,7 @@ impl CertificateMonitor {
                 _ = self.connection.closed() => return,
                 _ = revoked_rx.changed() => {}
                 _ = identity_rx.changed() => {}
+                _ = foreign_rx.changed(), if is_foreign => {}
                 _ = certificate_rx.changed() => {}
                 () = tokio::time::sleep(left.min(clock::RECHECK_AFTER)) => {}
             }

@@ -9,6 +9,7 @@ mod cluster;
 mod emulated;
 mod fallback;
 mod faults;
+mod foreign;
 mod handshake;
 mod hostile;
 mod identity;

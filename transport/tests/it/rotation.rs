@@ -12,13 +12,13 @@ use novacron_transport::{
 use crate::cluster::{Cluster, DAY, SessionPair, admitted, endpoint, host_id, member, soon, until};
 
 /// Returns the CA that has replaced `old` in a finished rotation.
-fn successor(old: &ClusterAuthority) -> ClusterAuthority {
+pub(crate) fn successor(old: &ClusterAuthority) -> ClusterAuthority {
     let (next, key) = old.successor().unwrap();
     let trust = old.trust().clone().rotating_to(next).in_phase(CaPhase::Stable);
     ClusterAuthority::from_parts(trust, &key).unwrap()
 }
 
-async fn reissue(store: &IdentityStore, ca: &ClusterAuthority) {
+pub(crate) async fn reissue(store: &IdentityStore, ca: &ClusterAuthority) {
     assert!(store.needs_reissue());
     let sign = |csr: Vec<u8>| {
         let signed = match store.current().peer() {

@@ -43,5 +43,6 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
         ports: Vec::new(),
+        cluster_move: None,
     }
 }

@@ -189,9 +189,10 @@ impl MigrationDriver for Libvirt {
 
     fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String> {
         let xml = path_map::translate(xml, &route.path_map);
-        nic_mapping::replug(&xml, network::default_name(self.bridge.as_ref()), &route.nics)
-            .and_then(|xml| route.binding.rewrite(&xml))
-            .map_err(|error| HypervisorError::Refused(error.to_string()))
+        let default = network::default_name(self.bridge.as_ref());
+        let xml = nic_mapping::replug(&xml, default, &route.nics)
+            .map_err(|error| HypervisorError::Refused(error.to_string()))?;
+        route.binding.rewrite(&xml).map_err(|error| HypervisorError::Refused(error.to_string()))
     }
 
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink> {
@@ -233,9 +234,9 @@ impl Connection {
             let xml = path_map::flatten_linked(&domain.xml_desc(flags | secrets)?, &route.disks)
                 .map_err(|error| CallError::Refused(error.to_string()))?;
             let xml = path_map::translate(&xml, &route.path_map);
-            nic_mapping::replug(&xml, default, &route.nics)
-                .and_then(|xml| route.binding.rewrite(&xml))
-                .map_err(|error| CallError::Refused(error.to_string()))
+            let xml = nic_mapping::replug(&xml, default, &route.nics)
+                .map_err(|error| CallError::Refused(error.to_string()))?;
+            route.binding.rewrite(&xml).map_err(|error| CallError::Refused(error.to_string()))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
         let control = route.socket(MigrationSocket::Control);

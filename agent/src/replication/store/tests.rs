@@ -9,7 +9,7 @@ use super::*;
 use crate::testing::{desired_vm, vm_files};
 
 /// The host that runs the VM.
-const HOST: HostId = HostId::from_uuid(Uuid::from_u128(1));
+const HOST: ReplicaSource = ReplicaSource::Local(HostId::from_uuid(Uuid::from_u128(1)));
 const WHOLE: ReplicaVersion =
     ReplicaVersion { point: ObjectId::from_uuid(Uuid::from_u128(1)), parent: None };
 
@@ -342,4 +342,45 @@ fn committed_patches_reach_all_disks_before_a_failover() {
         qemu_io("read -P 2 0 64k", &fixture.disk(name));
         qemu_io("read -P 1 64k 64k", &fixture.disk(name));
     }
+}
+
+#[test]
+fn peer_may_send_only_its_assigned_disks_and_no_reference_to_a_host_file() {
+    let fixture = StoreFixture::new();
+    let (vm, store) = (fixture.vm.id, ReplicaStore::open(fixture.files(), Clock::start()));
+    let [cluster, other] = [1, 2].map(|n| ClusterId::from_uuid(Uuid::from_u128(n)));
+    let host = HostId::from_uuid(Uuid::from_u128(1));
+    let disks = vec![(role("a"), ByteCount::mib(1))];
+    let side = ReplicationSide::PeerReceiver { cluster, from: Some(host), disks };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let _context = runtime.enter();
+    store.handle_desired(&DesiredSet {
+        replicas: vec![DesiredReplica { vm, side }],
+        ..fixture.set.clone()
+    });
+    let source = ReplicaSource::Peer(cluster, host);
+    assert!(store.expects(source, vm) && !store.expects(source, desired_vm(2).id));
+    assert!(!store.expects(HOST, vm) && !store.expects(ReplicaSource::Peer(other, host), vm));
+
+    let request = |file, len| CallRequest::ReplicaBase { vm, file, is_patch: false, len };
+    let len = ByteCount::mib(1);
+    let mut elsewhere = request(ReplicaFile { pool: "fast".parse().ok(), ..role("a") }, len);
+    store.confine(vm, &mut elsewhere).unwrap();
+    assert_eq!(elsewhere, request(role("a"), len));
+    assert!(store.confine(vm, &mut request(role("b"), len)).is_err());
+    assert!(store.confine(vm, &mut request(role("a"), ByteCount::gib(1))).is_err());
+
+    let path = fixture.dir.path().join("sent");
+    let check = |options: &str, size: &str| {
+        let mut create = std::process::Command::new("qemu-img");
+        create
+            .current_dir(fixture.dir.path())
+            .args(["create", "-q", "-u", "-f", "qcow2", "-o", options]);
+        assert!(create.arg(&path).arg(size).status().unwrap().success());
+        store.check_received((source, vm), &role("a").role, &path).map_err(|it| it.to_string())
+    };
+    assert_eq!(check("compat=1.1", "1M"), Ok(()));
+    assert!(check("compat=1.1", "2M").unwrap_err().contains("larger than its reservation"));
+    assert!(check("backing_file=base,backing_fmt=raw", "1M").unwrap_err().contains("backing file"));
+    assert!(check("data_file=data", "1M").unwrap_err().contains("external data file"));
 }

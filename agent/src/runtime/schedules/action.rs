@@ -57,6 +57,9 @@ impl VmActions {
             || !desired.spec.disks.is_empty();
         match (&schedule.settings.action, desired.target) {
             _ if desired.origin != DiskOrigin::Image => skip("is being cloned or restored"),
+            (Backup { .. } | Snapshot { .. }, _) if self.workers.hypervisor().cloud().is_some() => {
+                Err(AttemptError::failed("a cloud host supports neither backups nor snapshots"))
+            }
             (Backup { .. } | Snapshot { .. }, _) if !has_disks => skip("has no disk"),
             (Backup { .. }, _) => Box::pin(self.back_up(&schedule, vm)).await,
             (Snapshot { keep }, _) => self.snapshot(&schedule.name, vm, *keep, now).await,

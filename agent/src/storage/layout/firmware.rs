@@ -138,7 +138,7 @@ impl VmFiles {
     }
 
     /// Writes the TPM state. libvirt gives the file to swtpm's user when the VM starts.
-    fn save_tpm(&self, vm: VmId, state: &[u8]) -> io::Result<()> {
+    pub(crate) fn save_tpm(&self, vm: VmId, state: &[u8]) -> io::Result<()> {
         write(&self.tpm_file(vm), state)
     }
 

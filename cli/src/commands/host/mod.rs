@@ -11,8 +11,9 @@ use novacron_protocol::host::{Connectivity, HostPlatform};
 
 use super::metrics;
 use super::resource;
-use super::scheduling::rules;
+use super::scheduling::{cloud, rules};
 use crate::client::JsonResponse;
+use crate::commands::federation::view::{self as federated, ClusterScope};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
@@ -22,7 +23,7 @@ use crate::resolve;
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
     /// List hosts
-    List,
+    List(ClusterScope),
     /// Show one host
     Show {
         /// Name or ID of the host
@@ -50,6 +51,11 @@ pub(crate) enum HostCommand {
         /// Key of the taint
         key: Name,
     },
+    /// Give a cloud host the credentials of its account, from a secret
+    #[command(after_help = "Examples:
+  novacron secret create aws -f key.toml     # access_key_id = \"...\", secret_access_key = \"...\"
+  novacron host credentials aws-eu-west-1 --secret aws")]
+    Credentials(cloud::CredentialsArgs),
     /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
     ///
     /// Verify the power state first. If the host is still running, two copies of each failed-over
@@ -127,7 +133,8 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         invocation.output.print(&host.value, format!("{} is {state}\n", host.view.meta.name))
     };
     match command {
-        HostCommand::List => resource::list(invocation, "", list),
+        HostCommand::List(scope) if scope.all_clusters => federated::hosts(invocation),
+        HostCommand::List(_) => resource::list(invocation, "", list),
         HostCommand::Show { host } => resource::show(invocation, &host, show),
         HostCommand::Cordon { host, reason } => {
             report(client.post(&path(&host, "cordon")?, &CordonHost { reason })?, "cordoned")
@@ -135,6 +142,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Uncordon { host } | HostCommand::Maintenance { host, end: true, .. } => {
             report(client.post_empty(&path(&host, "uncordon")?)?, "uncordoned")
         }
+        HostCommand::Credentials(args) => cloud::set_credentials(invocation, args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &host),
@@ -188,9 +196,10 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
     ]);
     for (host, id) in resolve::with_short_ids(hosts, |host| host.meta.id) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
+        let kind = if host.cloud.is_some() { " (cloud)" } else { "" };
         table.row(vec![
             Cell::new(&host.meta.name),
-            Cell::toned(host.connectivity, tone(host.connectivity)),
+            Cell::toned(format!("{}{kind}", host.connectivity), tone(host.connectivity)),
             Cell::new(age::since(host.connectivity_since, invocation.now)),
             match (host.drain, &host.spec.cordon, host.vms) {
                 (Some(_), ..) => Cell::toned("draining", Tone::Warn),
@@ -258,7 +267,10 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     if let Some(taints) = rules::joined(&host.spec.taints) {
         fields.push("taints", Cell::new(taints));
     }
-    if let Some(cpu) = &host.cpu {
+    for (name, value) in cloud::host_fields(host) {
+        fields.push(name, value);
+    }
+    if let Some(cpu) = host.cpu.as_ref().filter(|_| host.cloud.is_none()) {
         fields.push("CPU", Cell::new(format!("{}, {} threads", cpu.architecture, cpu.threads)));
     }
     for pool in &host.dedicated {

@@ -2,6 +2,7 @@
 
 mod import;
 mod publish;
+mod replicate;
 mod source;
 mod vm_files;
 
@@ -61,6 +62,12 @@ pub(crate) enum ImageCommand {
   novacron image publish web1 --name web-v1 > web.toml
   novacron vm create web2 -f web.toml")]
     Publish(publish::PublishArgs),
+    /// Copy an image to a peer cluster
+    ///
+    /// Sends only the chunks that the peer lacks. Repeat the command to resume an interrupted copy.
+    #[command(after_help = "Examples:
+  novacron image replicate debian --to-cluster west")]
+    Replicate(replicate::ReplicateArgs),
     /// List images
     List(resource::ProjectScope),
     /// Show one image and its files
@@ -148,6 +155,7 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> CliResult {
                 .print(&serde_json::json!(entries), table.render(invocation.output.colour))
         }
         ImageCommand::Publish(args) => publish::run(invocation, &args),
+        ImageCommand::Replicate(args) => replicate::run(invocation, args),
         ImageCommand::List(scope) => resource::list_in(invocation, scope, "", list),
         ImageCommand::Show { image } => resource::show(invocation, &image, show),
         ImageCommand::Delete { image } => resource::delete::<ImageView>(invocation, &image),

@@ -14,6 +14,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use crate::client::ApiRequest;
+use crate::commands::federation::view::{self as federated, ClusterScope};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
@@ -25,7 +26,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Subcommand)]
 pub(crate) enum AlertCommand {
     /// List firing alerts, most severe first
-    List,
+    List(ClusterScope),
     /// Hold back notifications for matching alerts
     #[command(after_help = "Examples:
   novacron alert silence host=h1 --for 2h --comment 'new disks'
@@ -64,7 +65,8 @@ pub(crate) struct SilenceArgs {
 pub(crate) fn run(invocation: &Invocation, command: AlertCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
-        AlertCommand::List => {
+        AlertCommand::List(scope) if scope.all_clusters => federated::alerts(invocation),
+        AlertCommand::List(_) => {
             let alerts = client.get::<AlertList>("/alerts")?;
             invocation.output.print(&alerts.value["items"], list(invocation, &alerts.view.items))
         }

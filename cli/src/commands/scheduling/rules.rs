@@ -7,6 +7,7 @@ use clap::Args;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::resource::ResourceManifest;
+use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::rules::{
     AffinityRule, FailureDomain, PlacementRules, SpreadRule, Taint, Toleration,
 };
@@ -57,6 +58,10 @@ pub(crate) struct PlacementArgs {
     /// Keep the rebalancer from migrating the VM
     #[arg(long)]
     no_rebalance: bool,
+    /// Allow the VM on cloud hosts: `overflow` if no own host can take it, `explicit` only there
+    /// [default: never]
+    #[arg(long, value_name = "POLICY", value_parser = parse_cloud)]
+    cloud: Option<CloudPolicy>,
 }
 
 impl PlacementArgs {
@@ -72,6 +77,7 @@ impl PlacementArgs {
             ("preempt", self.preempt, json!(true)),
             ("preemptible", self.preemptible, json!(true)),
             ("rebalance", self.no_rebalance, json!(false)),
+            ("cloud", self.cloud.is_some(), json!(self.cloud)),
         ];
         for (field, _, value) in fields.into_iter().filter(|(_, is_given, _)| *is_given) {
             let rules = spec.entry("placement").or_insert_with(|| json!({})).as_object_mut();
@@ -80,6 +86,10 @@ impl PlacementArgs {
         }
         Ok(())
     }
+}
+
+fn parse_cloud(text: &str) -> Result<CloudPolicy, &'static str> {
+    text.parse().map_err(|_| "must be never, overflow or explicit")
 }
 
 fn parse_spread(text: &str) -> Result<SpreadRule, String> {
@@ -146,6 +156,8 @@ pub(crate) fn describe(placement: &PlacementRules) -> Option<String> {
         (placement.preempt, "may preempt"),
         (placement.preemptible, "preemptible"),
         (!placement.rebalance, "not rebalanced"),
+        (placement.cloud == CloudPolicy::Overflow, "may overflow into the cloud"),
+        (placement.cloud == CloudPolicy::Explicit, "only in the cloud"),
     ];
     let rules = placement.rules().map(|rule| rule.to_string());
     joined(

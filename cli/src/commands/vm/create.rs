@@ -14,6 +14,7 @@ use super::dedicated::DedicatedArgs;
 use super::import::{NetworkTarget, parse_network};
 use super::spec_file::{SpecFile, complete_spec};
 use super::{batch, cloud_init, post, read_text, start_choice};
+use crate::commands::federation::placement::GlobalPlacementArgs;
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage, WorkDir};
 use crate::commands::resource::parse_label;
 use crate::commands::scheduling::rules::PlacementArgs;
@@ -102,8 +103,10 @@ pub(crate) struct CreateVmArgs {
     #[arg(long)]
     stopped: bool,
     /// Show where the VM would be placed, without creating it
-    #[arg(long, conflicts_with = "detach")]
+    #[arg(long, visible_alias = "explain", conflicts_with = "detach")]
     dry_run: bool,
+    #[command(flatten)]
+    global: GlobalPlacementArgs,
     #[command(flatten)]
     work_dir: WorkDir,
     #[command(flatten)]
@@ -134,6 +137,17 @@ pub(super) fn run(invocation: &Invocation, args: &CreateVmArgs) -> CliResult {
             spec["display"] = json!("vnc");
         }
         spec["image"] = json!(empty_image(invocation, args)?);
+    }
+    if args.global.is_requested(invocation)? {
+        if names.is_some() {
+            return Err(CliError::new("--count cannot be combined with `--cluster auto`"));
+        }
+        let request = request(&name, &spec);
+        if args.dry_run {
+            return args.global.explain(invocation, &request);
+        }
+        let chosen = args.global.reserve(invocation, &request)?;
+        return post(&chosen, &name, &request, false, args.detach);
     }
     let Some(names) = names else {
         return post(invocation, &name, &request(&name, &spec), args.dry_run, args.detach);

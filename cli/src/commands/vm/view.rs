@@ -190,6 +190,13 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         let text = format!("{phase}, from {from} to {to}{forecast}");
         fields.push("migration", Cell::new(text));
     }
+    if let Some(migration) = &vm.cluster_migration {
+        let (phase, cluster) = (migration.phase, &migration.cluster);
+        let direction = if phase.is_outgoing() { "to" } else { "from" };
+        let problem = migration.problem.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+        let text = format!("{phase}, {direction} cluster {cluster}{problem}");
+        fields.push("migration", Cell::new(text));
+    }
     if let Some(replica) = &vm.replica {
         fields.push("replica", Cell::new(replica_summary(invocation, replica)));
     }
@@ -208,6 +215,9 @@ fn replica_summary(invocation: &Invocation, replica: &ReplicaView) -> String {
             let age = age::since(at, invocation.now);
             let reason = reason.map(|reason| format!("; {reason}")).unwrap_or_default();
             format!("on {}, synced {age} ago{reason}", host.name)
+        }
+        (None, Some(at)) => {
+            format!("synced {} ago; {}", age::since(at, invocation.now), reason.unwrap_or_default())
         }
         _ => format!("none: {}", reason.unwrap_or("initial sync in progress")),
     }

@@ -1,5 +1,6 @@
 //! Host commands: inventory, connectivity, cordoning and removal.
 
+pub(super) mod cloud;
 mod drain;
 mod failover;
 mod ha;
@@ -49,6 +50,10 @@ impl Transaction<'_> {
             let previous = host.status.inventory.replace(inventory.clone());
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
+            // Any other agent has no use for credentials, and an older one cannot decode them.
+            if inventory.cloud.is_none() && before.spec.credentials.is_some() {
+                self.set_credentials(id, None)?;
+            }
             self.observe_networks(&before);
             self.observe_pools(id, inventory, &previous.map(|it| it.volumes).unwrap_or_default());
             self.observe_volumes(&inventory.volumes);
@@ -150,6 +155,13 @@ impl Transaction<'_> {
             return Err(conflict!(
                 "cannot remove {host}: it holds the only replica of VM {vm}, whose host is \
                  unreachable. Use --lost if the host is permanently lost"
+            ));
+        }
+        if let Some(member) = self.plan_replicas_on(id).find(|it| it.complete_replica().is_some()) {
+            return Err(conflict!(
+                "cannot remove {host}: it holds the replica of VM {} of a recovery plan; remove the \
+                 VM from the plan first, or use --lost if the host is permanently lost",
+                member.vm.name
             ));
         }
         self.purge_host(id);

@@ -35,6 +35,9 @@ impl Lifecycle for ImageSpec {
         {
             return Err(conflict!("{group} uses {image}"));
         }
+        if let Some(plan) = tx.recovery_plans().find(|plan| plan.status.specs().any(uses)) {
+            return Err(conflict!("{plan} uses {image}"));
+        }
         let packages = tx.open_upgrade().into_iter().flat_map(|it| &it.request.packages);
         if packages.filter_map(|package| package.image).any(|image| image == id) {
             return Err(conflict!("the upgrade in progress uses {image}"));

@@ -15,7 +15,7 @@ use crate::resources::operation::{
     Operation, OperationKey, OperationKind, OperationProgress, OperationSpec, OperationStatus,
     OperationSubject,
 };
-use crate::resources::vm::{ObservedState, Vm};
+use crate::resources::vm::ObservedState;
 use crate::scheduler::{self, drain};
 use crate::state::State;
 use crate::store::{Manifest, default_project};
@@ -125,7 +125,7 @@ impl Transaction<'_> {
         let OperationSpec { kind, subject, previous_target, .. } = operation.spec;
         let reason = format!("cancelled by {}", self.actor);
         if let (OperationKind::MigrateVm, OperationSubject::Vm(vm)) = (kind, subject) {
-            if !self.vm(vm).is_some_and(Vm::is_transferring) {
+            if !self.vm(vm).is_some_and(|vm| vm.is_transferring() || vm.can_cancel_move()) {
                 return Err(conflict!(
                     "cannot cancel the migration: the switchover has happened; migrate the VM \
                      back instead",
@@ -133,7 +133,8 @@ impl Transaction<'_> {
             }
             self.stop_drain_for(vm, &format!("had its migration {reason}"));
             self.cancel_migration(vm);
-            self.end_operation(id, OperationStatus::Cancelled { reason });
+            self.end_operation(id, OperationStatus::Cancelled { reason: reason.clone() });
+            self.cancel_move(vm, &reason);
             return Ok(Outcome::Done);
         }
         if let (OperationKind::MoveDisks, OperationSubject::Vm(vm)) = (kind, subject) {
@@ -187,6 +188,7 @@ impl Transaction<'_> {
                     (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
                         self.stop_drain_for(vm, "did not migrate in time");
                         self.cancel_migration(vm);
+                        self.cancel_move(vm, &reason);
                     }
                     (OperationKind::MoveDisks, OperationSubject::Vm(vm)) => {
                         self.cancel_disk_move(vm);
@@ -287,6 +289,11 @@ impl State {
         if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
             let to = self.host_name(Some(migration.peer));
             return format!("the VM is migrating from {host} to host {to}");
+        }
+        if let Some(moving) = &vm.status.cluster_move {
+            let problem = self.cluster_migration_view(vm).and_then(|view| view.problem);
+            let phase = moving.phase.kind();
+            return problem.unwrap_or_else(|| format!("the VM is {} ({phase})", moving.describe()));
         }
         if let Some(queue) = vm.status.disk_move.as_ref().filter(|_| host.is_connected()) {
             return format!("{host} is moving {}", queue.describe());

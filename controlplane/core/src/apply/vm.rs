@@ -55,6 +55,14 @@ impl Vm {
 
 impl Transaction<'_> {
     pub(crate) fn create_vm(&mut self, new: &NewVm) -> ApplyResult {
+        let vm = self.check_new_vm(new)?;
+        self.begin_operation(new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
+        self.insert_vm(vm);
+        Ok(Outcome::Vm { vm: new.id, operation: new.operation })
+    }
+
+    /// Checks that a VM can be created from its image, and builds its record.
+    pub(crate) fn check_new_vm(&self, new: &NewVm) -> Result<Vm, Rejection> {
         let project = self.target_project();
         let boot_media = self.check_spec(&project, &new.spec)?;
         if new.spec.image.is_none() {
@@ -63,9 +71,7 @@ impl Transaction<'_> {
         let vm = self.new_vm(new, boot_media)?;
         self.check_volumes(&vm, &new.spec, &[], None)?;
         self.check_mac_addresses(&vm, &new.spec, &[])?;
-        self.begin_operation(new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
-        self.insert_vm(vm);
-        Ok(Outcome::Vm { vm: new.id, operation: new.operation })
+        Ok(vm)
     }
 
     /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
@@ -120,13 +126,16 @@ impl Transaction<'_> {
             self.check_volume_count(vm, vm.spec.disks.len() + 1)?;
         }
         let vm = self.resources.vms.require_unchanged(id, expected)?;
+        self.check_cloud_action(vm, action)?;
         vm.check_restore_allows(action)?;
+        vm.check_not_changing_cluster()?;
         let status = vm.display_status(&self.observed(vm));
         if let Some(reason) = action::rejection(action, vm.status.target, status) {
             return Err(conflict!("{vm} {reason}"));
         }
         if matches!(action, VmAction::Delete { .. }) {
             vm.check_deletable()?;
+            self.check_plan_allows(vm, None)?;
             self.check_not_cloned(vm)?;
         }
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
@@ -159,6 +168,7 @@ impl Transaction<'_> {
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
         // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
+        self.cancel_move(id, "the power state of the VM was changed on its host");
         self.cancel_disk_move(id);
         let keeps_replica = |vm: &&Vm| {
             target == TargetState::Absent

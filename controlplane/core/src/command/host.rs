@@ -1,6 +1,7 @@
 //! Commands on hosts.
 
 use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::storage::pool::DesiredPool;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
@@ -63,6 +64,8 @@ pub enum HostCommand {
     RecordReenrolment { host: HostId },
     /// After a restore, imports the pools in a host's desired state. Their keys are encrypted.
     ResyncPools { host: HostId, held: Vec<DesiredPool> },
+    /// Chooses the secret that a cloud host's agent receives, or withdraws it.
+    SetCredentials { host: HostId, secret: Option<SecretRef> },
 }
 
 impl HostCommand {
@@ -71,6 +74,7 @@ impl HostCommand {
             Self::ResyncVms { held, .. } => {
                 held.iter().map(|(vm, _)| vm.spec.version()).fold(Version::FIRST, Version::max)
             }
+            Self::SetCredentials { .. } => Version::FEDERATION,
             Self::SetInventory { .. }
             | Self::SetConnectivity { .. }
             | Self::Cordon { .. }

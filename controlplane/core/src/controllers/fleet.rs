@@ -14,7 +14,7 @@ use novacron_protocol::vm::{ObservedVm, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
-use crate::command::{Command, HostCommand, OperationCommand, VmCommand};
+use crate::command::{Command, FederationCommand, HostCommand, OperationCommand, VmCommand};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
@@ -22,6 +22,7 @@ use crate::controllers::placement::VmPlacer;
 use crate::controllers::preemption::PreemptionController;
 use crate::controllers::replica::ReplicaPlacer;
 use crate::forecast::Forecasts;
+use crate::resources::federation::reservation::ReservationCommand;
 use crate::resources::host::{Host, HostKey, HostSpec};
 use crate::resources::vm::VmReport;
 use crate::scheduler::drain::{self, DrainStep};
@@ -186,6 +187,9 @@ impl FleetController {
         commands.extend(self.replica_placer.placements(now, &mut plan));
         commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
+        if state.late_reservations(at).next().is_some() {
+            commands.push(FederationCommand::Reservation(ReservationCommand::Expire).into());
+        }
         commands
     }
 
@@ -365,7 +369,10 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
         return host.confirms_leftover_removed(report);
     }
     let Some(vm) = state.vm(report.id) else { return false };
-    if vm.migration_event(host, report).is_some() || vm.disk_move_outcome(host, report).is_some() {
+    if vm.migration_event(host, report).is_some()
+        || vm.move_report(host, report).is_some()
+        || vm.disk_move_outcome(host, report).is_some()
+    {
         return true;
     }
     // The state machine ignores a report from a host that does not own the VM. It also ignores a

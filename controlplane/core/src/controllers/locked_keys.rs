@@ -39,6 +39,7 @@ impl LockedKeys {
             state.vms_on(host.meta.id).any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.pools.keys().any(is_locked)
+                || state.credentials_of(host).is_some_and(|it| self.0.contains(&it.spec.value.key))
                 || state
                     .repositories_on(host.meta.id)
                     .any(|it| self.0.contains(&it.spec.secrets.key))

@@ -102,7 +102,11 @@ impl ReplicaPlacer {
             .host
             .and_then(|host| state.host(host))
             .is_some_and(|it| !it.status.needs_resync);
-        if !is_known || vm.status.migration.is_some() || vm.status.target == TargetState::Absent {
+        let is_migrating = vm.status.migration.is_some() || vm.status.cluster_move.is_some();
+        if !is_known || is_migrating || vm.status.target == TargetState::Absent {
+            return false;
+        }
+        if state.recovery_plan_of(vm.meta.id).is_some() {
             return false;
         }
         let Some(replica) = vm.status.replicas.current() else { return true };
@@ -119,6 +123,9 @@ impl ReplicaPlacer {
 impl State {
     /// Explains why the replica of `vm` is missing or stale. `None` if replication is healthy.
     pub fn why_no_newer_replica(&self, vm: &Vm) -> Option<String> {
+        if let Some(plan) = self.recovery_plan_of(vm.meta.id) {
+            return Some(format!("{plan} replicates the VM to cluster {}", plan.spec.peer));
+        }
         let replicas = &vm.status.replicas;
         let name = |id: HostId| self.host(id).map_or("?", |host| host.meta.name.as_str());
         let own = self.host_of(vm);

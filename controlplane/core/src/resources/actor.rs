@@ -23,6 +23,11 @@ pub enum Actor {
     Unknown {
         address: String,
     },
+    /// The peer cluster `name`, acting for one of its users or for itself.
+    PeerCluster {
+        name: Name,
+        user: Option<Name>,
+    },
 }
 
 impl fmt::Display for Actor {
@@ -34,6 +39,8 @@ impl fmt::Display for Actor {
             Self::Member(id) => write!(f, "member {id}"),
             Self::Token(id) => write!(f, "token {id}"),
             Self::Unknown { address } => write!(f, "unauthenticated client at {address}"),
+            Self::PeerCluster { name, user: Some(user) } => write!(f, "user {user}@{name}"),
+            Self::PeerCluster { name, user: None } => write!(f, "peer {name}"),
         }
     }
 }

@@ -200,6 +200,16 @@ pub enum EventKind {
     /// After a control-plane restore, a host reported a VM with the address of another VM.
     #[strum(to_string = "vm.address-conflict")]
     VmAddressConflict,
+    /// A user asked for a sync, test, failover, failback or deletion of a recovery plan, or for the
+    /// end of one of these.
+    #[strum(to_string = "recovery-plan.requested")]
+    RecoveryRequested,
+    /// This cluster became the owner of the VMs of a recovery plan.
+    #[strum(to_string = "recovery-plan.taken-over")]
+    RecoveryTakenOver,
+    /// The peer became the owner of the VMs of a recovery plan.
+    #[strum(to_string = "recovery-plan.given-up")]
+    RecoveryGivenUp,
     /// A user received the key of a backup repository.
     #[strum(to_string = "repository.key-exported")]
     RepositoryKeyExported,
@@ -490,6 +500,7 @@ impl Event {
             _ => match self.actor {
                 // A join counts as a user action, because a user issued the join token.
                 Actor::User { .. } | Actor::Token(_) | Actor::Unknown { .. } => true,
+                Actor::PeerCluster { ref user, .. } => user.is_some(),
                 Actor::System | Actor::Host(_) | Actor::Member(_) => false,
             },
         }

@@ -7,6 +7,7 @@ use novacron_protocol::host::{
     Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
 };
 use novacron_protocol::limits::HOSTS_MAX;
+use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
 use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::storage::volume::Volume;
@@ -31,6 +32,9 @@ pub struct HostSpec {
     /// Taints that a VM must tolerate to be placed on the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
+    /// The secret that the agent of a cloud host receives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<SecretRef>,
 }
 
 impl Spec for HostSpec {
@@ -46,6 +50,7 @@ impl Spec for HostSpec {
             (!host.is_connected()).then_some(HostKey::Unreachable),
             host.spec.cordon.is_some().then_some(HostKey::Cordoned),
             host.status.drain.is_some().then_some(HostKey::Draining),
+            host.cloud().is_some().then_some(HostKey::Cloud),
             host.status.needs_resync.then_some(HostKey::NeedsResync),
             host.domain(FailureDomain::Rack).map(|id| HostKey::Domain(FailureDomain::Rack, id)),
             host.domain(FailureDomain::Site).map(|id| HostKey::Domain(FailureDomain::Site, id)),
@@ -76,6 +81,7 @@ pub enum HostKey {
     Cordoned,
     Draining,
     NeedsResync,
+    Cloud,
     /// Indexes hosts by the VMs of which they still have an old copy.
     Leftover(VmId),
     /// Indexes hosts by rack and by site.
@@ -252,6 +258,11 @@ impl Host {
         self.status.inventory.as_ref()?.platform.as_deref()
     }
 
+    /// What the host offers if it is a cloud host.
+    pub fn cloud(&self) -> Option<&CloudOffer> {
+        self.status.inventory.as_ref()?.cloud.as_deref()
+    }
+
     /// The host's failure domain of one kind, or `None` if it lacks the label `rack` or `site`.
     pub fn domain(&self, topology: FailureDomain) -> Option<DomainId> {
         match topology {
@@ -270,6 +281,8 @@ impl Host {
     pub(crate) fn capacity_in(&self, group: Option<HostGrouping>) -> HostCapacity {
         let Some(inventory) = &self.status.inventory else { return HostCapacity::default() };
         let mut capacity = inventory.capacity;
+        // The capacity of a cloud host is a spending limit, which must not be overcommitted.
+        let group = group.filter(|_| inventory.cloud.is_none());
         if let Some(percent) = group.and_then(|group| group.cpu_percent) {
             let threads = match inventory.cpu.threads {
                 0 => capacity.cpus.0,

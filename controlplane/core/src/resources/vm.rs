@@ -17,6 +17,7 @@ use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::network::NetworkPort;
+use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
@@ -33,6 +34,7 @@ use self::disk_move::DiskMoveQueue;
 use self::migration::Migration;
 use self::preemption::Preemption;
 use self::replica::ReplicaSet;
+use crate::resources::federation::cluster_move::ClusterMove;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
 use crate::store::{Manifest, Object, Spec};
@@ -52,6 +54,13 @@ impl Spec for VmSpec {
     const SINCE: Version = Version::FIRST;
     const IN_PROJECT: bool = true;
 
+    fn version(&self) -> Version {
+        match self.placement.cloud {
+            CloudPolicy::Never => Self::SINCE,
+            CloudPolicy::Overflow | CloudPolicy::Explicit => Version::FEDERATION,
+        }
+    }
+
     fn keys(vm: &Vm) -> Vec<VmKey> {
         let nics = vm.spec.networks.iter().enumerate();
         [
@@ -68,6 +77,7 @@ impl Spec for VmSpec {
         .chain(vm.status.group.as_ref().map(|membership| VmKey::Group(membership.group)))
         .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
         .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
+        .chain(vm.status.cluster_move.as_ref().map(|_| VmKey::ClusterMove))
         .chain(vm.spec.rpo.map(|_| VmKey::HasRpo))
         .chain(
             (vm.spec.placement.preempt && vm.status.host.is_none())
@@ -129,6 +139,8 @@ pub enum VmKey {
     HostNetwork(HostId, ObjectId),
     /// Indexes VMs by the volumes that their specs claim.
     Volume(VolumeId),
+    /// Indexes VMs that are migrating to or from another cluster.
+    ClusterMove,
 }
 
 impl VmKey {
@@ -218,6 +230,9 @@ pub struct StoredVmStatus {
     pub migrated_at: Option<Timestamp>,
     /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
+    /// The migration to or from another cluster. It excludes `migration`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_move: Option<Box<ClusterMove>>,
     /// The disks that are moving to another pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_move: Option<Box<DiskMoveQueue>>,
@@ -304,6 +319,7 @@ impl Default for StoredVmStatus {
             attempts: 0,
             migrated_at: None,
             migration: None,
+            cluster_move: None,
             disk_move: None,
             epoch: 0,
             origin: DiskOrigin::Image,
@@ -636,6 +652,7 @@ impl Vm {
             origin: self.status.origin,
             restore: self.status.restore.clone(),
             ports: self.status.ports.clone(),
+            cluster_move: None,
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

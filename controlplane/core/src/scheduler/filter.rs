@@ -10,6 +10,7 @@ use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, Name, VcpuCount, VolumeId};
 
+use super::cloud::{self, CloudConflict};
 use super::dedicated::{self, DedicatedShortage};
 use super::network::{self, NetworkMismatch};
 use super::platform::{self, PlatformMismatch};
@@ -96,6 +97,8 @@ pub enum FilterReason {
     Dedicated(DedicatedShortage),
     #[error(transparent)]
     Network(NetworkMismatch),
+    #[error(transparent)]
+    Cloud(CloudConflict),
 }
 
 impl FilterReason {
@@ -140,7 +143,23 @@ pub fn reasons_against_with(
     host: &Host,
     rules: &RuleSet<'_>,
 ) -> Vec<FilterReason> {
+    let mut reasons = reasons_against_host(state, vm, host, rules);
+    if reasons.is_empty() {
+        let takes = |other: &Host| reasons_against_host(state, vm, other, rules).is_empty();
+        reasons.extend(cloud::better_host(state, vm, host, takes).map(FilterReason::Cloud));
+    }
+    reasons
+}
+
+/// Like [`reasons_against_with`], but does not compare a cloud host with the other hosts.
+fn reasons_against_host(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    rules: &RuleSet<'_>,
+) -> Vec<FilterReason> {
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
+    reasons.extend(cloud::launch_conflicts(state, vm, host).into_iter().map(FilterReason::Cloud));
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
     let used = host.status.allocated.desired_set_bytes;
@@ -192,6 +211,9 @@ pub fn reasons_against_move_with(
     if vm.status.host == Some(host.meta.id) {
         return vec![FilterReason::CurrentHost];
     }
+    if state.host_of(vm).is_some_and(|own| own.cloud().is_some()) {
+        return vec![FilterReason::Cloud(CloudConflict::CannotLeave)];
+    }
     let mut reasons = common_reasons(vm, host, &host.status.allocated);
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
@@ -226,7 +248,9 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
         reasons.push(FilterReason::NoAddress);
     }
-    if known.is_none() && state.replicas_on(host.meta.id).count() >= REPLICAS_PER_HOST_MAX {
+    let id = host.meta.id;
+    let stored = || state.replicas_on(id).count() + state.plan_replicas_on(id).count();
+    if known.is_none() && stored() >= REPLICAS_PER_HOST_MAX {
         reasons.push(FilterReason::ReplicaLimit);
     }
     let growth = || vm.disk_usage().minus(&known.map(Replica::usage).unwrap_or_default());
@@ -305,7 +329,13 @@ pub fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
 
 /// Returns the reasons that depend only on `vm` and on `host` with `used` resources allocated.
 pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
-    let mut reasons = Vec::new();
+    // Until a host has reported its inventory, its kind is unknown.
+    if let Some(conflict) = cloud::policy_conflict(vm, host)
+        && host.status.inventory.is_some()
+    {
+        return vec![FilterReason::Cloud(conflict)];
+    }
+    let mut reasons = Vec::from_iter(cloud::size_conflict(vm, host).map(FilterReason::Cloud));
     if !host.is_connected() {
         reasons.push(FilterReason::NotConnected(host.status.connectivity));
     }

@@ -83,10 +83,19 @@ pub(super) struct ClusterShape {
 
 impl ClusterShape {
     pub(super) fn of(state: &State) -> Self {
-        let largest = state.hosts().map(capacity_of).reduce(|a, b| a.combine(b, i64::max));
+        let largest = state.own_hosts().map(capacity_of).reduce(|a, b| a.combine(b, i64::max));
         Self {
             per_largest: largest.unwrap_or_default().reciprocals(),
-            is_small: state.resources.hosts.len() <= SMALL_CLUSTER_HOSTS,
+            is_small: state.own_hosts().nth(SMALL_CLUSTER_HOSTS).is_none(),
+        }
+    }
+
+    /// The shape by which to rate `host`. A cloud host is rated alone, so that its limits do not
+    /// affect the choice among the cluster's own hosts.
+    pub(super) fn around(self, host: &Host) -> Self {
+        match host.cloud() {
+            Some(_) => Self { per_largest: capacity_of(host).reciprocals(), is_small: true },
+            None => self,
         }
     }
 }

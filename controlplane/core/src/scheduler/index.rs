@@ -11,6 +11,7 @@ mod table;
 
 use std::collections::BTreeSet;
 
+use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::{HostId, VmId};
 
 use self::column::ColumnCache;
@@ -72,12 +73,12 @@ impl HostIndex {
             HostTable::new(state, forecasts)
         });
         let scorer = HostScorer::with_shape(state, forecasts, vm, table.cluster);
-        // The columns do not cover what a VM keeps from an earlier host.
+        // The columns do not cover cloud hosts, or what a VM keeps from an earlier host.
         let has_history = vm.status.host.is_some()
             || vm.status.pin.is_some()
             || vm.status.replicas.iter().next().is_some()
             || forecasts.vm(vm.meta.id).is_some();
-        if has_history {
+        if has_history || vm.spec.placement.cloud != CloudPolicy::Never {
             return search::best_start(state, &scorer, excluded);
         }
         let query = HostQuery::new(table, columns.get(table, &scorer), &scorer);

@@ -66,7 +66,16 @@ pub(crate) fn keeps_pin(vm: &Vm, host: &Host) -> bool {
 
 /// Returns why `host` cannot take over the guest of `vm`, although it meets the VM's spec.
 pub(super) fn migration_mismatch(state: &State, vm: &Vm, host: &Host) -> Option<PlatformMismatch> {
-    let (from, to) = (state.host_of(vm)?.platform()?, host.platform()?);
+    takeover_mismatch(vm, state.host_of(vm)?.platform()?, host)
+}
+
+/// Like [`migration_mismatch`], for a guest that runs on the platform `from`.
+pub(crate) fn takeover_mismatch(
+    vm: &Vm,
+    from: &HostPlatform,
+    host: &Host,
+) -> Option<PlatformMismatch> {
+    let to = host.platform()?;
     if from.kvm != to.kvm {
         return Some(PlatformMismatch::Accelerator);
     }

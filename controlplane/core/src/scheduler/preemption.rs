@@ -39,6 +39,7 @@ pub(crate) fn is_candidate(state: &State, vm: &Vm, victim: &Vm) -> bool {
         && !victim.has_failed()
         && victim.status.preemption.is_none()
         && victim.status.migration.is_none()
+        && victim.status.cluster_move.is_none()
         && state.open_operation_of(victim.meta.id).is_none()
 }
 

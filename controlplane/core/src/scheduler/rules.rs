@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind, RuleRef, Taint};
 use novacron_protocol::{HostId, Name, VmId};
 
@@ -327,6 +328,7 @@ pub(crate) fn related<'a>(
 /// loss or drain of one domain would block all others.
 fn is_eligible(vm: &Vm, host: &Host) -> bool {
     host.is_connected()
+        && host.cloud().is_some() == (vm.spec.placement.cloud == CloudPolicy::Explicit)
         && host.spec.cordon.is_none()
         && vm.spec.host_labels.first_missing_in(&host.meta.labels).is_none()
         && tolerates(vm, host)

@@ -187,8 +187,9 @@ impl<'a> HostScorer<'a> {
 
     fn score_with(&self, host: &Host, used: &ResourceUsage, has_image: bool) -> HostScore {
         let SchedulingPolicySpec { strategy, weights, .. } = self.policy;
-        let space = HostSpace::new(&self.cluster, host, used);
-        let (fit, packs) = space.rate(&self.cluster, strategy, self.wanted);
+        let cluster = self.cluster.around(host);
+        let space = HostSpace::new(&cluster, host, used);
+        let (fit, packs) = space.rate(&cluster, strategy, self.wanted);
         let free_percent = space.free_percent(self.wanted);
         let load = self.load_on(host).utilisation(&space, threads_of(host), self.wanted);
         let percent = load.map(|it| u32::try_from(it * 100 / ONE).unwrap_or(u32::MAX));

@@ -7,7 +7,7 @@ use novacron_protocol::{Name, UserId};
 
 use super::State;
 use crate::resources::identity::access::{
-    BindingKey, BuiltInRole, Permissions, Principal, Subject,
+    BindingKey, BuiltInRole, Credential, Permissions, Principal, Subject,
 };
 use crate::resources::user::UserSpec;
 use crate::store::DEFAULT_PROJECT;
@@ -33,6 +33,11 @@ impl State {
     /// Returns the cluster-wide permissions of `who` and those in `project`, limited by the scope
     /// of their token. Reads only the bindings of this user and their groups.
     pub fn permissions(&self, who: &Principal, project: Option<&Name>) -> Permissions {
+        if let Credential::Peer(cluster) = who.credential {
+            let project = project.filter(|it| who.scope.project.as_ref() == Some(it));
+            let granted = project.map(|project| self.peer_permissions(cluster, project));
+            return granted.unwrap_or_default() & who.delegated;
+        }
         self.permissions_of(who.user, &who.groups, &who.scope, project)
     }
 

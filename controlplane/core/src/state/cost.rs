@@ -14,8 +14,13 @@ impl State {
         &self.usage_ledger
     }
 
-    /// Returns the hourly price of `vm` on `host`. `None` unless the host's group has prices.
+    /// Returns the hourly price of `vm` on `host`. `None` unless the host's group has prices or it
+    /// is a cloud host with an instance type for the VM.
     pub fn hourly_price(&self, vm: &Vm, host: &Host) -> Option<Money> {
+        if let Some(offer) = host.cloud() {
+            let instance_type = offer.instance_type(vm.spec.cpus, vm.spec.memory)?;
+            return Some(offer.hourly(instance_type, vm.root_disk()));
+        }
         let prices = self.host_group_of(host)?.spec.prices?;
         let ChargedResources { cpus, memory, disk, devices } = charged_resources(vm);
         Some(prices.hourly(cpus, memory, disk, devices))

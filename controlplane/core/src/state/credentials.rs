@@ -5,7 +5,7 @@ use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::{Name, Timestamp, UserId};
 
 use super::State;
-use crate::resources::identity::access::{Credential, Principal};
+use crate::resources::identity::access::{Credential, Permissions, Principal};
 use crate::resources::identity::api_token::ApiToken;
 use crate::resources::identity::login::{AccessTokenKeys, CredentialSlot, Login};
 use crate::resources::user::UserKind;
@@ -51,6 +51,7 @@ impl State {
                 let token = self.resources.api_tokens.get(id).ok_or(CredentialError::Unknown)?;
                 (token.spec.user, Vec::new(), token.spec.scope.clone(), token.spec.expires_at)
             }
+            Credential::Peer(cluster) => return self.peer_principal(cluster),
         };
         if expires_at.is_some_and(|at| at <= now) {
             return Err(CredentialError::Expired);
@@ -68,6 +69,7 @@ impl State {
             credential,
             expires_at,
             token_expires_at: expires_at.filter(|_| matches!(credential, Credential::ApiToken(_))),
+            delegated: Permissions::NONE,
         })
     }
 

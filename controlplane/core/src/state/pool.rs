@@ -162,7 +162,9 @@ impl State {
         let volumes = self.pool_volumes(pool).into_iter();
         let unclaimed = volumes.filter(|it| self.volume_user(it.id).is_none()).map(|it| it.size);
         let kept = pool.status.removals.values().map(|removal| removal.kept);
-        pool.status.vm_bytes + unclaimed.chain(kept).sum::<ByteCount>()
+        let reservations = self.resources.reservations.iter();
+        let reserved = reservations.filter_map(|it| it.spec.usage.pools.get(&pool.meta.name));
+        pool.status.vm_bytes + unclaimed.chain(kept).chain(reserved.copied()).sum::<ByteCount>()
     }
 
     /// Checks that `project` may add `added` bytes of disks to a pool, and that a shared pool has

@@ -46,7 +46,8 @@ impl State {
 
     /// Sums the resources that count towards the quota of `project`.
     pub fn quota_usage(&self, project: &Project) -> QuotaUsage {
-        sum(self.vms_in(project), self.volume_sizes(project))
+        let used = sum(self.vms_in(project), self.volume_sizes(project));
+        self.with_reservations(&project.meta.name, used)
     }
 
     /// Counts the projects whose usage has reached one of their quotas.
@@ -123,6 +124,7 @@ impl State {
         after: QuotaUsage,
         subject: &dyn Display,
     ) -> Result<(), Rejection> {
+        let after = self.with_reservations(&project.meta.name, after);
         let (quota, before) = (project.spec.quota, || self.quota_usage(project));
         let first = excess("VM", quota.vms, after.vms, || before().vms)
             .or_else(|| excess("vCPU", quota.vcpus, after.vcpus, || before().vcpus))

@@ -122,6 +122,13 @@ impl State {
             let purpose = SealPurpose::Project(&group.meta.project);
             add(Some(ResourceId::InstanceGroup(group.meta.id)), purpose, value);
         }
+        for plan in self.recovery_plans() {
+            let holder = Some(ResourceId::RecoveryPlan(plan.meta.id));
+            for spec in plan.status.specs() {
+                let value = spec.cloud_init.sealed_user_data.as_ref();
+                add(holder, SealPurpose::Project(&plan.meta.project), value);
+            }
+        }
         for secret in self.resources.secrets.iter() {
             let purpose = SealPurpose::Project(&secret.meta.project);
             add(Some(ResourceId::Secret(secret.meta.id)), purpose, Some(&secret.spec.value));
@@ -167,6 +174,11 @@ impl State {
                     swap(spec.template.cloud_init.sealed_user_data.as_mut());
                 });
             }
+            Some(ResourceId::RecoveryPlan(id)) => rewrite(&mut all.recovery_plans, id, |_, it| {
+                for member in &mut it.members {
+                    swap(member.vm.spec.cloud_init.sealed_user_data.as_mut());
+                }
+            }),
             Some(ResourceId::Secret(id)) => {
                 rewrite(&mut all.secrets, id, |spec, _| swap(Some(&mut spec.value)));
             }

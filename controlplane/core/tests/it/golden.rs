@@ -8,15 +8,18 @@ use std::fmt::Write as _;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{
     AlertCommand, AuditCommand, BackupCommand, CatalogChange, ClusterCommand, FailoverScope,
-    GroupCommand, HostCommand, ImageCommand, KeyCommand, LoginCommand, LoginProof, MemberRelease,
-    NewClone, NewLogin, NewToken, NewUser, OperationCommand, PkiCommand, RebalanceCommand,
-    Redemption, RepositoryCommand, RequestKey, ResealedValue, ScheduleCommand, StartPolicy,
-    UpgradeCommand, UpgradeProgress, VmAction, VmCommand,
+    FederationCommand, GroupCommand, HostCommand, ImageCommand, KeyCommand, LoginCommand,
+    LoginProof, MemberRelease, NewClone, NewLogin, NewToken, NewUser, OperationCommand,
+    PeerCommand, PeerRedemption, PkiCommand, RebalanceCommand, Redemption, RepositoryCommand,
+    RequestKey, ResealedValue, ScheduleCommand, StartPolicy, UpgradeCommand, UpgradeProgress,
+    VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{
     Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
 };
 use novacron_controlplane_core::resources::event::EventKind;
+use novacron_controlplane_core::resources::federation::recovery::RecoveryCommand;
+use novacron_controlplane_core::resources::federation::reservation::ReservationCommand;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::identity::access::{BindingSpec, RoleSpec, Subject};
 use novacron_controlplane_core::resources::identity::login::RefreshDigests;
@@ -37,6 +40,7 @@ use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
+use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::scheduling::group::InstanceHealth;
 use novacron_protocol::scheduling::rebalance::RebalancerSettings;
 use novacron_protocol::storage::disk_move::MoveDisks;
@@ -278,6 +282,11 @@ samples!(commands: Command {
     }),
     "resync-pools": Command::Host(HostCommand::ResyncPools { .. }) =>
         Command::Host(HostCommand::ResyncPools { host: host(2), held: Vec::new() }),
+    "set-credentials": Command::Host(HostCommand::SetCredentials { .. }) =>
+        Command::Host(HostCommand::SetCredentials {
+            host: host(2),
+            secret: Some(SecretRef { project: name("default"), name: name("aws") }),
+        }),
     "resync-replicas": Command::Host(HostCommand::ResyncReplicas { .. }) => Command::Host(HostCommand::ResyncReplicas {
         host: host(2),
         vms: vec![vm(1)],
@@ -367,6 +376,41 @@ samples!(commands: Command {
         backup: ObjectId::from_uuid(id(3)),
         protected: true,
     }),
+    "move": Command::Federation(FederationCommand::Move(_)) => Command::Federation(FederationCommand::Move(
+        novacron_controlplane_core::command::MoveCommand::Start {
+            vm: vm(1),
+            cluster: ClusterId::from_uuid(id(10)),
+            mappings: crate::federation::moves::mappings(&[("a", "b")], &[("-", "c")]),
+            auto_converge: false,
+            operation: operation(7),
+            expected: None,
+        },
+    )),
+    "peer-redeem": Command::Federation(FederationCommand::Peer(PeerCommand::Redeem(_))) => PeerCommand::Redeem(PeerRedemption {
+        token: token(),
+        secret: Digest([5; 32]),
+        cluster: ClusterId::from_uuid(id(10)),
+        contact: crate::federation::contact(),
+    }).into(),
+    "peer-add": Command::Federation(FederationCommand::Peer(PeerCommand::Add { .. })) => PeerCommand::Add {
+        manifest: Box::new(Manifest::new(ClusterId::from_uuid(id(10)), name("west"), crate::federation::grant(&["shop"]))),
+        contact: crate::federation::contact(),
+    }.into(),
+    "peer-refresh": Command::Federation(FederationCommand::Peer(PeerCommand::Refresh { .. })) =>
+        PeerCommand::Refresh { peer: ClusterId::from_uuid(id(10)), contact: crate::federation::contact() }.into(),
+    "recovery": Command::Federation(FederationCommand::Recovery(_)) =>
+        RecoveryCommand::FailOver { plan: ObjectId::from_uuid(id(3)), is_failback: false, force: true }.into(),
+    "peer-remove": Command::Federation(FederationCommand::Peer(PeerCommand::Remove { .. })) =>
+        PeerCommand::Remove { peer: ClusterId::from_uuid(id(10)), force: true, expected: None }.into(),
+    "reserve": Command::Federation(FederationCommand::Reservation(ReservationCommand::Reserve { .. })) =>
+        FederationCommand::Reservation(ReservationCommand::Reserve {
+            id: ObjectId::from_uuid(id(3)),
+            name: name("web"),
+            spec: new_vm(1, "web").spec,
+            ttl: Millis(120_000),
+        }).into(),
+    "expire-reservations": Command::Federation(FederationCommand::Reservation(ReservationCommand::Expire)) =>
+        FederationCommand::Reservation(ReservationCommand::Expire).into(),
 });
 
 samples!(actors: Actor {
@@ -376,6 +420,7 @@ samples!(actors: Actor {
     "member": Actor::Member(_) => Actor::Member(MemberId(2)),
     "token": Actor::Token(_) => Actor::Token(token()),
     "unknown": Actor::Unknown { .. } => Actor::Unknown { address: "10.0.0.9".to_owned() },
+    "peer": Actor::PeerCluster { .. } => Actor::PeerCluster { name: name("west"), user: Some(name("ann")) },
 });
 
 samples!(actions: VmAction {
@@ -521,6 +566,9 @@ samples!(event_kinds: EventKind {
     "cluster.restored": EventKind::ClusterRestored => EventKind::ClusterRestored,
     "host.resynced": EventKind::HostResynced => EventKind::HostResynced,
     "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
+    "recovery-plan.requested": EventKind::RecoveryRequested => EventKind::RecoveryRequested,
+    "recovery-plan.taken-over": EventKind::RecoveryTakenOver => EventKind::RecoveryTakenOver,
+    "recovery-plan.given-up": EventKind::RecoveryGivenUp => EventKind::RecoveryGivenUp,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
     "vm.forced-off": EventKind::VmForcedOff => EventKind::VmForcedOff,
     "vm.restored": EventKind::VmRestored => EventKind::VmRestored,

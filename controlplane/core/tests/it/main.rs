@@ -5,6 +5,7 @@
 mod apply;
 mod disks;
 mod drain;
+mod federation;
 mod fixture;
 mod fleet;
 mod golden;

@@ -23,11 +23,14 @@ pub(crate) fn finish(
     error: Option<&ApiError>,
 ) {
     let is_refused = matches!(status.as_u16(), 401 | 403 | 429);
+    let peer = caller.and_then(|caller| caller.forwarded_to.get());
     let needs_record = match access {
         RouteAccess::Public | RouteAccess::Needs(Verb::Read, _) => false,
         RouteAccess::Authenticated => !origin.action.starts_with("GET "),
         // An import uploads thousands of blobs. The command that creates the image is recorded.
-        RouteAccess::Needs(Verb::Write, AccessKind::Images) => error.is_some(),
+        RouteAccess::Needs(Verb::Write, AccessKind::Images) => {
+            error.is_some() || (peer.is_some() && !origin.action.contains("/blobs"))
+        }
         RouteAccess::Needs(..) => true,
     };
     // A host can fail a request after its command was recorded as accepted.
@@ -39,6 +42,11 @@ pub(crate) fn finish(
         // Only the code is recorded, because a validation error can quote a secret from the body.
         Some(error) => (AuditResult::Failed, error.problem.code.clone()),
         None => (AuditResult::Success, String::new()),
+    };
+    let detail = match peer {
+        Some(peer) if detail.is_empty() => format!("forwarded to peer {peer}"),
+        Some(peer) => format!("forwarded to peer {peer}: {detail}"),
+        None => detail,
     };
     let unknown = || Actor::Unknown {
         address: origin.address.map_or("an unknown address".to_owned(), |it| it.to_string()),

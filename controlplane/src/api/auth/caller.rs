@@ -1,19 +1,19 @@
 //! The authenticated user of a request, and the permission checks that handlers make.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{Actor, RequestKey};
 use novacron_controlplane_core::resources::identity::access::{
-    Permissions, Principal, added_host_powers,
+    Credential, Permissions, Principal, added_host_powers,
 };
 use novacron_controlplane_core::resources::user::UserSpec;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{Name, UserId};
+use novacron_protocol::{ClusterId, Name, UserId};
 
 use crate::api::http::ApiError;
 
@@ -30,13 +30,24 @@ pub(crate) struct Caller {
     pub(crate) origin: RequestOrigin,
     /// Whether the handler has written the request's audit record.
     pub(crate) audited: Arc<AtomicBool>,
+    /// The peer to which the request was forwarded, for its audit record.
+    pub(crate) forwarded_to: Arc<OnceLock<Name>>,
 }
 
 impl Caller {
     pub(crate) fn new(principal: Arc<Principal>, project: Name, origin: RequestOrigin) -> Self {
         let user = principal.user;
         let actor = Actor::User { id: user, name: principal.name.clone() };
-        Self { user, actor, request: None, principal, project, origin, audited: Arc::default() }
+        let (audited, forwarded_to) = Default::default();
+        Self { user, actor, request: None, principal, project, origin, audited, forwarded_to }
+    }
+
+    /// The peer cluster that forwarded the request, if any.
+    pub(crate) fn peer(&self) -> Option<ClusterId> {
+        match self.principal.credential {
+            Credential::Peer(cluster) => Some(cluster),
+            Credential::Login(_) | Credential::ApiToken(_) => None,
+        }
     }
 
     /// Whether the caller has a permission in `project`, or cluster-wide if that is `None`.
@@ -111,7 +122,7 @@ impl Caller {
     }
 
     fn lacks(&self, verb: Verb, kind: AccessKind, project: Option<&Name>) -> ApiError {
-        let is_scoped = self.principal.scope != TokenScope::default();
+        let is_scoped = self.principal.scope != TokenScope::default() && self.peer().is_none();
         let token = if is_scoped { "this API token of " } else { "" };
         let scope = project.map_or("cluster-wide".to_owned(), |it| format!("in project {it}"));
         let detail = format!("{token}{} lacks the permission `{verb} {kind}` {scope}", self.actor);

@@ -67,6 +67,14 @@ impl QueryParams {
         value.map(|value| value.parse().map_err(|error| bad_param(name, error))).transpose()
     }
 
+    /// Like [`Self::one`], but leaves the parameter in place.
+    pub(crate) fn peek<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, ApiError> {
+        match self.pairs.iter().any(|(key, _)| key == name) {
+            true => self.clone().one(name),
+            false => Ok(None),
+        }
+    }
+
     pub(crate) fn number(
         &mut self,
         name: &str,

@@ -50,6 +50,13 @@ impl<I: FromStr + Display> PageRequest<I> {
         }
         page
     }
+
+    /// Like [`Self::collect`], for `items` that are already views, each with its id.
+    pub(crate) fn collect_views<V>(&self, mut items: impl Iterator<Item = (I, V)>) -> Page<V> {
+        let (ids, views): (Vec<I>, Vec<V>) = items.by_ref().take(self.limit).unzip();
+        let last = ids.last().filter(|_| ids.len() == self.limit && items.next().is_some());
+        Page { items: views, next_page_token: last.map(|id| encode(&self.list, &id.to_string())) }
+    }
 }
 
 fn invalid_token() -> ApiError {

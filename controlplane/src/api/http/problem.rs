@@ -13,8 +13,13 @@ use novacron_protocol::wire::call::{CallRejection, CallResponse};
 
 use crate::blobs::BlobError;
 use crate::cluster::ClusterError;
+use crate::federation::PeerLinkError;
 use crate::peers::PeerError;
 use crate::secrets::KeyringError;
+
+/// The hint for a request that needs a newer cluster version.
+pub(crate) const FINALIZE_HINT: &str =
+    "upgrade and start all members, then run `novacron upgrade finalize`";
 
 /// An error response: a problem document (RFC 9457) and an optional `Retry-After`.
 #[derive(Debug, Clone)]
@@ -164,8 +169,9 @@ impl From<ClusterError> for ApiError {
                 Self::new(ProblemCode::TooManyRequests, error.to_string()).retry_after(retry_after)
             }
             ClusterError::TooLarge(detail) => Self::new(ProblemCode::BodyTooLarge, detail),
-            ClusterError::TooNew(detail) => Self::new(ProblemCode::Conflict, detail)
-                .hint("upgrade and start all members; `novacron doctor` shows their releases"),
+            ClusterError::TooNew(detail) => {
+                Self::new(ProblemCode::Conflict, detail).hint(FINALIZE_HINT)
+            }
             ClusterError::NotLeader { .. } => {
                 Self::new(ProblemCode::NotLeader, "this member is not the leader")
             }
@@ -198,6 +204,29 @@ impl From<PeerError> for ApiError {
                 Self::new(ProblemCode::BadGateway, error.to_string()).hint("try again in a moment")
             }
         }
+    }
+}
+
+impl From<PeerLinkError> for ApiError {
+    fn from(error: PeerLinkError) -> Self {
+        let code = match &error {
+            PeerLinkError::Unknown(_) => ProblemCode::NotFound,
+            PeerLinkError::Unreachable { .. } => {
+                return Self::new(ProblemCode::BadGateway, error.to_string()).hint(
+                    "see `novacron peer list`; retry a change with the same Idempotency-Key",
+                );
+            }
+            PeerLinkError::Rejected { rejection, .. } => match rejection {
+                CallRejection::NotFound(_) => ProblemCode::NotFound,
+                CallRejection::Forbidden(_) => ProblemCode::Forbidden,
+                CallRejection::Rejected(_) => ProblemCode::Conflict,
+                CallRejection::Busy => ProblemCode::TooManyRequests,
+                CallRejection::NotLeader { .. } | CallRejection::Unavailable(_) => {
+                    ProblemCode::Unavailable
+                }
+            },
+        };
+        Self::new(code, error.to_string())
     }
 }
 

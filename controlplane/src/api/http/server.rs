@@ -77,6 +77,10 @@ impl ClientConnection {
         request.extensions.get::<Arc<Self>>().map(Arc::as_ref)
     }
 
+    pub(crate) fn stopping(&self) -> ShutdownSignal {
+        self.stopping.clone()
+    }
+
     /// Marks the connection as authenticated.
     pub(crate) fn handle_authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);

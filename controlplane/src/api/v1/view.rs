@@ -63,6 +63,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         operation: operation
             .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
         migration: migration(state, vm),
+        cluster_migration: state.cluster_migration_view(vm),
         replica: replica(state, vm),
         ports: state.port_views(vm),
         addresses,
@@ -88,10 +89,12 @@ pub(crate) fn migration(state: &State, vm: &Vm) -> Option<MigrationView> {
 fn replica(state: &State, vm: &Vm) -> Option<ReplicaView> {
     vm.spec.replicate?;
     let replicas = &vm.status.replicas;
-    let shown = replicas.complete().or(replicas.current());
+    let plan = state.recovery_plan_of(vm.meta.id);
+    let shown = replicas.complete().or(replicas.current()).filter(|_| plan.is_none());
+    let in_peer = plan.and_then(|plan| plan.status.member(vm.meta.id)?.replica_at());
     Some(ReplicaView {
         host: shown.and_then(|replica| state.host(replica.host)).map(host_ref),
-        at: shown.and_then(|replica| replica.at).map(Into::into),
+        at: shown.and_then(|replica| replica.at).or(in_peer).map(Into::into),
         reason: state.why_no_newer_replica(vm),
     })
 }
@@ -132,6 +135,8 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         networks: inventory.and_then(|inventory| inventory.networks.clone()),
         cpu: inventory.map(|inventory| inventory.cpu.clone()),
         platform: host.platform().cloned(),
+        cloud: host.cloud().cloned(),
+        credentials: host.spec.credentials.clone(),
         vms: host.status.allocated.vms,
     }
 }

@@ -49,6 +49,7 @@ pub(super) fn group() -> RouteGroup {
         action::delete,
         clone,
         migration::start,
+        migration::resolve,
         migration::move_disks
     ];
     let power = routes![action::start, action::stop, action::restart, action::reset];
@@ -176,7 +177,7 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
 
 /// Adds `labels` to the labels in `spec`. API clients may send a VM's labels outside the spec, but
 /// the cluster stores them in the spec.
-fn with_labels(spec: VmSpec, labels: &Labels) -> Result<VmSpec, ApiError> {
+pub(super) fn with_labels(spec: VmSpec, labels: &Labels) -> Result<VmSpec, ApiError> {
     let all = spec.labels.iter().chain(labels.iter());
     let all = all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     let labels = Labels::parse(all).map_err(|error| ApiError::invalid("/labels", error))?;
@@ -312,7 +313,7 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, mut spec: VmS
 
 /// Validates a spec and reports all invalid fields. `prefix` is the JSON pointer of the spec in the
 /// request body.
-fn check_spec(spec: &VmSpec, prefix: &str) -> Result<(), ApiError> {
+pub(super) fn check_spec(spec: &VmSpec, prefix: &str) -> Result<(), ApiError> {
     check_fields(spec.errors().into_iter().map(|it| (format!("{prefix}/{}", it.field), it.message)))
 }
 

@@ -4,10 +4,11 @@
 //! kind that uses the generic CRUD handlers is covered without a change here.
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::Manifest;
+use novacron_controlplane_core::command::{Manifest, PeerCommand};
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
-use novacron_protocol::ObjectId;
 use novacron_protocol::api::resource::{KindInfo, ResourceMeta, ResourceVerb};
+use novacron_protocol::federation::peer::PeerContact;
+use novacron_protocol::{ClusterId, ObjectId};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -68,6 +69,7 @@ impl KindCheck<'_> {
             match self.kind.name.as_str() {
                 "member" | "operation" => {}
                 "token" => _ = member.post("/tokens", json!({ "role": "host" })).expect(201),
+                "peer" => record_peer(member, &format!("far-{name}")),
                 "backup" => _ = member.failed_backup("default", name),
                 "drill" => record_drill(member, &format!("isolated-{name}")),
                 "host" => _ = member.host(name),
@@ -76,6 +78,20 @@ impl KindCheck<'_> {
                 "vm" => {
                     let image = member.image(&format!("boot-{name}"));
                     self.create(name, &member.vm_body(name, image)["spec"]);
+                }
+                "recovery-plan" => {
+                    let peer = format!("standby-{name}");
+                    record_peer(member, &peer);
+                    let spec = json!({ "projects": ["default"], "role": "operator" });
+                    let manifest = json!({ "name": peer, "spec": spec });
+                    member.call("PUT", &format!("/peers/{peer}"), Some(manifest)).expect(200);
+                    self.create(name, &json!({ "peer": peer }));
+                }
+                "reservation" => {
+                    member.host(&format!("reserved-{name}"));
+                    let image = member.image(&format!("reserved-{name}"));
+                    let body = member.vm_body(&format!("future-{name}"), image);
+                    member.post("/reservations", body).expect(201);
                 }
                 "pool" => {
                     let mut spec = example.clone();
@@ -138,6 +154,8 @@ impl KindCheck<'_> {
             "operation",
             "schedule",
             "instance-group",
+            "recovery-plan",
+            "reservation",
             "security-group",
         ];
         let status = if project_kinds.contains(&self.kind.name.as_str()) { 404 } else { 200 };
@@ -199,6 +217,15 @@ impl KindCheck<'_> {
             self.member.call("DELETE", &path, None).expect(404);
         }
     }
+}
+
+/// Stores a peer directly, because the API needs a second cluster for that.
+fn record_peer(member: &TestMember, name: &str) {
+    let spec = json!({ "projects": [], "role": "viewer", "accept_migrations": false });
+    let (id, spec) = (ClusterId::from_uuid(Uuid::now_v7()), serde_json::from_value(spec).unwrap());
+    let manifest = Box::new(Manifest::new(id, name.parse().unwrap(), spec));
+    let contact = PeerContact { trust: member.authority.trust().clone(), addresses: Vec::new() };
+    member.propose(PeerCommand::Add { manifest, contact }.into());
 }
 
 /// Stores a finished drill, after checking that the API refuses it, because drills are disabled.

@@ -14,12 +14,14 @@ use novacron_controlplane::clock::Clock;
 use novacron_controlplane::cluster::ClusterHandle;
 use novacron_controlplane::cluster::audit::Auditor;
 use novacron_controlplane::config::Config;
+use novacron_controlplane::federation::{Federation, FederationContext};
 use novacron_controlplane::node::bootstrap;
 use novacron_controlplane::peers::PeerSessions;
 use novacron_controlplane::pki::AuthorityStore;
 use novacron_controlplane::raft::{
     Driver, DriverOptions, Outbound, RaftHandle, SegmentStore, SnapshotDelivery,
 };
+use novacron_controlplane::rpc::admission::Admission;
 use novacron_controlplane::secrets::Keyring;
 use novacron_controlplane::telemetry::Telemetry;
 use novacron_controlplane::telemetry::export::Exporter;
@@ -42,17 +44,20 @@ use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
 use novacron_protocol::storage::volume::Volume;
+use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::vm::{ObservedVm, VmState};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{
-    ByteCount, Digest, HostId, ImageId, Labels, MemberId, ObjectId, Timestamp, TokenId, VcpuCount,
-    VmId, VolumeId,
+    ByteCount, ClusterId, Digest, HostId, ImageId, Labels, MemberId, Millis, ObjectId, Timestamp,
+    TokenId, VcpuCount, VmId, VolumeId,
 };
-use novacron_transport::{ClusterAuthority, Identity, IdentityStore};
+use novacron_transport::{
+    CloseReason, ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, IncomingPeer,
+};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use ureq::http;
 use uuid::Uuid;
 
@@ -70,6 +75,8 @@ pub(crate) struct TestMember {
     pub(crate) clock: Clock,
     pub(crate) data: PathBuf,
     pub(crate) router: axum::Router,
+    pub(crate) federation: Federation,
+    pub(crate) endpoint: Endpoint,
     blobs: BlobStore,
     pub(crate) runtime: tokio::runtime::Runtime,
     agent: ureq::Agent,
@@ -102,6 +109,31 @@ impl TestMember {
 
     /// Starts a member with these `[limits]` and `[oidc]` sections.
     pub(crate) fn with_sections(limits: &Value, oidc: &Value) -> Self {
+        Self::launch("test", SUPPORTED.newest, None, limits, oidc)
+    }
+
+    /// Starts the only member of the cluster `name`, at an address that peers can dial.
+    pub(crate) fn named(name: &str) -> Self {
+        Self::with_version(name, SUPPORTED.newest)
+    }
+
+    /// Like [`Self::named`], with this cluster version.
+    pub(crate) fn with_version(name: &str, version: Version) -> Self {
+        // The address is stored before it is bound. Its own IP address keeps the port free.
+        let [a, b, c] = [(); 3].map(|()| rand::random_range(1..255_u8));
+        let probe = std::net::UdpSocket::bind((std::net::Ipv4Addr::new(127, a, b, c), 0)).unwrap();
+        let listen = probe.local_addr().unwrap();
+        drop(probe);
+        Self::launch(name, version, Some(listen), &json!({}), &Value::Null)
+    }
+
+    fn launch(
+        name: &str,
+        version: Version,
+        listen: Option<SocketAddr>,
+        limits: &Value,
+        oidc: &Value,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -109,14 +141,15 @@ impl TestMember {
         let config: Config = serde_json::from_value(json!({
             "data_dir": dir.path().join("data"),
             "name": "one",
-            "listen": "127.0.0.1:7410",
+            "listen": listen.map_or("127.0.0.1:7410".to_owned(), |it| it.to_string()),
             "api_listen": address,
             "limits": limits,
             "oidc": oidc,
         }))
         .unwrap();
         let clock = Clock::start();
-        let created = bootstrap::init(&config, "test".parse().unwrap(), &clock).unwrap();
+        let created =
+            bootstrap::init_with_version(&config, name.parse().unwrap(), &clock, version).unwrap();
 
         let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir)).unwrap();
         let options = DriverOptions {
@@ -147,7 +180,32 @@ impl TestMember {
             telemetry.catch_up().await;
             Exporter::start(telemetry.clone(), &[], &[], &config.data_dir).unwrap()
         });
+        let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
+        let endpoint = runtime.block_on(async {
+            let listen = listen.unwrap_or(([127, 0, 0, 1], 0).into());
+            Endpoint::bind(listen, Arc::clone(&identity), EndpointOptions::default()).unwrap()
+        });
+        let auditor = Auditor::new(cluster.clone(), clock);
+        let federation = Federation::new(FederationContext {
+            cluster: cluster.clone(),
+            endpoint: endpoint.clone(),
+            peers: peers.clone(),
+            keyring: keyring.clone(),
+            blobs: blobs.clone(),
+            auditor: auditor.clone(),
+            queries: QueryService::new(telemetry.clone()),
+            clock,
+        });
+        let admission = Admission {
+            cluster: cluster.clone(),
+            authority: AuthorityStore::new(ClusterAuthority::load(&config.data_dir).unwrap()),
+            certificate_ttl: TIMEOUT,
+            grace: Millis(0),
+            auditor: auditor.clone(),
+            clock,
+        };
         let router = api::router(ApiContext {
+            federation: federation.clone(),
             drill_endpoint: None,
             requests: Arc::default(),
             keyring: keyring.clone(),
@@ -161,11 +219,18 @@ impl TestMember {
             spans: SpanForwarder::start(None, None).unwrap(),
             oidc: config.oidc.clone().map(|it| OidcProvider::new(it, clock).unwrap()),
             audit: audit.clone(),
-            auditor: Auditor::new(cluster.clone(), clock),
+            auditor,
             clock,
             authority: AuthorityStore::new(ClusterAuthority::load(&config.data_dir).unwrap()),
         });
-        let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
+        if listen.is_some() {
+            runtime.spawn(accept_peers(
+                endpoint.clone(),
+                admission,
+                federation.clone(),
+                router.clone(),
+            ));
+        }
         let (stop_tx, stop_rx) = oneshot::channel();
         let tls = identity.https_server_config();
         let serving = api::serve(listener, tls, router.clone(), config.limits, async {
@@ -185,6 +250,8 @@ impl TestMember {
             blobs,
             data: config.data_dir,
             router,
+            federation,
+            endpoint,
             runtime,
             handle,
             driver: Some(driver),
@@ -195,6 +262,15 @@ impl TestMember {
 
     pub(crate) fn state(&self) -> Arc<State> {
         self.cluster.state()
+    }
+
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.authority.cluster()
+    }
+
+    /// Closes the member's endpoint, so that its peers cannot reach it.
+    pub(crate) fn disconnect(&self) {
+        self.runtime.block_on(self.endpoint.close(CloseReason::ShuttingDown));
     }
 
     /// Sends a request as the admin.
@@ -393,6 +469,27 @@ impl TestMember {
         let (stop, server) = self.server.take().unwrap();
         stop.send(()).unwrap();
         self.runtime.block_on(server).unwrap();
+    }
+}
+
+/// Serves peering requests and the sessions of peer clusters.
+async fn accept_peers(
+    endpoint: Endpoint,
+    admission: Admission,
+    federation: Federation,
+    router: axum::Router,
+) {
+    let (sessions_tx, sessions) = mpsc::channel(64);
+    federation.start(router, sessions);
+    while let Some(incoming) = endpoint.accept().await {
+        match incoming {
+            IncomingPeer::Foreign(session) => sessions_tx.send(session).await.unwrap(),
+            IncomingPeer::Join(exchange) => {
+                let admission = admission.clone();
+                tokio::spawn(async move { Box::pin(admission.handle(exchange)).await });
+            }
+            IncomingPeer::Session(_) | IncomingPeer::Rejected(_) => {}
+        }
     }
 }
 

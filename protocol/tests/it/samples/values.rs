@@ -124,6 +124,7 @@ pub(crate) fn inventory() -> HostInventory {
         pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
         pool_reports: Vec::new(),
         managed_networks: None,
+        cloud: None,
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
             networks: [local_name("default")].into(),
@@ -243,6 +244,7 @@ pub(super) fn desired_set() -> DesiredSet {
         origin: DiskOrigin::Vm(vm()),
         retention: DiskRetention::All,
         ports: Vec::new(),
+        cluster_move: None,
     };
     DesiredSet { generation: Generation(7), vms: vec![vm], ..DesiredSet::default() }
 }

@@ -1,13 +1,17 @@
 //! Holds the current identity and swaps it on renewal or CA rotation.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use novacron_protocol::ClusterId;
 use novacron_protocol::identity::pki::{TrustBundle, TrustStatus};
+use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
 use super::{Identity, IdentityError};
-use crate::pki::certificate::Serial;
+use crate::pki::certificate::{CertificateError, PeerCertificate, Serial, TlsRole};
+use crate::pki::trust;
 
 /// The identity used for new handshakes. After a renewal, live sessions continue and present the
 /// new certificate to their peers.
@@ -16,6 +20,8 @@ pub struct IdentityStore {
     current: watch::Sender<Arc<Identity>>,
     /// Also serializes changes and saves, so that a renewal and a new bundle cannot undo each other.
     progress: Mutex<RotationProgress>,
+    /// The CAs of the other clusters whose nodes this one accepts. They are never saved here.
+    pub(crate) foreign: watch::Sender<BTreeMap<ClusterId, TrustBundle>>,
 }
 
 #[derive(Debug)]
@@ -29,7 +35,8 @@ impl IdentityStore {
     pub fn new(identity: Identity) -> Arc<Self> {
         let progress =
             Mutex::new(RotationProgress { saved: identity.trust_status(), refused: None });
-        Arc::new(Self { current: watch::Sender::new(Arc::new(identity)), progress })
+        let current = watch::Sender::new(Arc::new(identity));
+        Arc::new(Self { current, progress, foreign: watch::Sender::default() })
     }
 
     pub fn current(&self) -> Arc<Identity> {
@@ -103,6 +110,20 @@ impl IdentityStore {
         if self.progress().refused.replace(serial) != Some(serial) {
             self.current.send_modify(|_| ());
         }
+    }
+
+    /// Verifies the certificate of a node of another cluster, against the CAs of the cluster that
+    /// it names. One trusted cluster therefore cannot issue certificates for another.
+    pub(crate) fn verify_foreign(
+        &self,
+        leaf: &CertificateDer<'_>,
+        cross_certificates: &[CertificateDer<'_>],
+        role: TlsRole,
+    ) -> Result<PeerCertificate, CertificateError> {
+        let cluster = PeerCertificate::from_der(leaf)?.cluster;
+        let bundle = self.foreign.borrow().get(&cluster).cloned();
+        let bundle = bundle.ok_or(CertificateError::NotSigned)?;
+        trust::verify(&bundle, cluster, leaf, cross_certificates, role)
     }
 
     fn progress(&self) -> MutexGuard<'_, RotationProgress> {

@@ -7,6 +7,7 @@ use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState, BackupStatistics,
 };
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, VmId};
 use uuid::Uuid;
@@ -46,9 +47,11 @@ impl Transaction<'_> {
     fn start_backup(&mut self, new: &NewBackup) -> ApplyResult {
         let NewBackup { id, operation, full, protected, .. } = *new;
         let vm = self.resources.vms.require(new.vm)?;
+        self.require_capability(vm, Capability::Backup)?;
         let repository = self.repository_for(&vm.meta.project, new.repository.as_ref())?.meta.id;
         let refuse = |cause: &str| Err(conflict!("cannot back up {vm}: {cause}"));
         let Some(host) = vm.status.host else { return refuse("it has no host yet") };
+        vm.check_not_changing_cluster()?;
         if vm.status.target == TargetState::Absent {
             return refuse("it is being deleted");
         }

@@ -7,6 +7,7 @@ use novacron_protocol::backup::catalog::{BackupMetadata, BackupState, ROOT_DISK}
 use novacron_protocol::backup::restore::{
     BootTestResult, DesiredRestore, RestorePurpose, RestoreStart, RestoreView,
 };
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{
     DiskOrigin, HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
@@ -143,6 +144,7 @@ impl Transaction<'_> {
         let vm = self.vm(id).filter(is_usable).ok_or_else(|| {
             conflict!("cannot restore {backup} in place: its VM is gone; restore it as a new VM")
         })?;
+        self.require_capability(vm, Capability::Backup)?;
         check_disks(vm, metadata_of(backup)?, disks)?;
         let mut restore = restore_of(backup, operation, self.check_replaceable(vm, disks)?);
         (restore.disks, restore.live) = (disks.to_vec(), start == RestoreStart::Live);
@@ -236,6 +238,9 @@ impl Transaction<'_> {
     ) -> Result<Vm, Rejection> {
         self.target_project = self.project_of(ResourceId::Backup(backup)).cloned();
         let backup = self.resources.backups.require(backup)?;
+        if let Some(plan) = self.recovery_plan_of(new.id) {
+            return Err(conflict!("cannot restore {backup} with its VM's id: {plan} has that VM"));
+        }
         let mut vm = self.new_vm(new, self.check_spec(&backup.meta.project, &new.spec)?)?;
         self.check_mac_addresses(&vm, &new.spec, &[])?;
         let mut restore = restore_of(backup, new.operation, purpose);

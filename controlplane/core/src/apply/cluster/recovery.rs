@@ -30,6 +30,7 @@ impl Transaction<'_> {
         // Delete all tokens that let control-plane members join. The lost Raft log entries may have
         // recorded that a token was used up. Keeping such a token would allow it to be used again.
         self.resources.tokens.remove_where(|token| token.spec.role == JoinRole::Member);
+        self.resources.peer_tokens.remove_where(|_| true);
         // The lost entries may also have revoked logins.
         self.resources.logins.remove_where(|_| true);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();

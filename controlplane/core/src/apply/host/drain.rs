@@ -1,5 +1,6 @@
 //! Starts, cancels and finishes host drains.
 
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::{HostId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -20,6 +21,7 @@ impl Transaction<'_> {
         operation: OperationId,
     ) -> ApplyResult {
         let host = self.require_host(id)?;
+        host.require_capability(Capability::Migration)?;
         let name = &host.meta.name;
         if let Some(drain) = &host.status.drain {
             let open = drain.operation;

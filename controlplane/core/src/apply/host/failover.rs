@@ -111,6 +111,7 @@ impl Transaction<'_> {
     /// Takes a VM away from the unreachable host `from`, leaving the VM without a host. When `from`
     /// reconnects, it is told to stop or delete its copy of the VM.
     pub(crate) fn evict(&mut self, id: VmId, from: HostId) {
+        self.cancel_move(id, "the host of the VM is lost");
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let usage = vm.usage();

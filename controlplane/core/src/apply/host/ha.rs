@@ -21,6 +21,11 @@ use crate::resources::vm::replica::format_minute;
 impl Transaction<'_> {
     pub(crate) fn confirm_down(&mut self, id: HostId, vms: FailoverScope) -> ApplyResult {
         let mut host = self.unreachable_host(id)?.clone();
+        if host.cloud().is_some() {
+            return Err(conflict!(
+                "cannot confirm that cloud {host} is down: its instances run without the agent"
+            ));
+        }
         if host.status.connectivity != Connectivity::Down {
             host.status.connectivity = Connectivity::Down;
             host.status.connectivity_since = self.clock;
@@ -59,6 +64,13 @@ impl Transaction<'_> {
             return Err(conflict!(
                 "{vm} was migrating from host {name} to an unreachable host that may be \
                  running it; reconnect one of the two hosts first"
+            ));
+        }
+        if let Some(vm) = self.vms_on(id).find(|vm| vm.may_be_in_other_cluster()) {
+            return Err(conflict!(
+                "{vm} was migrating between host {name} and another cluster, which may be \
+                 running it; run `novacron vm resolve-migration {}` first",
+                vm.meta.name
             ));
         }
         let vms: Vec<(VmId, bool)> =

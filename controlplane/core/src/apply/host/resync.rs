@@ -100,7 +100,9 @@ impl Transaction<'_> {
             host.and_then(|host| host.status.inventory.as_ref()).and_then(|it| it.address);
         for id in vms {
             let vm = self.vm(*id);
-            if vm.is_some_and(|vm| vm.status.replicas.on(host_id).is_some()) {
+            if vm.is_some_and(|vm| vm.status.replicas.on(host_id).is_some())
+                || self.plan_replicas_on(host_id).any(|member| member.vm.id == *id)
+            {
                 continue;
             }
             let is_copied =
@@ -187,6 +189,7 @@ impl Transaction<'_> {
     fn is_newer_on_host(&self, host: HostId, held: &DesiredVm, state: VmState) -> bool {
         if matches!(held.migration_role, MigrationRole::Destination { .. })
             && state != VmState::Running
+            && held.cluster_move.is_none()
         {
             return false;
         }
@@ -262,6 +265,7 @@ impl Transaction<'_> {
                 .clone()
                 .map(|current| Box::new(DiskMoveQueue { current: *current, waiting: Vec::new() })),
             migration,
+            cluster_move: self.move_of(held),
             origin: held.origin,
             restore: held.restore.clone(),
             ports: held.ports.clone(),
@@ -356,6 +360,9 @@ impl Transaction<'_> {
 /// The VM may already be running on the destination. In that case, the source's next status report
 /// advances the migration.
 fn migration_of(held: &DesiredVm) -> Option<Migration> {
+    if held.cluster_move.is_some() {
+        return None;
+    }
     let (phase, to) = match &held.migration_role {
         MigrationRole::Source(to) | MigrationRole::HandedOver(to) => (Phase::Transferring, to),
         MigrationRole::Cancelling(to) => (Phase::Cancelling, to),

@@ -31,6 +31,9 @@ impl Lifecycle for RoleSpec {
         if tx.resources.api_tokens.iter().any(|it| it.spec.scope.role.as_ref() == Some(name)) {
             return Err(conflict!("cannot delete {role}: the scope of an API token uses it"));
         }
+        if let Some(peer) = tx.peer_granted(|grant| grant.role == *name) {
+            return Err(conflict!("cannot delete {role}: {peer} uses it"));
+        }
         Ok(tx.delete(role))
     }
 }

@@ -4,8 +4,8 @@ use novacron_protocol::identity::audit::{AuditResult, ChainLink, RequestOrigin};
 
 use crate::audit::{AuditEntry, BLOCK_RECORDS};
 use crate::command::{
-    AuditCommand, BackupCommand, Command, Envelope, HostCommand, OperationCommand, ScheduleCommand,
-    VmCommand,
+    AuditCommand, BackupCommand, Command, Envelope, FederationCommand, HostCommand, MoveCommand,
+    OperationCommand, ScheduleCommand, VmCommand,
 };
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::{AnyManifest, ResourceId};
@@ -129,6 +129,8 @@ fn acts_in_project(command: &Command) -> bool {
         command,
         Command::Vm(_)
             | Command::Backup(_)
+            | Command::Federation(crate::command::FederationCommand::Reservation(_))
+            | Command::Federation(crate::command::FederationCommand::Recovery(_))
             | Command::Image(_)
             | Command::Host(HostCommand::RecordVolume { .. })
             | Command::Create(AnyManifest::Secret(_))
@@ -160,7 +162,10 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | V::MoveDisks { vm, .. }
             | V::RecordConsole { vm, .. }
             | V::RecordGuestAccess { vm, .. },
-        ) => Some(ResourceId::Vm(*vm)),
+        )
+        | Command::Federation(FederationCommand::Move(
+            MoveCommand::Start { vm, .. } | MoveCommand::Resolve { vm, .. },
+        )) => Some(ResourceId::Vm(*vm)),
         Command::Host(
             H::Cordon { host, .. }
             | H::Uncordon { host }

@@ -38,6 +38,7 @@ impl State {
             let (strict, trust) = (trust.is_rotating(), Some(Arc::new(trust.clone())));
             self.pki = PkiState { trust, strict, ..PkiState::default() };
             self.resources.tokens.remove_where(|_| true);
+            self.resources.peer_tokens.remove_where(|_| true);
         }
     }
 }
@@ -96,8 +97,9 @@ impl Transaction<'_> {
         let oldest = |id: &HostId| (*id, self.pki.absent.get(id).copied().unwrap_or(retired));
         let absent = allowed.map(oldest).collect();
         self.pki = PkiState { absent, ..PkiState::default() };
-        // Join tokens pin the old CA.
+        // Join tokens and peer tokens pin the old CA.
         self.resources.tokens.remove_where(|_| true);
+        self.resources.peer_tokens.remove_where(|_| true);
         // Resend all desired state: agents now reject any in flight that the old CA vouched for.
         for host in self.resources.hosts.ids() {
             self.touch_host(host);

@@ -38,6 +38,9 @@ impl Lifecycle for ProjectSpec {
         if let Some(user) = tx.pools().find(|it| it.spec.settings.projects.contains(name)) {
             return Err(conflict!("cannot delete {project}: {user} lists it among its projects"));
         }
+        if let Some(peer) = tx.peer_granted(|grant| grant.projects.contains(name)) {
+            return Err(conflict!("cannot delete {project}: {peer} lists it among its projects"));
+        }
         if let Some(network) = tx.network_naming(name) {
             return Err(conflict!("cannot delete {project}: the settings of {network} name it"));
         }

@@ -4,6 +4,7 @@ use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::DATA_KEYS_MAX;
 use novacron_protocol::vm::VmSpec;
 
+use crate::apply::host::cloud::check_credentials;
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
 use crate::command::KeyCommand;
@@ -21,12 +22,22 @@ impl Lifecycle for SecretSpec {
 
     fn update(tx: &mut Transaction<'_>, old: &Object<Self>, new: &Manifest<Self>) -> ApplyResult {
         tx.check_sealed(&new.spec.value)?;
+        let hosts: Vec<_> = tx.hosts_using_secret(old.meta.id).map(|host| host.meta.id).collect();
+        if !hosts.is_empty() {
+            check_credentials(&new.spec.value, "value")?;
+        }
+        for host in hosts {
+            tx.touch_host(host);
+        }
         Ok(tx.replace(old, new, format!("{old} updated")))
     }
 
     fn delete(tx: &mut Transaction<'_>, secret: &Object<Self>) -> ApplyResult {
         if let Some(receiver) = tx.receiver_using(secret) {
             return Err(conflict!("cannot delete {secret}: {receiver} uses it"));
+        }
+        if let Some(host) = tx.hosts_using_secret(secret.meta.id).next() {
+            return Err(conflict!("cannot delete {secret}: {host} uses it"));
         }
         Ok(tx.delete(secret))
     }

@@ -65,7 +65,7 @@ impl Transaction<'_> {
     /// Returns the state of `pool` on `host`, or `None` if the host does not have the pool.
     fn host_pool(&self, pool: &StoragePool, host: &Host) -> Option<HostPool> {
         let (id, name, is_shared) = (pool.meta.id, &pool.meta.name, pool.is_shared());
-        let inventory = host.status.inventory.as_ref()?;
+        let inventory = host.status.inventory.as_ref().filter(|it| it.cloud.is_none())?;
         let known = host.status.pools.get(name);
         let is_selected = pool.spec.settings.selects(&inventory.labels);
         let has_disks = || {

@@ -97,6 +97,9 @@ impl Transaction<'_> {
         {
             return Some(format!("the template of {group} uses it"));
         }
+        if let Some(plan) = self.recovery_plans().find(|plan| plan.status.specs().any(uses)) {
+            return Some(format!("{plan} has disks in it"));
+        }
         let mut hosts = self.hosts().filter(|_| !pool.is_shared());
         if let Some(host) = hosts.find(|it| it.status.leftovers.iter().any(|vm| uses(&vm.spec))) {
             return Some(format!("{host} has yet to release the disks of its former VMs"));

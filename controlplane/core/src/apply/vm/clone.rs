@@ -3,6 +3,7 @@
 //! The new VM is created on the same host as the original, because the disks are copied locally. If
 //! cloning fails, the new VM is deleted.
 
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DiskOrigin, TargetState, VmState};
 use novacron_protocol::{LogIndex, VmId};
 
@@ -25,6 +26,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         self.target_project = self.project_of(ResourceId::Vm(source)).cloned();
         let source = self.resources.vms.require_unchanged(source, expected)?;
+        self.require_capability(source, Capability::Clone)?;
         let status = source.display_status(&self.observed(source));
         if let Some(why) = action::copy_rejection(source.status.target, status) {
             return Err(conflict!("{source} {why}"));

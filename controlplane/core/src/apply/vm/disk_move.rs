@@ -5,6 +5,7 @@
 
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::limits::DISK_MOVES_PER_HOST_MAX;
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase, MoveDisks};
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::{LogIndex, Name, OperationId, VmId};
@@ -28,6 +29,7 @@ impl Transaction<'_> {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
+        self.require_capability(vm, Capability::Volumes)?;
         self.check_not_migrating(vm)?;
         if let Some(reason) = self.disk_move_rejection(vm) {
             return Err(conflict!("cannot move the disks of {vm}: it {reason}"));

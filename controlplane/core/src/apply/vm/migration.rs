@@ -1,6 +1,7 @@
 //! Starts migrations and advances them through their phases.
 
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{ObservedVm, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
@@ -56,6 +57,7 @@ impl Transaction<'_> {
 
     /// Rejects a command while `vm` is in any phase of a migration or disk move.
     pub(crate) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
+        vm.check_not_changing_cluster()?;
         let name = &vm.meta.name;
         if let Some(queue) = &vm.status.disk_move {
             return Err(conflict!("VM {name} is moving {}", queue.describe()));
@@ -81,7 +83,8 @@ impl Transaction<'_> {
     }
 
     /// Checks that `vm` is known to be running, paused or stopped, with no operation in progress.
-    fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
+    pub(crate) fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.require_capability(vm, Capability::Migration)?;
         self.check_not_migrating(vm)?;
         let name = &vm.meta.name;
         // Check the VM's power state before checking for a running operation, because the power

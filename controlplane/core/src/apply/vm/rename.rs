@@ -53,7 +53,7 @@ impl Transaction<'_> {
     }
 
     /// Whether the libvirt domain of a VM in any project is called `name`.
-    pub(super) fn is_domain_name_taken(&self, name: &Name) -> bool {
+    pub(crate) fn is_domain_name_taken(&self, name: &Name) -> bool {
         self.resources.vms.with_key(&VmKey::DomainName(name.clone())).next().is_some()
             || self.vm_by_name(name).is_some_and(|vm| vm.status.domain_name.is_none())
     }

@@ -21,6 +21,7 @@ impl Transaction<'_> {
     /// still suitable.
     pub(crate) fn place_replica(&mut self, id: VmId, host_id: HostId) -> ApplyResult {
         let vm = self.resources.vms.require(id)?;
+        vm.check_not_changing_cluster()?;
         if vm.spec.replicate.is_none() || vm.status.host.is_none() || vm.status.migration.is_some()
         {
             return Err(conflict!(
@@ -60,10 +61,11 @@ impl Transaction<'_> {
                 let message =
                     format!("host {host} kept any disks of its unused replica of VM {id}");
                 self.emit(EventKind::VmDisksKept, ResourceId::Vm(*id), message);
-            } else {
+            } else if !self.observe_plan_replica(host, report) {
                 self.change_replicas(*id, |replicas| match status {
                     ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
                     ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
+                    ReplicaStatus::Synced(_) => {}
                 });
             }
         }

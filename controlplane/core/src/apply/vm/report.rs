@@ -38,6 +38,9 @@ impl Transaction<'_> {
         if let Some(end) = self.vm(report.id).and_then(|vm| vm.disk_move_outcome(host, report)) {
             self.handle_disk_move_outcome(report.id, end);
         }
+        if let Some(news) = self.vm(report.id).and_then(|vm| vm.move_report(host, report)) {
+            self.handle_move_report(report.id, news);
+        }
         let event = self.vm(report.id).and_then(|vm| vm.migration_event(host, report));
         if let Some(event) = event {
             self.handle_migration_event(report.id, event);
@@ -94,7 +97,10 @@ impl Transaction<'_> {
     /// Uses an agent's `report` to advance or finish work in progress on a VM, such as a migration,
     /// cloning or deletion. The report must reflect the VM's latest desired state.
     fn finish_reported_work(&mut self, report: &ObservedVm) {
-        let is_at_rest = |vm: &&Vm| !vm.is_transferring() && vm.status.disk_move.is_none();
+        let is_at_rest = |vm: &&Vm| {
+            let status = &vm.status;
+            !vm.is_transferring() && status.disk_move.is_none() && status.cluster_move.is_none()
+        };
         let Some(vm) = self.vm(report.id).filter(is_at_rest) else { return };
         let (target, result) = (vm.status.target, operation_result(vm, report));
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);

@@ -118,6 +118,8 @@ impl Transaction<'_> {
             return Err(Rejection::invalid("image", message.to_owned()));
         }
         let spec = &normalize(spec, Some(&vm.spec), boot.as_ref())?;
+        self.check_cloud_edit(vm, spec)?;
+        self.check_plan_allows(vm, Some(spec))?;
         self.check_volumes(vm, spec, &vm.spec.disks, vm.status.host)?;
         self.check_mac_addresses(vm, spec, &vm.spec.networks)?;
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
@@ -213,6 +215,9 @@ impl Transaction<'_> {
         spec: &VmSpec,
         effect: Option<ChangeEffect>,
     ) -> Option<OneShotKind> {
+        if self.host_of(vm).is_some_and(|host| host.cloud().is_some()) {
+            return None;
+        }
         // An earlier hot-unplug may be incomplete because the guest did not release the disk. Every
         // spec edit retries that unplug.
         let is_releasing = !vm.status.detached.is_empty();

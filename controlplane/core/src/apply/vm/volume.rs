@@ -4,6 +4,7 @@
 //! its spec.
 
 use novacron_protocol::limits::{DISKS_MAX, VOLUMES_PER_HOST_MAX};
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DataDisk, VmSpec};
 use novacron_protocol::{ByteCount, HostId, Name, VolumeId};
 
@@ -110,7 +111,7 @@ impl Transaction<'_> {
         reserved: Option<(VolumeId, ByteCount)>,
     ) -> ApplyResult {
         let project = self.target_project();
-        self.require_host(id)?;
+        self.require_host(id)?.require_capability(Capability::Volumes)?;
         if let Some((volume, size)) = reserved {
             self.reserve_volume(&project, volume, size)?;
         }

@@ -46,7 +46,8 @@ pub fn plan(
         return Err(Rejection::invalid("selector", message));
     }
     let mut hosts = Vec::new();
-    for host in state.hosts().filter(is_selected) {
+    // The agent of a cloud host has its own package, and rebooting its machine affects no guest.
+    for host in state.own_hosts().filter(is_selected) {
         let Some(inventory) = &host.status.inventory else { continue };
         let id = UpgradeNodeId::Host(host.meta.id);
         let mut node = pending(id, &host.meta.name, &inventory.agent_version);

@@ -3,10 +3,10 @@
 mod host_powers;
 mod permissions;
 
-use novacron_protocol::identity::access::{PermissionRule, TokenScope};
+use novacron_protocol::identity::access::{AccessKind, PermissionRule, TokenScope};
 use novacron_protocol::limits::{BINDINGS_MAX, ROLES_MAX};
 use novacron_protocol::version::Version;
-use novacron_protocol::{Name, ObjectId, Timestamp, UserId};
+use novacron_protocol::{ClusterId, Name, ObjectId, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -30,6 +30,11 @@ impl Spec for RoleSpec {
     const NOUN: &str = "role";
     const LIMIT: usize = ROLES_MAX;
     const SINCE: Version = Version::FIRST;
+
+    fn version(&self) -> Version {
+        let names_peers = self.rules.iter().any(|rule| rule.kinds.contains(&AccessKind::Peers));
+        if names_peers { Version::FEDERATION } else { Self::SINCE }
+    }
 }
 
 /// The assignment of a role to a user or group.
@@ -89,11 +94,13 @@ impl Binding {
     }
 }
 
-/// The login or API token that authenticated a request.
+/// What authenticated a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
     Login(ObjectId),
     ApiToken(ObjectId),
+    /// The certificate of a peer cluster that forwarded the request.
+    Peer(ClusterId),
 }
 
 /// An authenticated user. Permissions are looked up in the state for each request.
@@ -108,4 +115,6 @@ pub struct Principal {
     pub expires_at: Option<Timestamp>,
     /// When the API token expires that is the credential, or that created its login code.
     pub token_expires_at: Option<Timestamp>,
+    /// For a user of a peer: the permissions that the peer says they have in `scope.project`.
+    pub delegated: Permissions,
 }

@@ -21,6 +21,10 @@ impl Spec for InstanceGroupSpec {
     const LIMIT: usize = GROUPS_MAX;
     const SINCE: Version = Version::FIRST;
     const IN_PROJECT: bool = true;
+
+    fn version(&self) -> Version {
+        self.template.version()
+    }
 }
 
 /// The control plane's record of an instance group.

@@ -126,6 +126,9 @@ impl Vm {
     /// any migration. `host` must own the VM or take part in its migration.
     pub fn desired_on(&self, host: HostId) -> DesiredVm {
         let (own, desired) = (self.status.host, self.desired());
+        if let Some(moving) = &self.status.cluster_move {
+            return moving.desired(desired);
+        }
         let Some(migration) = &self.status.migration else { return desired };
         let (attempt, address) = (migration.attempt, migration.address);
         let route = |to| MigrationTarget { attempt, to, address };
@@ -165,6 +168,9 @@ impl Vm {
             if !self.spec.dedicated.devices.is_empty() {
                 let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
                 return MigrationReadiness::Blocked(reason.to_owned());
+            }
+            if let Some(moving) = &self.status.cluster_move {
+                return MigrationReadiness::NotYet(format!("it is {}", moving.describe()));
             }
             if self.status.restore.is_some() {
                 return MigrationReadiness::NotYet("it is being restored from a backup".to_owned());

@@ -170,6 +170,7 @@ impl Vm {
             ReplicaStatus::Receiver(at) => {
                 self.status.replicas.on(host).is_some_and(|known| known.at != *at)
             }
+            ReplicaStatus::Synced(_) => false,
             ReplicaStatus::Sender(last_error) => {
                 self.status.host == Some(host)
                     && self.status.replicas.current().is_some()

@@ -19,7 +19,7 @@ pub(super) const BLOCK_ROWS: usize = 64;
 /// What the index knows about one host.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct HostRow {
-    /// False if the host takes no VM at all.
+    /// False if the host takes no VM at all, or is a cloud host.
     pub(super) is_open: bool,
     pub(super) space: HostSpace,
     pub(super) threads: i64,
@@ -32,6 +32,7 @@ impl HostRow {
     fn new(cluster: &ClusterShape, host: &Host, load: ForecastLoad) -> Self {
         Self {
             is_open: host.is_connected()
+                && host.cloud().is_none()
                 && host.spec.cordon.is_none()
                 && (host.status.allocated.vms as usize) < VMS_PER_HOST_MAX,
             space: HostSpace::new(cluster, host, &host.status.allocated),
@@ -101,7 +102,8 @@ impl HostTable {
     /// because a host was added, removed, resized or moved to another failure domain.
     pub(super) fn updated(mut self, old: &State, new: &State, loads: &Forecasts) -> Option<Self> {
         for change in new.resources.hosts.changes_since(&old.resources.hosts) {
-            let fixed = |host: &Host| (capacity_of(host), host.status.location);
+            let fixed =
+                |host: &Host| (capacity_of(host), host.status.location, host.cloud().is_some());
             if fixed(change.old?) != fixed(change.new?) {
                 return None;
             }

@@ -1,6 +1,7 @@
 //! Tests of scheduling.
 
 mod capacity;
+mod cloud;
 mod dedicated;
 mod forecast;
 mod groups;

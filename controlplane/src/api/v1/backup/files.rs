@@ -134,8 +134,9 @@ async fn ask_host(
     // Prefer the hosts that are known to reach the repository.
     let named = repository.spec.settings.host.as_ref().and_then(|name| state.host_by_name(name));
     let of_vm = state.vm(backup.spec.origin.vm).and_then(|vm| state.host(vm.status.host?));
+    let of_vm = of_vm.filter(|host| host.cloud().is_none());
     // A repository with a host belongs to that host's site, and its key must stay there.
-    let others = state.hosts().filter(|host| named.is_none_or(|it| it.site() == host.site()));
+    let others = state.own_hosts().filter(|host| named.is_none_or(|it| it.site() == host.site()));
     let (host, session) = (named.into_iter().chain(of_vm).chain(others))
         .find_map(|host| Some((host, ctx.api.peers.session(Peer::Host(host.meta.id))?)))
         .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no suitable host is connected"))?;

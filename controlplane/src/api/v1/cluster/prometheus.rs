@@ -10,6 +10,8 @@ use axum::http::StatusCode;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::EventKind;
+use novacron_controlplane_core::resources::federation::recovery::PlanMember;
+use novacron_controlplane_core::resources::federation::reservation::ReservationSpec;
 use novacron_controlplane_core::resources::pool::StoragePool;
 use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::scheduler::rules::violations;
@@ -18,6 +20,8 @@ use novacron_protocol::api::cluster::upgrade::UpgradeNodeState;
 use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::backup::view::CoverageStatus;
+use novacron_protocol::federation::migration::ClusterMigrationPhase;
+use novacron_protocol::federation::recovery::RecoveryState;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::scheduling::group::{InstanceGroupSpec, InstanceHealth};
@@ -75,6 +79,8 @@ impl Collector for MemberCollector {
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
         drill_metrics(&mut out, &self.0)?;
+        cluster_migration_metrics(&mut out, &self.0)?;
+        recovery_metrics(&mut out, &self.0)?;
         login_metrics(&mut out, &self.0)?;
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
@@ -134,6 +140,24 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     out.gauge("novacron_ha_vms_unreserved", help, state.failover_reserve().unreserved_count())?;
     let cost = state.usage_ledger().hourly_cost().micros() as f64 / 1e6;
     out.gauge("novacron_cost_per_hour", "Price of all placed VMs for one hour", cost)?;
+    let reserved = state.store::<ReservationSpec>().len();
+    out.gauge("novacron_reservations", "Number of reservations for future VMs", reserved)?;
+    let links = state.peer_clusters().map(|peer| {
+        ([("peer", peer.meta.name.to_string())], api.federation.links.status(peer.meta.id))
+    });
+    let links = Vec::from_iter(links);
+    let up = links.iter().map(|(key, it)| (key.clone(), ConstGauge::new(u64::from(it.reachable))));
+    out.family("novacron_peer_reachable", "1 if this member reaches the `peer`, otherwise 0", up)?;
+    let rtts = links
+        .into_iter()
+        .filter_map(|(key, it)| Some((key, ConstGauge::new(it.rtt?.as_secs_f64()))));
+    out.family("novacron_peer_rtt_seconds", "Round-trip time to each reachable `peer`", rtts)?;
+    let ages = state.peer_clusters().filter_map(|peer| {
+        let age = api.federation.summaries.get(peer.meta.id)?.at.elapsed();
+        Some(([("peer", peer.meta.name.to_string())], ConstGauge::new(age.as_secs())))
+    });
+    let help = "Time since this member last read the summary of each `peer`";
+    out.family("novacron_peer_summary_age_seconds", help, ages)?;
     out.gauge("novacron_vms_preempted", "Number of preempted VMs", state.preempted().count())?;
     let mut free = std::collections::BTreeMap::<String, u64>::new();
     let connected = state.hosts().filter(|host| host.is_connected());
@@ -207,6 +231,18 @@ fn rebalance_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
     out.gauge("novacron_rebalance_queued", "Planned migrations that have not started", queued)
 }
 
+fn cluster_migration_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let phases = state.cluster_moves().map(|(_, moving)| moving.phase.kind());
+    let counts = count_by("phase", ClusterMigrationPhase::ALL.iter().copied(), phases);
+    let help = "VMs that are migrating to or from other clusters, by `phase`";
+    out.family("novacron_cluster_migrations", help, counts)?;
+    let views = state.cluster_moves().filter_map(|(vm, _)| state.cluster_migration_view(vm));
+    let help = "Migrations between clusters that cannot end without an operator";
+    let in_doubt = views.filter(|view| view.problem.is_some()).count();
+    out.gauge("novacron_cluster_migrations_in_doubt", help, in_doubt)
+}
+
 fn drill_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let (state, now) = (api.cluster.state(), api.clock.timestamp());
     let running = state.store::<DrillSpec>().iter().filter(|it| it.is_running(now)).count();
@@ -268,6 +304,26 @@ fn group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "Changes of size by autoscaling, since the cluster was created";
     let scalings = ConstCounter::new(state.events().total(EventKind::GroupScaled));
     out.single("novacron_group_scalings", help, &scalings)
+}
+
+fn recovery_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (state, now) = (api.cluster.state(), api.clock.timestamp());
+    let states = state.recovery_plans().map(|plan| state.recovery_state(plan));
+    let states = count_by("state", RecoveryState::VARIANTS.iter().copied(), states);
+    out.family("novacron_recovery_plans", "Number of recovery plans, by `state`", states)?;
+    let ages = state.recovery_plans().filter_map(|plan| {
+        let times = plan.status.members.iter().map(PlanMember::replica_at);
+        let oldest = times.map(|at| at.unwrap_or(plan.meta.created_at)).min()?;
+        let labels =
+            [("project", plan.meta.project.to_string()), ("plan", plan.meta.name.to_string())];
+        Some((labels, ConstGauge::new(now.0.saturating_sub(oldest.0) / 1_000)))
+    });
+    let help = "Age of the oldest replica of a recovery plan, or of the plan while a VM has none, by \
+        `project` and `plan`";
+    out.family("novacron_recovery_replica_age_seconds", help, ages)?;
+    let help = "Failovers and failbacks to this cluster, since the cluster was created";
+    let takeovers = ConstCounter::new(state.events().total(EventKind::RecoveryTakenOver));
+    out.single("novacron_recovery_takeovers", help, &takeovers)
 }
 
 fn repository_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

@@ -1,5 +1,6 @@
 //! Handlers for `/hosts`.
 
+mod cloud;
 mod domain;
 mod drain;
 
@@ -25,7 +26,7 @@ pub(super) fn group() -> RouteGroup {
     crud::group::<HostSpec>()
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
-        .with(routes![cordon, uncordon, confirm_down, drain::drain])
+        .with(routes![cordon, uncordon, confirm_down, drain::drain, cloud::set_credentials])
         .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }

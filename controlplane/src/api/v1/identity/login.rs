@@ -348,6 +348,7 @@ async fn whoami(mut ctx: RequestContext) -> ApiResult {
     let (login, api_token) = match principal.credential {
         Credential::Login(id) => (Some(id), None),
         Credential::ApiToken(id) => (None, Some(id)),
+        Credential::Peer(_) => (None, None),
     };
     let body = WhoAmI {
         user: UserSpec::view(&ctx.api, &read.state, user),

@@ -1,6 +1,7 @@
 //! Handlers for `/images`.
 
 pub(super) mod import;
+mod replicate;
 
 use axum::http::StatusCode;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
@@ -31,6 +32,7 @@ pub(super) fn group() -> RouteGroup {
     crud::group::<ImageSpec>()
         .with([crud::list::<ImageSpec>(), crud::get::<ImageSpec>()])
         .with(routes![create])
+        .with(replicate::routes())
         .with([crud::update::<ImageSpec>(), crud::delete::<ImageSpec>()])
 }
 

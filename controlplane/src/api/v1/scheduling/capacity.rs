@@ -1,4 +1,4 @@
-//! Handlers for `/what-if`, `/failover-capacity` and `/usage`.
+//! Handlers for `/what-if`, `/failover-capacity`, `/cost-estimate` and `/usage`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,12 +9,15 @@ use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::scheduling::usage::DAY_S;
 use novacron_controlplane_core::scheduler::{HostIndex, reserve};
 use novacron_protocol::api::UtcTime;
+use novacron_protocol::host::HostCapacity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
 use novacron_protocol::scheduling::capacity::{
     FailoverCapacity, WHAT_IF_VMS_MAX, WhatIfReport, WhatIfRequest,
 };
+use novacron_protocol::scheduling::cloud::CostComparison;
 use novacron_protocol::scheduling::cost::{USAGE_DAYS_MAX, UsageReport};
-use novacron_protocol::{HostId, Timestamp};
+use novacron_protocol::{ByteCount, HostId, Timestamp, VcpuCount};
 
 use crate::api::find;
 use crate::api::http::extract::bad_param;
@@ -30,6 +33,7 @@ const PERIOD_DAYS_DEFAULT: u64 = 30;
 pub(crate) fn group() -> RouteGroup {
     RouteGroup::new("capacity", AccessKind::Vms)
         .with(routes![usage])
+        .with(routes![cost_estimate])
         .with(routes![what_if, failover].map(|route| route.needs(Verb::Read, AccessKind::Hosts)))
 }
 
@@ -103,6 +107,26 @@ async fn failover(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     ctx.caller.require(&read.state, Verb::Read, AccessKind::Vms, None)?;
     Ok(ApiResponse::ok(&reserve::report(&read.state)).read_from(&read))
+}
+
+/// Compare the price of a VM in each host group and on each cloud host that the project may use.
+#[utoipa::path(get, path = "/api/v1/cost-estimate", operation_id = "cost_estimate",
+    params(
+        ("cpus" = u32, Query, minimum = 1, description = "Number of vCPUs"),
+        ("memory" = String, Query, description = "Memory size, such as `4GiB`"),
+        ("disk" = Option<String>, Query, description = "Total size of the disks; by default 0"),
+    ),
+    responses((status = 200, description = "The prices, cheapest first", body = CostComparison)))]
+async fn cost_estimate(mut ctx: RequestContext) -> ApiResult {
+    let required = |name| bad_param(name, "is required");
+    let cpus = ctx.params.number("cpus", u64::from(VCPUS_MIN)..=u64::from(VCPUS_MAX))?;
+    let cpus = cpus.and_then(|cpus| u32::try_from(cpus).ok()).ok_or_else(|| required("cpus"))?;
+    let memory = ctx.params.one("memory")?.ok_or_else(|| required("memory"))?;
+    let disk = ctx.params.one("disk")?.unwrap_or(ByteCount::ZERO);
+    let read = ctx.read().await?;
+    let size = HostCapacity { cpus: VcpuCount(cpus), memory, disk };
+    let items = read.state.cost_options(ctx.project(), size);
+    Ok(ApiResponse::ok(&CostComparison { items }).read_from(&read))
 }
 
 /// Report the resources that projects reserved in a period, and their cost.

@@ -19,6 +19,7 @@ use novacron_protocol::api::ProblemCode;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, SCREENSHOT_BYTES_MAX};
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -60,6 +61,7 @@ pub(crate) async fn tail(mut ctx: RequestContext) -> ApiResult {
     let tail = ctx.params.number("tail_bytes", 1..=CONSOLE_TAIL_BYTES_MAX as u64)?;
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    read.state.require_capability(vm, Capability::Console)?;
     let host = find::host_of(vm)?;
     let tail = tail.and_then(|tail| u32::try_from(tail).ok());
     let bytes_max = tail.unwrap_or(CONSOLE_TAIL_BYTES_MAX as u32);
@@ -113,6 +115,7 @@ pub(crate) async fn vnc(
 pub(crate) async fn screenshot(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    read.state.require_capability(vm, Capability::Console)?;
     let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Vnc)?);
     let request = CallRequest::Screenshot { vm: vm.meta.id };
     let png = match ctx.api.peers.call(host, TrafficClass::Console, &request).await? {
@@ -136,6 +139,7 @@ pub(crate) async fn screenshot(mut ctx: RequestContext) -> ApiResult {
 pub(crate) async fn guest(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    read.state.require_capability(vm, Capability::GuestAgent)?;
     let host = host_of(&read.state, vm, ConsoleKind::Serial)?;
     match ctx.call_host(host, &CallRequest::Guest { vm: vm.meta.id }).await? {
         CallResponse::Guest(guest) => Ok(ApiResponse::ok(&guest).read_from(&read)),
@@ -164,6 +168,7 @@ async fn open(
     let wants_history = port == ConsoleKind::Serial && ctx.params.flag("history")?;
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
+    read.state.require_capability(vm, Capability::Console)?;
     let host = Peer::Host(host_of(&read.state, vm, port)?);
     let busy = |_| {
         ApiError::new(ProblemCode::TooManyRequests, "too many consoles are open on this member")

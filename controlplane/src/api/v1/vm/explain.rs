@@ -2,6 +2,7 @@
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::forecast::Forecasts;
+use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::scheduler::{self, FilterReason};
 use novacron_protocol::HostId;
@@ -20,7 +21,23 @@ pub(crate) fn explain(
     limit: usize,
     sees_hosts: bool,
 ) -> PlacementExplanation {
-    describe(state, &scheduler::explain_with(state, vm, forecasts), limit, sees_hosts)
+    let mut described =
+        describe(state, &scheduler::explain_with(state, vm, forecasts), limit, sees_hosts);
+    let best = described.hosts.first().filter(|best| best.filter_reasons.is_empty());
+    let host = state.host_of(vm).or_else(|| state.host(best?.host.id));
+    described.summary.extend(host.and_then(|host| cloud_choice(state, vm, host)));
+    described
+}
+
+/// Says why `vm` uses `host` and what it costs there, if that is a cloud host.
+fn cloud_choice(state: &State, vm: &Vm, host: &Host) -> Option<String> {
+    let instance_type = &host.cloud()?.instance_type(vm.spec.cpus, vm.spec.memory)?.name;
+    let (policy, hourly) = (vm.spec.placement.cloud, state.hourly_price(vm, host)?);
+    Some(format!(
+        "; {} is a cloud host, used because placement.cloud is `{policy}`: instance type \
+         {instance_type}, {hourly} per hour",
+        host.meta.name
+    ))
 }
 
 /// Like [`explain`], but evaluates the other hosts as migration destinations.

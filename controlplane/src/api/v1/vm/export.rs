@@ -5,6 +5,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_controlplane_core::command::VmCommand;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::export::{EXPORT_COPY_TIMEOUT, ExportFile};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -33,6 +34,7 @@ pub(crate) async fn export(mut ctx: RequestContext) -> Result<Response, ApiError
     let only = only.map(|name| ExportFile::parse(&name).ok_or_else(unknown)).transpose()?;
     let state = ctx.read_latest().await?.state;
     let vm = find::vm(&state, ctx.project(), &ctx.target)?;
+    state.require_capability(vm, Capability::Volumes)?;
     let host = Peer::Host(find::host_of(vm)?);
     // A repeated request reads the disks again, so it needs its own audit event.
     ctx.caller.request = None;

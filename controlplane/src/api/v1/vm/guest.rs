@@ -8,6 +8,7 @@ use novacron_protocol::api::ProblemCode;
 use novacron_protocol::limits::{
     GUEST_ARGS_BYTES_MAX, GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX, TEXT_LEN_MAX,
 };
+use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::guest_access::{
     GuestCommand, GuestFileChunk, GuestProcess, GuestRequest, GuestResponse,
@@ -99,6 +100,7 @@ pub(crate) async fn write(mut ctx: RequestContext, Json(chunk): Json<GuestFileCh
 /// Records `request` in the audit log, then sends it to the VM's host.
 async fn forward(ctx: &RequestContext, state: &State, request: GuestRequest) -> ApiResult {
     let vm = find::vm(state, ctx.project(), &ctx.target)?;
+    state.require_capability(vm, Capability::GuestAgent)?;
     let host = Peer::Host(host_of(state, vm, ConsoleKind::Serial)?);
     let unless_audited =
         |action: String| (!is_audited(ctx, state, &format!("{vm}: {action}"))).then_some(action);

@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::command::VmCommand;
+use novacron_controlplane_core::command::{MoveCommand, VmCommand};
+use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::migration::Phase;
+use novacron_protocol::Name;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::vm::{PlacementExplanation, VmAccepted};
+use novacron_protocol::federation::migration::{MigrationOwner, ResolveMigration};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
 use novacron_protocol::storage::disk_move::MoveDisks;
+use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -27,12 +32,15 @@ use crate::api::v1::vm::explain::explain_move;
 /// Migration progress is omitted if the source host does not respond within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Migrate a VM to another host, live if it is running.
+/// Migrate a VM to another host or cluster, live if it is running.
 ///
 /// The operation completes when the VM is on the destination in its previous power state. If the
 /// migration fails or is cancelled before switchover, the VM keeps running on the source. With
 /// `dry_run=true` the link bandwidth and dirty rate are measured for a few seconds and the response
 /// is an estimate.
+///
+/// With `to_cluster`, the VM keeps its id and name. Once the operation is done, only that peer has
+/// the VM.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/migrate", operation_id = "migrate",
     params(("dry_run" = Option<bool>, Query,
         description = "Estimate the migration without starting it")),
@@ -56,6 +64,19 @@ pub(crate) async fn start(
         return Err(ApiError::new(ProblemCode::Unavailable, detail)
             .hint("see this member's log for the cause"));
     }
+    if let Some(peer) = &request.to_cluster {
+        if dry_run || to.is_some() {
+            return Err(ApiError::invalid(
+                "/to_cluster",
+                "cannot be combined with `to` or a dry run",
+            ));
+        }
+        let command = move_command(&ctx, &read.state, peer, &request)?;
+        return accepted(&ctx.submit(command, false).await?);
+    }
+    if !request.mappings.is_empty() {
+        return Err(ApiError::invalid("/mappings", "can be set only together with `to_cluster`"));
+    }
     let (operation, auto_converge) = (ctx.new_operation(), request.auto_converge);
     let command = VmCommand::Migrate { vm, to, auto_converge, operation, expected: ctx.expected };
     let change = ctx.submit(command, dry_run).await?;
@@ -64,6 +85,65 @@ pub(crate) async fn start(
     }
     let vm = change.state.store().require(vm)?;
     Ok(ApiResponse::ok(&plan(&ctx, &change.state, vm).await?).read_from(&read))
+}
+
+/// Builds the command that migrates the request's VM to the cluster `peer`.
+fn move_command(
+    ctx: &RequestContext,
+    state: &State,
+    peer: &Name,
+    request: &MigrateVm,
+) -> Result<MoveCommand, ApiError> {
+    ctx.refuse_peers()?;
+    // The VM leaves this cluster, and whoever administers the peer can read its data.
+    for verb in [Verb::Connect, Verb::Delete] {
+        ctx.caller.require(state, verb, AccessKind::Vms, Some(ctx.project()))?;
+    }
+    let vm = find::vm(state, ctx.project(), &ctx.target)?;
+    let missing = || ApiError::invalid("/to_cluster", format!("there is no peer {peer}"));
+    let cluster = state.peer_cluster_named(peer).ok_or_else(missing)?.meta.id;
+    let mappings = request.mappings.clone();
+    if let Some(error) = mappings.error() {
+        return Err(ApiError::invalid("/mappings", error));
+    }
+    // The peer checks the grant of this cluster, not the permissions of the user.
+    let mut mapped = vm.spec.clone();
+    mappings.apply(&mut mapped);
+    ctx.caller.require_host_powers(state, Some(&vm.spec), &mapped)?;
+    let (vm, auto_converge) = (vm.meta.id, request.auto_converge);
+    let (operation, expected) = (ctx.new_operation(), ctx.expected);
+    Ok(MoveCommand::Start { vm, cluster, mappings, auto_converge, operation, expected })
+}
+
+/// Decide which cluster owns a VM whose migration between clusters is in doubt.
+///
+/// The other cluster need not agree. If it is running the VM and the owner is `here`, the VM can run
+/// twice. A source that keeps the VM leaves it stopped. A cluster that gives the VM up keeps its
+/// disks as volumes.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/migration/resolve",
+    operation_id = "resolve_migration",
+    request_body = ResolveMigration,
+    responses((status = 204, description = "The decision is recorded")))]
+pub(crate) async fn resolve(
+    ctx: RequestContext,
+    Json(request): Json<ResolveMigration>,
+) -> ApiResult {
+    ctx.refuse_peers()?;
+    let (owner, expected) = (request.owner, ctx.expected);
+    let state = ctx.api.cluster.state();
+    let moving = find::vm(&state, ctx.project(), &ctx.target).ok();
+    // Before the handover, only the source knows whether the disks are complete.
+    if let Some(moving) = moving.and_then(|vm| vm.status.cluster_move.as_ref())
+        && owner == MigrationOwner::Here
+        && matches!(moving.phase, MovePhase::Receiving { .. })
+        && ctx.api.federation.links.status(moving.cluster).reachable
+    {
+        let detail = format!("cannot take the VM: cluster {} is reachable", moving.cluster_name);
+        return Err(ApiError::new(ProblemCode::Conflict, detail)
+            .hint("wait, or resolve the migration in that cluster"));
+    }
+    ctx.change_target::<VmSpec>(|vm| MoveCommand::Resolve { vm, owner, expected }.into()).await?;
+    Ok(ApiResponse::empty())
 }
 
 /// Move a VM's disks to another pool, live if it is running.
@@ -145,7 +225,9 @@ pub(crate) async fn progress(api: &SharedApi, vm: &Vm) -> Option<MigrationProgre
         .migration
         .as_ref()
         .is_some_and(|migration| migration.phase == Phase::Transferring);
-    let host = vm.status.host.filter(|_| is_transferring)?;
+    let moving = vm.status.cluster_move.as_ref();
+    let is_leaving = moving.is_some_and(|it| matches!(it.phase, MovePhase::Transferring(_)));
+    let host = vm.status.host.filter(|_| is_transferring || is_leaving)?;
     let request = CallRequest::Migration { vm: vm.meta.id };
     let call = api.peers.call(Peer::Host(host), TrafficClass::Command, &request);
     match tokio::time::timeout(PROGRESS_TIMEOUT, call).await {

@@ -67,6 +67,10 @@ pub(crate) async fn resolve(
         let Some(secret) = state.store::<SecretSpec>().by_name(project.as_str(), name) else {
             return Err(invalid("user_data_secret", &format!("there is no secret {name}")));
         };
+        if state.hosts_using_secret(secret.meta.id).next().is_some() {
+            let message = format!("secret {name} holds the credentials of a cloud host");
+            return Err(invalid("user_data_secret", &message));
+        }
         let text = ctx.api.keyring.open_text(SealPurpose::Project(project), &secret.spec.value);
         new.user_data = Some(text.await?);
     }

@@ -81,6 +81,8 @@ fn path(route: &str, operation: &Value, targets: &Targets<'_>) -> String {
         "metric" => "&metric=novacron_vm_cpus",
         "name" => "&name=uploaded",
         "cron" => "&cron=@daily",
+        "cpus" => "&cpus=1",
+        "memory" => "&memory=1GiB",
         "pid" => "&pid=1",
         "path" => "&path=/etc/hostname",
         "verb" => "&verb=read",
@@ -95,6 +97,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
     let password = "a sample passphrase";
     Some(match route {
         "/vms" | "/vms/{vm}" => member.vm_body("sample", targets.image),
+        "/reservations" | "/federation/placements" => member.vm_body("reserved", targets.image),
         "/vms/{vm}/spec" => member.vm_body("sample", targets.image)["spec"].take(),
         "/vms/{vm}/clone" | "/vms/{vm}/rename" | "/vms/{vm}/snapshots" | "/api-tokens" => {
             json!({ "name": "sample" })
@@ -102,6 +105,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/vms/{vm}/exec" => json!({ "program": "true" }),
         "/vms/{vm}/file" => json!({ "path": "/tmp/sample", "data": "" }),
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
+        "/images/{image}/replicate" => json!({ "to_cluster": "sample" }),
         "/image-imports/pull" => json!({ "name": "pulled", "source": "sample" }),
         "/blobs/missing" => json!({ "digests": [targets.image] }),
         "/volumes" | "/volumes/{volume}" => {
@@ -152,6 +156,11 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             "recovery_ms": 1_000, "blast_radius": { "hosts": 0, "vms": 0 },
         }),
         "/drills/{drill}/finish" => json!({ "outcome": "aborted", "reason": "sample" }),
+        "/peers/{peer}" => manifest(json!({ "projects": [] })),
+        "/recovery-plans/{recovery-plan}" => {
+            manifest(json!({ "peer": "sample", "vms": [{ "name": "sample" }] }))
+        }
+        "/vms/{vm}/migration/resolve" => json!({ "owner": "here" }),
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
         "/instance-groups/{instance-group}" => {
@@ -164,6 +173,10 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         | "/cluster/autopilot"
         | "/cluster/leadership"
         | "/cluster/rotate-ca"
+        | "/recovery-plans/{recovery-plan}/failback"
+        | "/recovery-plans/{recovery-plan}/failover"
+        | "/recovery-plans/{recovery-plan}/test"
+        | "/hosts/{host}/credentials"
         | "/hosts/{host}/confirm-down"
         | "/hosts/{host}/domains/{domain}/adopt" => json!({}),
         _ => return None,

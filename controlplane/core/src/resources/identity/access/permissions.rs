@@ -53,6 +53,19 @@ impl Permissions {
         self & *GRANTABLE
     }
 
+    /// Keeps the permissions that a peer cluster can have. Bindings and schedules would outlive the
+    /// peering, and the audit log names this cluster's users.
+    pub(crate) fn for_peers(self) -> Self {
+        static GRANTABLE: LazyLock<Permissions> = LazyLock::new(|| {
+            Permissions::matching(|verb, kind| match kind {
+                AccessKind::Bindings | AccessKind::Audit => false,
+                AccessKind::Schedules => verb == Verb::Read,
+                _ => kind.in_project(),
+            })
+        });
+        self & *GRANTABLE
+    }
+
     pub(crate) fn without_host_powers(self) -> Self {
         static OTHERS: LazyLock<Permissions> =
             LazyLock::new(|| Permissions::matching(|_, kind| !kind.is_host_power()));
