@@ -35,6 +35,7 @@ const PAGES: Record<
   hosts: paths.hosts(),
   scheduling: paths.scheduling(),
   cluster: paths.cluster(),
+  federation: paths.federation(),
   alerts: paths.alerts(),
   operations: paths.operations(),
   events: paths.events(),

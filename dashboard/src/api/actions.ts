@@ -36,12 +36,12 @@ export function operationFailure({ kind, subject, status, reason }: Operation): 
   );
 }
 
-/** Waits until an operation ends, also across outages. Throws unless it succeeded. */
-export async function waitForOperation(started: Operation): Promise<Operation> {
+/** Waits until an operation ends, here or in the peer `cluster`. Throws unless it succeeded. */
+export async function waitForOperation(started: Operation, cluster?: string): Promise<Operation> {
   unwatchOperation(started.id);
   const params = {
     path: { operation: started.id },
-    query: { project: started.project, wait_ms: WAIT_MS },
+    query: { project: started.project, cluster, wait_ms: WAIT_MS },
   };
   let operation = started;
   while (operation.status === "running") {

@@ -57,7 +57,8 @@ async function write(request: Request): Promise<Response> {
   const changesState =
     searchParams.get("dry_run") !== "true" && !/^\/api\/v1\/(blobs|auth|metrics)\//.test(pathname);
   if (response.ok && changesState) refreshQueries("write");
-  if (response.status === 202)
+  // The shell knows only the operations of this cluster.
+  if (response.status === 202 && !searchParams.has("cluster"))
     watchOperation(
       (
         await response

@@ -43,6 +43,7 @@ const shellPages: RouteObject[] = [
   page("hosts/:host/:tab?", () => import("~/pages/hosts/HostPage")),
   page("scheduling/:tab?", () => import("~/pages/scheduling/SchedulingPage")),
   page("cluster/:tab?", () => import("~/pages/cluster/ClusterPage")),
+  page("federation/:tab?", () => import("~/pages/federation/FederationPage")),
   page("alerts/:tab?", () => import("~/pages/alerts/AlertsPage")),
   page("explore", () => import("~/pages/metrics/ExplorerPage")),
   page("operations", () => import("~/pages/operations/OperationsPage")),

@@ -35,6 +35,7 @@ export const paths = {
   host: (name: string, tab?: string) => join("hosts", name, tab),
   scheduling: (tab?: string) => join("scheduling", tab),
   cluster: (tab?: string) => join("cluster", tab),
+  federation: (tab?: string) => join("federation", tab),
   alerts: (tab?: string) => join("alerts", tab),
   metrics: () => "/explore",
   operations: () => "/operations",

@@ -13,6 +13,7 @@ import {
   Database,
   Disc3,
   Folder,
+  Globe,
   HardDrive,
   KeyRound,
   LayoutDashboard,
@@ -63,6 +64,7 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Networks", to: paths.networks(), icon: Cable, reads: "networks" },
     { label: "Scheduling", to: paths.scheduling(), icon: Scale, reads: "vms" },
     { label: "Cluster", to: paths.cluster(), icon: Network, reads: "cluster", key: "c" },
+    { label: "Federation", to: paths.federation(), icon: Globe },
   ],
   Monitoring: [
     { label: "Alerts", to: paths.alerts(), icon: Bell, key: "a" },

@@ -6,6 +6,7 @@ import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { Button, Loaded, Menu, Notice, Page, Tabs, Time } from "~/ui";
 import { HostForecastTab } from "../scheduling/forecast/demand";
+import { CloudNotice, CloudSummary } from "./cloud";
 import { HostDomains } from "./HostDomains";
 import { HostState } from "./HostState";
 import { HostVms } from "./HostVms";
@@ -22,12 +23,18 @@ const TABS = [
   { path: "domains", label: "Unmanaged domains", Content: HostDomains },
 ];
 
+const CLOUD_TABS = [
+  { path: undefined, label: "Summary", Content: CloudSummary },
+  { path: "vms", label: "VMs", Content: HostVms },
+];
+
 /** Shows a host's state and actions above the selected tab. */
 export default function HostPage() {
   const { host: name = "", tab } = useParams();
   const query = useApi("/api/v1/hosts/{host}", { path: { host: name } });
   const { items, dialog } = useHostActions();
-  const Content = TABS.find((it) => it.path === tab)?.Content;
+  const tabs = query.data?.cloud ? CLOUD_TABS : TABS;
+  const Content = tabs.find((it) => it.path === tab)?.Content;
   if (!Content) return <Navigate replace to={paths.host(name)} />;
   const actions = query.data && items(query.data);
   return (
@@ -38,7 +45,7 @@ export default function HostPage() {
       tabs={
         <Tabs
           label="Host"
-          tabs={TABS.map(({ label, path }) => ({ label, to: paths.host(name, path) }))}
+          tabs={tabs.map(({ label, path }) => ({ label, to: paths.host(name, path) }))}
         />
       }
       actions={
@@ -79,6 +86,7 @@ export default function HostPage() {
                 {host.spec.cordon}
               </Notice>
             )}
+            <CloudNotice host={host} />
             <TaintNotice host={host} />
             <Content host={host} />
           </>

@@ -1,7 +1,7 @@
 // The state of a host.
 
 import type { Schema } from "~/api";
-import { StateBadge } from "~/ui";
+import { Badge, StateBadge } from "~/ui";
 
 /** Returns a host's connectivity and, if it accepts no new VMs, why. */
 export function hostStates({ connectivity, drain, spec }: Schema<"HostView">): string[] {
@@ -16,6 +16,7 @@ export function HostState({ host }: { host: Schema<"HostView"> }) {
       {hostStates(host).map((state) => (
         <StateBadge key={state} state={state} />
       ))}
+      {host.cloud && <Badge>cloud</Badge>}
     </span>
   );
 }

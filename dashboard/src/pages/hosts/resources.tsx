@@ -33,9 +33,27 @@ const RESOURCES = [
   ["disk", "Storage", formatBytes],
 ] as const;
 
+/** Shows how much of a host's capacity its VMs reserve. */
+export function AllocationCard({ host: { capacity, allocated, vms } }: Props) {
+  if (!capacity) return null;
+  return (
+    <Card title={`Allocated to ${plural(vms, "VM")}`}>
+      {RESOURCES.map(([key, label, format]) => (
+        <Meter
+          key={key}
+          label={label}
+          value={allocated[key]}
+          max={capacity[key]}
+          detail={`${format(allocated[key])} of ${format(capacity[key])}`}
+        />
+      ))}
+    </Card>
+  );
+}
+
 /** Shows CPU and memory use, allocation and the platform. */
 export function HostSummary({ host }: Props) {
-  const { name, capacity, allocated, cpu, platform } = host;
+  const { name, cpu, platform } = host;
   return (
     <div className="split">
       <Section title="Usage" actions={<TimeRangePicker />}>
@@ -79,19 +97,7 @@ export function HostSummary({ host }: Props) {
         </div>
       </Section>
       <div className="stack">
-        {capacity && (
-          <Card title={`Allocated to ${plural(host.vms, "VM")}`}>
-            {RESOURCES.map(([key, label, format]) => (
-              <Meter
-                key={key}
-                label={label}
-                value={allocated[key]}
-                max={capacity[key]}
-                detail={`${format(allocated[key])} of ${format(capacity[key])}`}
-              />
-            ))}
-          </Card>
-        )}
+        <AllocationCard host={host} />
         <HostDedicatedCard host={host} />
         <Card title="Details">
           <Properties

@@ -38,21 +38,31 @@ export function useHostActions() {
           },
       drain
         ? { label: "Cancel drain", needs, onSelect: () => cancel.mutate(drain) }
-        : { label: "Drain", needs, onSelect: open(DrainDialog) },
+        : {
+            label: "Drain",
+            needs,
+            onSelect: open(DrainDialog),
+            disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
+          },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
       {
         label: "Confirm down",
         needs,
         danger: true,
         onSelect: open(ConfirmDownDialog),
-        disabledReason: connected && "The host is connected",
+        disabledReason: host.cloud
+          ? "The instances of a cloud host run without its agent"
+          : connected && "The host is connected",
       },
       {
         label: "Remove",
         needs: ["delete", "hosts"],
         danger: true,
         onSelect: open(RemoveDialog),
-        disabledReason: connected && host.vms > 0 && "Drain the host first",
+        disabledReason:
+          connected &&
+          host.vms > 0 &&
+          (host.cloud ? "Delete its VMs first" : "Drain the host first"),
       },
     ];
   }

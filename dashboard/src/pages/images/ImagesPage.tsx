@@ -22,6 +22,7 @@ import {
   Table,
   Time,
 } from "~/ui";
+import { ImageCopyDialog } from "../federation/transfers";
 import { AddImageDialog } from "./AddImageDialog";
 import { TransferProgress } from "./TransferProgress";
 import { transfers } from "./transfers";
@@ -206,6 +207,11 @@ export default function ImagesPage() {
             label: "Edit labels",
             needs: ["write", "images", image.project],
             onSelect: () => setOpen({ View: LabelsDialog, image }),
+          },
+          {
+            label: "Copy to a peer",
+            needs: ["write", "images", image.project],
+            onSelect: () => setOpen({ View: ImageCopyDialog, image }),
           },
           {
             label: "Delete",

@@ -19,6 +19,7 @@ import {
   TextField,
   toast,
 } from "~/ui";
+import { type ClusterChoice, GlobalPlacement, reserveCluster } from "../federation/GlobalPlacement";
 import { Binding } from "./binding";
 import { createCommand } from "./command";
 import { useImages } from "./DeviceFields";
@@ -47,6 +48,7 @@ export default function VmCreatePage() {
   const { current } = useProject();
   const [project, setProject] = useState(params.get("project") ?? current);
   const [name, setName] = useState("");
+  const [prefer, setPrefer] = useState<ClusterChoice>("");
   const [start, setStart] = useState(true);
   const [draft, setDraft] = useState<Schema<"VmSpec">>({
     image: params.get("image"),
@@ -65,6 +67,7 @@ export default function VmCreatePage() {
   const command = createCommand(
     { ...request, name: name || "NAME", spec: { ...draft, image: image?.name ?? "IMAGE" } },
     project,
+    prefer,
   );
 
   const installFromIso = useAction(
@@ -88,11 +91,12 @@ export default function VmCreatePage() {
   }
 
   async function create() {
+    const cluster = await reserveCluster(request, project, prefer);
     const { warnings = [] } = await unwrap(
-      api.POST("/api/v1/vms", { params: { query: { project } }, body: request }),
+      api.POST("/api/v1/vms", { params: { query: { project, cluster } }, body: request }),
     );
     for (const warning of warnings) toast(warning, "warn");
-    navigate(paths.vm({ project, name }));
+    navigate(cluster ? `${paths.federation("vms")}?name=${name}` : paths.vm({ project, name }));
   }
 
   return (
@@ -147,9 +151,12 @@ export default function VmCreatePage() {
             </div>
           </SpecFields>
           <div className="stack vm-form-preview">
-            <Card title="Placement">
-              <PlacementPreview request={request} project={project} />
-            </Card>
+            <GlobalPlacement {...{ request, project }} value={prefer} onChange={setPrefer} />
+            {!prefer && (
+              <Card title="Placement">
+                <PlacementPreview request={request} project={project} />
+              </Card>
+            )}
             <Card title="Equivalent command">
               <Command text={command} label="Copy command" />
             </Card>

@@ -18,13 +18,19 @@ function labelOptions(name: string, labels = {}): string[] {
 }
 
 /** Returns shell commands that create the VM. Less common settings are written to a spec file. */
-export function createCommand({ name, spec, start }: Schema<"CreateVm">, project: string): string {
+export function createCommand(
+  { name, spec, start }: Schema<"CreateVm">,
+  project: string,
+  prefer = "",
+): string {
   const { image, os, cpus, memory, disk, labels, host_labels, ...rest } = spec;
   const needsFile = Object.values(rest).some((it) => it !== undefined);
   const file = `${name}.spec.yaml`;
   const command = [
     `novacron vm create ${shellQuote(name)}`,
     ...option("project", project),
+    ...option("cluster", prefer && "auto"),
+    ...option("prefer", prefer),
     ...option("image", image),
     ...option("os", os),
     ...option("cpus", cpus),

@@ -18,6 +18,7 @@ import {
   Time,
 } from "~/ui";
 import { VmBackupsTab } from "../backups/VmBackupsTab";
+import { PeerMigrationNotice } from "../federation/transfers";
 import { VmForecastTab } from "../scheduling/forecast/demand";
 import { useVmActions } from "./actions/useVmActions";
 import { DevicesTab } from "./DevicesTab";
@@ -126,6 +127,7 @@ function VmDetails({ vm, tab }: { vm: Vm; tab?: string }) {
       }
     >
       <Notices vm={vm} />
+      <PeerMigrationNotice vm={vm} />
       {vm.migration && <MigrationCard vm={vm} migration={vm.migration} />}
       <Suspense fallback={<Spinner />}>
         <View vm={vm} />
@@ -152,7 +154,7 @@ export default function VmPage() {
     <Page title={name} crumbs={CRUMBS}>
       {error instanceof ApiError && error.status === 404 ? (
         <EmptyState title="VM not found" action={<Button to={paths.vms()}>Show all VMs</Button>}>
-          It was deleted or renamed, or you have no access to project {project}.
+          It was deleted, renamed or moved to a peer, or you have no access to project {project}.
         </EmptyState>
       ) : (
         <ErrorNotice error={error} />

@@ -6,6 +6,7 @@ import {
   Copy,
   Cpu,
   Download,
+  Globe,
   Pause,
   Pencil,
   Play,
@@ -18,6 +19,7 @@ import {
 import { type ComponentType, useState } from "react";
 import { api, unwrap, useAction } from "~/api";
 import { paths } from "~/lib/paths";
+import { PeerMigrationDialog } from "~/pages/federation/transfers";
 import type { MenuItem } from "~/ui";
 import { MigrateDialog } from "../migration/MigrateDialog";
 import { isActive, showWarnings, type Vm, type VmDialogProps, vmParams } from "../vm";
@@ -63,6 +65,12 @@ export function useVmActions() {
         prominent: true,
         onSelect: ask(MigrateDialog),
         disabledReason: vm.migration ? "The VM is already migrating" : unplaced,
+      },
+      {
+        label: "Move to a peer",
+        icon: Globe,
+        onSelect: ask(PeerMigrationDialog),
+        disabledReason: vm.migration || vm.cluster_migration ? "The VM is migrating" : unplaced,
       },
       { label: "Edit", icon: Pencil, prominent: true, to: paths.vmEdit(vm) },
       { label: "Rename", icon: TextCursorInput, onSelect: ask(RenameDialog) },
