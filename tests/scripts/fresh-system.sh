@@ -64,9 +64,11 @@ stamp() { while IFS= read -r line; do printf '%5d  %s\n' $SECONDS "$line"; done;
 say "testing $REVISION; log: $DIR/log"
 SECONDS=0
 status=0
-# Links between network namespaces are set up in /proc/sys/net.
+# Links between network namespaces are set up in /proc/sys/net. Image import needs Landlock, whose
+# system calls are not on the allowlist of systemd-nspawn 252.
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network systemd-nspawn --quiet --directory="$root" --as-pid2 --register=no --keep-unit --pipe \
     --capability=CAP_NET_ADMIN --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
+    --system-call-filter='landlock_create_ruleset landlock_add_rule landlock_restrict_self' \
     --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     /bin/bash /steps.sh </dev/null 2>&1 | stamp >"$DIR/log" || status=$?
 
