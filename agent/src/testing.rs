@@ -60,5 +60,6 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         retention: DiskRetention::DetachedOnly,
         ports: Vec::new(),
         cluster_move: None,
+        claim: None,
     }
 }

@@ -399,5 +399,7 @@ pub const MAPPINGS_MAX: usize = 64;
 pub const RECOVERY_PLANS_MAX: usize = 100;
 /// Maximum number of VMs in a recovery plan.
 pub const RECOVERY_PLAN_VMS_MAX: usize = 32;
+/// Maximum number of ownership claims in a report, including those of VMs that have left the plan.
+pub const RECOVERY_CLAIMS_MAX: usize = 8 * RECOVERY_PLAN_VMS_MAX;
 /// Maximum encoded size of the VM specs in a recovery plan, which must fit in one command.
 pub const RECOVERY_PLAN_BYTES_MAX: ByteCount = ByteCount(160 << 10);

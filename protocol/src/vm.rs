@@ -13,6 +13,7 @@ use crate::backup::restore::{DesiredRestore, ObservedRestore};
 use crate::backup::schedule::DesiredSchedule;
 use crate::encoding::tagged::is_default;
 use crate::federation::migration::DesiredMove;
+use crate::federation::recovery::OwnershipClaim;
 use crate::identity::pki::TrustBundle;
 use crate::migration::{MigrationOutcome, MigrationRole};
 use crate::network::security::DesiredFirewall;
@@ -237,6 +238,9 @@ pub struct DesiredVm {
     /// Set if the other host in `migration_role` belongs to another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_move: Option<DesiredMove>,
+    /// Set if a recovery plan has offered the VM to a peer. The agent only stores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<OwnershipClaim>,
 }
 
 impl DesiredVm {
@@ -343,7 +347,7 @@ impl DesiredSet {
         self.foreign_clusters.clear();
         self.cloud = None;
         for vm in &mut self.vms {
-            vm.cluster_move = None;
+            (vm.cluster_move, vm.claim) = (None, None);
             vm.spec.placement.cloud = CloudPolicy::Never;
         }
         self.replicas.retain(|it| !matches!(it.side, ReplicationSide::PeerSender { .. }));

@@ -89,7 +89,7 @@ impl Federation {
             let plan = state.store::<RecoveryPlanSpec>().get(id);
             if let Some(plan) = plan.filter(|plan| state.is_plan_granted(plan)) {
                 let report = state.plan_report(plan);
-                let content = (report.epoch, report.side.clone());
+                let content = (report.epoch, report.claims.clone(), report.side.clone());
                 let is_due = match &last {
                     Some((sent, at, has_arrived)) if *sent == content => {
                         let waited = Instant::now().duration_since(*at);

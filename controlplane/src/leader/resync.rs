@@ -156,9 +156,7 @@ impl HostResyncer {
         for held in batches(desired.vms.into_iter().zip(states))? {
             self.propose(HostCommand::ResyncVms { host, held }.into()).await?;
         }
-        if !replicas.is_empty() {
-            self.propose(HostCommand::ResyncReplicas { host, vms: replicas }.into()).await?;
-        }
+        self.propose(HostCommand::ResyncReplicas { host, vms: replicas }.into()).await?;
         self.propose(HostCommand::FinishResync { host, generation, vms }.into()).await?;
         Ok(count)
     }

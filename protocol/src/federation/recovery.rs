@@ -4,6 +4,8 @@
 //! created the plan owns the VMs in even epochs, and the peer in odd ones. Two clusters that agree
 //! on the epoch therefore agree on the owner, and otherwise the higher epoch wins.
 //!
+//! Each VM of a plan also has an [`OwnershipClaim`], which decides between two copies of that VM.
+//!
 //! Each cluster sends the other a [`PlanReport`] with its whole side of the plan. A lost report is
 //! replaced by the next one, a late one is ignored, and a repeated one is idempotent.
 
@@ -17,7 +19,7 @@ use super::mapping::VmMappings;
 use crate::api::UtcTime;
 use crate::api::resource::ResourceMeta;
 use crate::api::vm::VmStatus;
-use crate::limits::{RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
+use crate::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
 use crate::vm::{PlatformPin, VmSpec};
 use crate::{HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
 
@@ -169,6 +171,16 @@ pub struct RecoveryTest {
     pub network: Option<Name>,
 }
 
+/// The epoch of a recovery plan in which a cluster added a VM to the plan, or took it over.
+///
+/// If both clusters have the VM, the one with the lower epoch removes its copy. The VM's host stores
+/// the claim, so it survives a restore of the control plane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnershipClaim {
+    pub plan: ObjectId,
+    pub epoch: u32,
+}
+
 /// One cluster's side of a recovery plan, for the other cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanReport {
@@ -179,6 +191,10 @@ pub struct PlanReport {
     /// Orders the reports of one epoch. It begins with the sender's clock, because a restore of
     /// its control plane may set the log index back.
     pub sequence: (Timestamp, LogIndex),
+    /// The receiver's networks and pools for those of the sender.
+    pub mappings: VmMappings,
+    /// The sender's VMs, each with the epoch of its [`OwnershipClaim`].
+    pub claims: BTreeMap<VmId, u32>,
     pub side: PlanSide,
 }
 
@@ -192,12 +208,9 @@ pub enum PlanSide {
 /// What the standby cluster needs to start the VMs without their owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerReport {
-    /// Changes whenever `vms` or `mappings` do.
+    /// Changes whenever `vms` or [`PlanReport::mappings`] do.
     pub revision: LogIndex,
     pub vms: Vec<PlanVm>,
-    pub mappings: VmMappings,
-    /// The VMs that the sender took over in this epoch, which the previous owner must give up.
-    pub taken: BTreeSet<VmId>,
     /// The VMs that a user removed from the plan. Only their replicas may be deleted.
     pub removed: BTreeSet<VmId>,
     pub state: RecoveryState,
@@ -243,17 +256,18 @@ impl PlanReport {
             PlanSide::Owner(owner) => {
                 let ids: BTreeSet<VmId> = owner.vms.iter().map(|vm| vm.id).collect();
                 ids.len() == owner.vms.len()
-                    && ids.len().max(owner.taken.len()).max(owner.removed.len())
-                        <= RECOVERY_PLAN_VMS_MAX
+                    && ids.len().max(owner.removed.len()) <= RECOVERY_PLAN_VMS_MAX
                     && owner.vms.iter().all(|vm| vm.delay_s <= START_DELAY_S_MAX)
-                    && owner.mappings.error().is_none()
             }
             PlanSide::Standby(standby) => {
                 standby.replicas.len() <= RECOVERY_PLAN_VMS_MAX
                     && standby.problem.as_ref().is_none_or(|text| text.len() <= TEXT_LEN_MAX)
             }
         };
-        is_small && self.epoch < u32::MAX - 1
+        is_small
+            && self.claims.len() <= RECOVERY_CLAIMS_MAX
+            && self.mappings.error().is_none()
+            && self.epoch < u32::MAX - 1
     }
 
     /// The VM definitions in the report.

@@ -417,6 +417,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             retention,
             ports: Vec::new(),
             cluster_move: None,
+            claim: None,
         },
     );
     let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))

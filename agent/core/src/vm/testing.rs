@@ -44,5 +44,6 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         retention: DiskRetention::DetachedOnly,
         ports: Vec::new(),
         cluster_move: None,
+        claim: None,
     }
 }

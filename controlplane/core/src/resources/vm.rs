@@ -12,6 +12,7 @@ use std::sync::Arc;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::federation::recovery::OwnershipClaim;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
@@ -78,6 +79,7 @@ impl Spec for VmSpec {
         .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
         .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
         .chain(vm.status.cluster_move.as_ref().map(|_| VmKey::ClusterMove))
+        .chain(vm.status.claim.map(|claim| VmKey::Claim(claim.plan)))
         .chain(vm.spec.rpo.map(|_| VmKey::HasRpo))
         .chain(
             (vm.spec.placement.preempt && vm.status.host.is_none())
@@ -141,6 +143,8 @@ pub enum VmKey {
     Volume(VolumeId),
     /// Indexes VMs that are migrating to or from another cluster.
     ClusterMove,
+    /// Indexes VMs by the recovery plan in which they have an ownership claim.
+    Claim(ObjectId),
 }
 
 impl VmKey {
@@ -233,6 +237,9 @@ pub struct StoredVmStatus {
     /// The migration to or from another cluster. It excludes `migration`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_move: Option<Box<ClusterMove>>,
+    /// Set while the peer of a recovery plan could take the VM over, or may have done so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<OwnershipClaim>,
     /// The disks that are moving to another pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_move: Option<Box<DiskMoveQueue>>,
@@ -320,6 +327,7 @@ impl Default for StoredVmStatus {
             migrated_at: None,
             migration: None,
             cluster_move: None,
+            claim: None,
             disk_move: None,
             epoch: 0,
             origin: DiskOrigin::Image,
@@ -653,6 +661,7 @@ impl Vm {
             restore: self.status.restore.clone(),
             ports: self.status.ports.clone(),
             cluster_move: None,
+            claim: self.status.claim,
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

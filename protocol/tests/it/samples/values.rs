@@ -245,6 +245,7 @@ pub(super) fn desired_set() -> DesiredSet {
         retention: DiskRetention::All,
         ports: Vec::new(),
         cluster_move: None,
+        claim: None,
     };
     DesiredSet { generation: Generation(7), vms: vec![vm], ..DesiredSet::default() }
 }

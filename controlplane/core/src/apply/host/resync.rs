@@ -95,6 +95,7 @@ impl Transaction<'_> {
     /// report.
     pub(crate) fn resync_replicas(&mut self, host_id: HostId, vms: &[VmId]) -> ApplyResult {
         self.check_needs_resync(host_id)?;
+        self.resync_plan_replicas(host_id, vms);
         let host = self.host(host_id);
         let address =
             host.and_then(|host| host.status.inventory.as_ref()).and_then(|it| it.address);
@@ -266,6 +267,7 @@ impl Transaction<'_> {
                 .map(|current| Box::new(DiskMoveQueue { current: *current, waiting: Vec::new() })),
             migration,
             cluster_move: self.move_of(held),
+            claim: held.claim,
             origin: held.origin,
             restore: held.restore.clone(),
             ports: held.ports.clone(),

@@ -3,6 +3,7 @@
 //! [`novacron_protocol::federation::recovery`] explains epochs and reports. Only the owner has VM
 //! records. The standby cluster has definitions and replicas, which cannot run.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::encoding::tagged;
@@ -11,7 +12,7 @@ use novacron_protocol::federation::recovery::{
     StandbyReport,
 };
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::{RECOVERY_PLANS_MAX, TEXT_LEN_MAX};
+use novacron_protocol::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLANS_MAX, TEXT_LEN_MAX};
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaFile, ReplicaStatus, ReplicationSide,
 };
@@ -24,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::command::{Command, FederationCommand};
-use crate::resources::host::ResourceUsage;
-use crate::resources::vm::Vm;
+use crate::resources::host::{HostKey, ResourceUsage};
 use crate::resources::vm::replica::Replica;
+use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
 use crate::store::{Object, Spec};
 
@@ -92,8 +93,10 @@ pub struct PlanProgress {
     pub received: Option<(Timestamp, LogIndex)>,
     /// Identifies the latest request for an immediate copy. Zero if there was none.
     pub request: u64,
-    /// See [`OwnerReport::taken`].
+    /// The VMs that this cluster took over by force. It claims them even while they do not exist here.
     pub taken: BTreeSet<VmId>,
+    /// The peer's latest [`PlanReport::claims`].
+    pub peer_claims: BTreeMap<VmId, u32>,
     /// VMs that have left the plan, but that the standby cluster may still take over.
     pub former: BTreeSet<VmId>,
     /// Why this cluster cannot accept a definition, or create a VM that it took over.
@@ -264,6 +267,34 @@ impl State {
         (is_owned && vm.status.target != TargetState::Absent).then_some(vm)
     }
 
+    /// The VMs that have a claim in `plan` and are not being deleted, each with the claim's epoch.
+    pub(crate) fn claimed_vms(&self, plan: &RecoveryPlan) -> impl Iterator<Item = (&Vm, u32)> {
+        let vms = self.resources.vms.with_key(&VmKey::Claim(plan.meta.id));
+        vms.filter(|vm| {
+            vm.meta.project == plan.meta.project && vm.status.target != TargetState::Absent
+        })
+        .filter_map(|vm| Some((vm, vm.status.claim?.epoch)))
+    }
+
+    /// Builds [`PlanReport::claims`]. Beyond the limit, it omits the oldest claims.
+    pub(crate) fn plan_claims(&self, plan: &RecoveryPlan) -> BTreeMap<VmId, u32> {
+        let RecoveryPlanStatus { progress, epoch, .. } = &plan.status;
+        let stored = self.claimed_vms(plan).map(|(vm, epoch)| (vm.meta.id, epoch));
+        let mut claims =
+            Vec::from_iter(stored.chain(progress.taken.iter().map(|vm| (*vm, *epoch))));
+        claims.sort_by_key(|(_, epoch)| Reverse(*epoch));
+        claims.into_iter().take(RECOVERY_CLAIMS_MAX).rev().collect()
+    }
+
+    /// Names a host that has not reported since a restore. It may have VMs of any plan.
+    pub(crate) fn resync_problem(&self) -> Option<String> {
+        let host = self.hosts_with(&HostKey::NeedsResync).next()?;
+        Some(format!(
+            "{host} has not reported its VMs since the control plane was restored; connect or \
+             remove the host"
+        ))
+    }
+
     /// The members of plans whose replicas are on `host`.
     pub(crate) fn plan_replicas_on(&self, host: HostId) -> impl Iterator<Item = &PlanMember> {
         let plans = self.resources.recovery_plans.with_key(&RecoveryPlanKey::ReplicaHost(host));
@@ -345,7 +376,8 @@ impl State {
             return Some(format!("peer {peer} is gone, or may not write VMs in project {project}"));
         }
         let mut members = plan.status.members.iter().filter(|_| plan.status.is_owner());
-        (progress.problem.clone())
+        self.resync_problem()
+            .or_else(|| progress.problem.clone())
             .or_else(|| members.find_map(|member| self.member_problem(plan, member)))
             .or_else(|| progress.peer_problem.as_ref().map(|text| format!("peer {peer}: {text}")))
             .or_else(|| progress.blocker.clone())
@@ -403,8 +435,6 @@ impl State {
             PlanSide::Owner(OwnerReport {
                 revision: progress.revision,
                 vms: members.iter().map(|member| member.vm.clone()).collect(),
-                mappings: plan.spec.mappings.clone(),
-                taken: progress.taken.clone(),
                 removed: progress.former.clone(),
                 state: self.recovery_state(plan),
             })
@@ -416,11 +446,11 @@ impl State {
             PlanSide::Standby(StandbyReport {
                 accepted: progress.accepted,
                 replicas: replicas.collect(),
-                problem: progress
-                    .problem
-                    .as_ref()
-                    .or(progress.blocker.as_ref())
-                    .map(|it| one_line(it)),
+                problem: self
+                    .resync_problem()
+                    .or_else(|| progress.problem.clone())
+                    .or_else(|| progress.blocker.clone())
+                    .map(|it| one_line(&it)),
             })
         };
         PlanReport {
@@ -429,6 +459,8 @@ impl State {
             name: plan.meta.name.clone(),
             epoch: *epoch,
             sequence: (self.clock, self.applied),
+            mappings: plan.spec.mappings.clone(),
+            claims: self.plan_claims(plan),
             side,
         }
     }

@@ -1,5 +1,7 @@
 //! Tests of recovery plans with two clusters. The tests deliver the reports and play the agents.
 
+mod restore;
+
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::command::{
@@ -20,7 +22,7 @@ use novacron_protocol::storage::replica::{
 use novacron_protocol::vm::{
     DataDisk, DesiredSet, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{ByteCount, ClusterId, Millis, ObjectId, VmId};
+use novacron_protocol::{ByteCount, ClusterId, HostId, Millis, ObjectId, VmId};
 use uuid::Uuid;
 
 use super::add_peer;
@@ -31,30 +33,41 @@ const VMS: [(u128, &str); 3] = [(1, "db"), (2, "app"), (3, "web")];
 const EAST: usize = 0;
 const WEST: usize = 1;
 
-/// A cluster with one host, and its id for the other cluster.
+/// A cluster with its hosts, and its id for the other cluster.
+#[derive(Clone)]
 struct Site {
     lab: Fixture,
     peer: ClusterId,
-    last_set: DesiredSet,
+    /// The latest desired set of each host.
+    sets: BTreeMap<HostId, DesiredSet>,
 }
 
 impl Site {
-    fn new(peer: &str) -> Self {
+    fn new(peer: &str, hosts: u128) -> Self {
         let mut lab = Fixture::new();
-        lab.add_host(1, 16, 16);
+        (1..=hosts).for_each(|n| _ = lab.add_host(n, 16, 16));
         let peer = add_peer(&mut lab, peer, &["default"]);
-        Self { lab, peer, last_set: DesiredSet::default() }
+        Self { lab, peer, sets: BTreeMap::new() }
     }
 
-    /// Applies a command, and checks the host's reservations and the generation of its desired set.
+    /// Applies a command, and checks each host's reservations and the generation of its desired set.
     fn apply(&mut self, command: impl Into<Command>) -> ApplyResult {
         let applied = self.lab.apply(command);
         let state = &self.lab.state;
-        assert_eq!(state.host(host(1)).unwrap().status.allocated, state.usage_of(host(1)));
-        let set = state.desired_set(host(1)).unwrap();
-        assert!(set.generation > self.last_set.generation || set == self.last_set, "{set:#?}");
-        self.last_set = set;
+        for (host, set) in self.desired_sets() {
+            assert_eq!(state.host(host).unwrap().status.allocated, state.usage_of(host));
+            let last = self.sets.insert(host, set.clone());
+            assert!(
+                last.is_none_or(|last| set.generation > last.generation || set == last),
+                "{set:#?}"
+            );
+        }
         applied
+    }
+
+    fn desired_sets(&self) -> Vec<(HostId, DesiredSet)> {
+        let hosts = self.state().hosts().map(|host| host.meta.id);
+        hosts.filter_map(|host| Some((host, self.state().desired_set(host)?))).collect()
     }
 
     fn state(&self) -> &State {
@@ -99,7 +112,7 @@ impl Site {
 
     /// Makes the agent bring each VM to its target state.
     fn run_vms(&mut self) {
-        for desired in self.state().desired_set(host(1)).unwrap().vms {
+        for desired in self.desired_sets().into_iter().flat_map(|(_, set)| set.vms) {
             let state = match desired.target {
                 TargetState::Running => VmState::Running,
                 TargetState::Absent => VmState::Absent,
@@ -113,13 +126,15 @@ impl Site {
     }
 
     fn sides(&self) -> BTreeMap<VmId, ReplicationSide> {
-        let replicas = self.state().desired_set(host(1)).unwrap().replicas;
-        replicas.into_iter().map(|replica| (replica.vm, replica.side)).collect()
+        let replicas = self.desired_sets().into_iter().flat_map(|(_, set)| set.replicas);
+        replicas.map(|replica| (replica.vm, replica.side)).collect()
     }
 
     fn observe(&mut self, vm: VmId, status: ReplicaStatus) {
         let replicas = vec![ObservedReplica { vm, status }];
-        self.apply(HostCommand::ObserveReplicas { host: host(1), replicas }).unwrap();
+        let mut sets = self.desired_sets().into_iter();
+        let (host, _) = sets.find(|(_, set)| set.replicas.iter().any(|it| it.vm == vm)).unwrap();
+        self.apply(HostCommand::ObserveReplicas { host, replicas }).unwrap();
     }
 
     /// The VMs that this cluster has and is not removing, each with its target state.
@@ -134,7 +149,7 @@ impl Site {
     }
 
     fn assert_keeps_all_disks(&self) {
-        for vm in self.state().desired_set(host(1)).unwrap().vms {
+        for vm in self.desired_sets().into_iter().flat_map(|(_, set)| set.vms) {
             if vm.target == TargetState::Absent {
                 assert_eq!((vm.retention, vm.stop_mode), (DiskRetention::All, StopMode::Force));
             }
@@ -142,20 +157,26 @@ impl Site {
     }
 }
 
+#[derive(Clone)]
 struct Clusters([Site; 2]);
 
 impl Clusters {
     /// East runs three VMs, and has a plan for them that west has not heard of.
     fn new() -> Self {
-        let (mut east, west) = (Site::new("west"), Site::new("east"));
+        let mut clusters = Self::without_plan(1);
+        clusters.0[EAST].apply(Command::create(manifest(&["db", "app", "web"]))).unwrap();
+        clusters
+    }
+
+    fn without_plan(hosts: u128) -> Self {
+        let (mut east, west) = (Site::new("west", hosts), Site::new("east", hosts));
         for (n, vm_name) in VMS {
             let mut new = fixture::new_vm(n, vm_name);
             *new.spec = spec();
             east.apply(VmCommand::Create(new)).unwrap();
-            east.apply(VmCommand::Place { vm: vm(n), host: host(1) }).unwrap();
+            east.apply(VmCommand::Place { vm: vm(n), host: host(1 + n % hosts) }).unwrap();
         }
         east.run_vms();
-        east.apply(Command::create(manifest(&["db", "app", "web"]))).unwrap();
         Self([east, west])
     }
 
@@ -169,8 +190,12 @@ impl Clusters {
     /// Sends the report of the cluster `from`, as its leader does.
     fn send(&mut self, from: usize) {
         let Some(report) = self.0[from].report() else { return };
-        if self.0[1 - from].receive(report).unwrap() == Outcome::Done {
-            self.0[from].apply(RecoveryCommand::RecordAbsence { plan: PLAN }).unwrap();
+        match self.0[1 - from].receive(report) {
+            Ok(Outcome::Done) => {
+                self.0[from].apply(RecoveryCommand::RecordAbsence { plan: PLAN }).unwrap();
+            }
+            Ok(_) => {}
+            rejected => assert_rejected(rejected, "since the control plane was restored"),
         }
     }
 
@@ -188,7 +213,12 @@ impl Clusters {
     }
 
     fn settle(&mut self) {
-        for side in [EAST, WEST].repeat(20) {
+        self.run_rounds(20);
+    }
+
+    fn run_rounds(&mut self, count: usize) {
+        for side in [EAST, WEST].repeat(count) {
+            self.0[side].assert_keeps_all_disks();
             self.0[side].lab.now += 10;
             self.0[side].run_vms();
             self.replicate(side);
@@ -228,7 +258,7 @@ fn standby_reserves_space_and_accepts_only_the_owners_host_and_disks() {
     };
     assert_eq!((*cluster, *from, disks.len()), (west.peer, Some(host(1)), 1));
     for site in [east, west] {
-        assert!(site.last_set.foreign_clusters.contains_key(&site.peer));
+        assert!(site.sets[&host(1)].foreign_clusters.contains_key(&site.peer));
     }
 }
 
@@ -424,8 +454,7 @@ fn peer_cannot_take_a_vm_or_a_plan_that_it_was_not_offered() {
     east.lab.run_vm(9, "local", 1);
     west.fail_over(true).unwrap();
     let mut report = west.report().unwrap();
-    let PlanSide::Owner(owner) = &mut report.side else { panic!() };
-    owner.taken.insert(vm(9));
+    report.claims.insert(vm(9), 1);
     let from = add_peer(&mut east.lab, "north", &["default"]);
     let command = RecoveryCommand::Receive { from, report: Box::new(report.clone()) };
     assert_rejected(east.apply(command), "is in use");
@@ -476,23 +505,16 @@ fn only_a_users_removal_deletes_a_replica() {
 }
 
 #[test]
-fn takeover_survives_a_restore_of_the_new_owner() {
+fn peer_cannot_take_a_vm_after_it_has_confirmed_its_removal_from_the_plan() {
     let mut clusters = Clusters::ready();
-    let west = &mut clusters.0[WEST];
-    let backup = west.state().clone();
-    west.fail_over(true).unwrap();
-    west.run_vms();
-    let DesiredSet { generation, vms, .. } = west.state().desired_set(host(1)).unwrap();
-    west.lab = crate::restore::restored(&backup);
-    let held = vms.into_iter().map(|vm| (vm, VmState::Running)).collect();
-    west.lab.apply(HostCommand::ResyncVms { host: host(1), held }).unwrap();
-    let vms = VMS.map(|(n, _)| vm(n)).into();
-    west.lab.apply(HostCommand::FinishResync { host: host(1), generation, vms }).unwrap();
-    west.advance();
+    clusters.0[EAST].apply(Command::update(manifest(&["db", "app"]), None)).unwrap();
     clusters.settle();
-    let [east, west] = &clusters.0;
-    assert_eq!((east.targets().len(), west.targets().len()), (0, 3));
-    assert_eq!(west.plan_state(), RecoveryState::Ready, "{}", west.problem());
+    let [east, west] = &mut clusters.0;
+    west.fail_over(true).unwrap();
+    let mut report = west.report().unwrap();
+    report.claims.insert(vm(3), 1);
+    east.receive(report).unwrap();
+    assert_eq!(east.running(), ["web"]);
 }
 
 mod long {

@@ -4,6 +4,7 @@
 //! last changes, and gives them up in the same log entry. The standby cluster raises it when an
 //! operator forces a failover. Everything else follows from the peer's reports.
 
+mod claims;
 mod owner;
 mod standby;
 
@@ -26,6 +27,7 @@ use crate::resources::federation::recovery::{
     PlanMember, PlanProgress, RecoveryCommand, RecoveryPlan, StartStep, one_line,
 };
 use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::VmKey;
 use crate::state::State;
 use crate::store::Manifest;
 
@@ -110,10 +112,17 @@ impl Transaction<'_> {
         };
         let is_home = owner.is_some() == (report.epoch % 2 == 1);
         if self.recovery_plan(id).is_none() {
+            // A restore may have removed the plan, although this cluster has some of its VMs.
+            let has_claims = self.resources.vms.with_key(&VmKey::Claim(id)).next().is_some();
             if owner.is_none_or(|owner| owner.state == RecoveryState::Deleting) {
-                return Ok(Outcome::Done);
+                match self.resync_problem() {
+                    Some(problem) if owner.is_none() => return Err(conflict!("{problem}")),
+                    None if !has_claims => return Ok(Outcome::Done),
+                    _ => {}
+                }
             }
-            let (peer, vms, mappings) = (peer.meta.name.clone(), Vec::new(), <_>::default());
+            let (peer, vms, mappings) =
+                (peer.meta.name.clone(), Vec::new(), report.mappings.inverted());
             let message = format!("recovery plan {} created by peer {peer}", report.name);
             let new =
                 Manifest::new(id, report.name.clone(), RecoveryPlanSpec { peer, vms, mappings });
@@ -122,35 +131,56 @@ impl Transaction<'_> {
                 (status.cluster, status.is_home, status.epoch) = (from, is_home, report.epoch);
             });
         }
-        let plan = self.resources.recovery_plans.require(id)?.clone();
+        let plan = self.resources.recovery_plans.require(id)?;
         let status = &plan.status;
         if (status.cluster, status.is_home, &plan.meta.project) != (from, is_home, project) {
             return Err(conflict!("recovery plan id {id} is in use"));
         }
+        self.apply_report(report)
+    }
+
+    fn apply_report(&mut self, report: &PlanReport) -> ApplyResult {
+        let id = report.plan;
+        self.reconcile_claims(id);
+        let plan = self.resources.recovery_plans.require(id)?.clone();
+        let status = &plan.status;
         let stored = Ok(Outcome::Stored(ResourceId::RecoveryPlan(id)));
         // The latest report may be applied again, which retries the definitions that were refused.
         if (report.epoch, Some(report.sequence)) < (status.epoch, status.progress.received) {
             return stored;
         }
         if report.epoch > status.epoch {
-            match (status.is_owner(), owner) {
-                (true, Some(owner)) => self.give_up_plan(&plan, report.epoch, &owner.taken),
-                (false, None) => self.take_over(&plan, report.epoch),
-                // This cluster was restored from a backup, and has the same role again.
-                _ => self.edit_plan(id, |plan| plan.status.epoch = report.epoch),
+            match (status.is_owner(), &report.side) {
+                (true, PlanSide::Owner(_)) => self.become_standby(id, report.epoch),
+                (false, PlanSide::Standby(_)) => self.take_over(&plan, report.epoch),
+                _ => self.skip_to_epoch(&plan, report.epoch),
             }
         }
-        self.edit_progress(id, |it| (it.received, it.peer_problem) = (Some(report.sequence), None));
+        self.edit_progress(id, |progress| {
+            (progress.received, progress.peer_problem) = (Some(report.sequence), None);
+            progress.peer_claims.clone_from(&report.claims);
+        });
+        self.reconcile_claims(id);
         match &report.side {
             PlanSide::Owner(owner) if owner.state == RecoveryState::Deleting => {
-                self.remove_plan(id);
-                return Ok(Outcome::Done);
+                if self.resync_problem().is_none() {
+                    self.remove_plan(id);
+                    return Ok(Outcome::Done);
+                }
             }
-            PlanSide::Owner(owner) => self.accept_definitions(id, owner),
+            PlanSide::Owner(owner) => self.accept_definitions(id, owner, &report.mappings),
             PlanSide::Standby(standby) => self.accept_replicas(id, standby),
         }
         self.advance_plan(id);
         stored
+    }
+
+    /// Enters a later epoch in which this cluster has the same role. A restore undid those between.
+    fn skip_to_epoch(&mut self, plan: &RecoveryPlan, epoch: u32) {
+        self.edit_plan(plan.meta.id, |RecoveryPlan { status, .. }| {
+            let request = status.progress.request;
+            (status.epoch, status.progress) = (epoch, PlanProgress { request, ..<_>::default() });
+        });
     }
 
     fn record_absence(&mut self, plan: &RecoveryPlan) {
@@ -170,7 +200,7 @@ impl Transaction<'_> {
     }
 
     fn advance_plan(&mut self, id: ObjectId) {
-        self.redo_takeover(id);
+        self.reconcile_claims(id);
         let Some(plan) = self.recovery_plan(id) else { return };
         if !self.is_plan_granted(plan) {
             self.edit_plan(id, |RecoveryPlan { status, .. }| {
@@ -241,6 +271,10 @@ impl Transaction<'_> {
     fn remove_plan(&mut self, id: ObjectId) {
         self.drop_members(id, |_| true);
         if let Some(plan) = self.recovery_plan(id).cloned() {
+            let claimed = self.resources.vms.with_key(&VmKey::Claim(id));
+            for vm in Vec::from_iter(claimed.map(|vm| vm.meta.id)) {
+                self.release_claim(id, vm);
+            }
             self.delete(&plan);
         }
     }

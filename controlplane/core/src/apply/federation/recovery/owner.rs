@@ -83,6 +83,9 @@ impl Lifecycle for RecoveryPlanSpec {
             return Ok(Outcome::Done);
         }
         check_idle_owner(plan, "delete")?;
+        if let Some(problem) = tx.resync_problem() {
+            return Err(conflict!("cannot delete {plan}: {problem}"));
+        }
         if status.members.is_empty() && former.is_empty() && taken.is_empty() {
             tx.remove_plan(id);
         } else {
@@ -211,15 +214,17 @@ impl Transaction<'_> {
             }
             progress.accepted = report.accepted;
             progress.peer_problem = report.problem.as_deref().map(one_line);
-            if progress.accepted == Some(progress.revision) {
-                progress.former.clear();
-            }
         });
     }
 
     pub(super) fn advance_owner(&mut self, id: ObjectId) {
         self.create_recovered_vms(id);
         let Some(plan) = self.recovery_plan(id).cloned() else { return };
+        let PlanProgress { accepted, revision, mut former, .. } = plan.status.progress.clone();
+        if accepted == Some(revision) {
+            former.retain(|vm| !self.release_claim(id, *vm));
+            self.edit_progress(id, |progress| progress.former = former);
+        }
         plan.status.members.iter().for_each(|member| self.refresh_member(&plan, member));
         if let Some(plan) = self.recovery_plan(id).filter(|plan| is_failing_over(plan)).cloned() {
             self.advance_failover(&plan);
@@ -245,6 +250,7 @@ impl Transaction<'_> {
         if is_safe {
             self.change_replicas(id, ReplicaSet::remove_all);
         }
+        self.claim_vm(plan, id);
         if new != *member {
             self.edit_member(plan.meta.id, id, |member| *member = new);
         }
@@ -255,7 +261,7 @@ impl Transaction<'_> {
     fn advance_failover(&mut self, plan: &RecoveryPlan) {
         let (id, members) = (plan.meta.id, &plan.status.members);
         let vms: Option<Vec<&Vm>> = members.iter().map(|it| self.plan_vm(plan, it)).collect();
-        let Some(vms) = vms else { return };
+        let Some(vms) = vms.filter(|_| self.resync_problem().is_none()) else { return };
         let is_at_rest = |vm: &Vm| {
             vm.is_confirmed_off()
                 && vm.status.origin == DiskOrigin::Image
@@ -281,44 +287,26 @@ impl Transaction<'_> {
                 status.members.iter_mut().zip(revisions).for_each(|(it, at)| it.stopped_at = at);
             });
         } else if self.is_plan_ready(plan) {
-            let all = members.iter().map(|member| member.vm.id).collect();
-            self.give_up_plan(plan, plan.status.epoch + 1, &all);
+            let epoch = plan.status.epoch + 1;
+            let claims = members.iter().map(|member| (member.vm.id, epoch)).collect();
+            self.become_standby(id, epoch);
+            self.edit_progress(id, |progress| progress.peer_claims = claims);
+            self.reconcile_claims(id);
         }
     }
 
-    /// Makes this cluster the standby of `epoch`. Forces off the VMs that the peer has `taken`, and
-    /// keeps their disks as volumes. Other VMs leave the plan and stay here.
-    pub(super) fn give_up_plan(&mut self, plan: &RecoveryPlan, epoch: u32, taken: &BTreeSet<VmId>) {
-        let (id, status) = (plan.meta.id, &plan.status);
-        // The peer cannot take a VM that was never offered to it.
-        let was_offered = |vm: VmId| {
-            let is_member = status.member(vm).is_some_and(|member| member.replica.is_none());
-            is_member || status.progress.former.contains(&vm)
-        };
-        let vms = taken.iter().filter(|vm| was_offered(**vm)).filter_map(|vm| self.vm(*vm));
-        let vms = vms.filter(|vm| vm.meta.project == plan.meta.project);
-        let (ids, names): (Vec<VmId>, Vec<String>) =
-            vms.map(|vm| (vm.meta.id, vm.meta.name.to_string())).unzip();
+    /// Makes this cluster the standby of `epoch`. Its VMs leave the plan, and stay here unless the
+    /// peer claims them.
+    pub(super) fn become_standby(&mut self, id: ObjectId, epoch: u32) {
         self.drop_members(id, |_| true);
         self.edit_plan(id, |RecoveryPlan { status, .. }| {
             let phase = Some(RecoveryState::Starting);
             (status.epoch, status.progress) = (epoch, PlanProgress { phase, ..<_>::default() });
         });
-        let message = format!(
-            "{plan}: peer {} owns the VMs in epoch {epoch}; this cluster removes its copies and \
-             keeps their disks as volumes: {}",
-            plan.spec.peer,
-            names.join(", ")
-        );
-        self.record_ownership(plan, EventKind::RecoveryGivenUp, message);
-        for vm in ids {
-            self.update_vm(vm, |status| status.keeps_disks = true);
-            self.set_power(vm, TargetState::Absent);
-        }
     }
 }
 
-fn definition_of(vm: &Vm, delay_s: u16) -> PlanVm {
+pub(super) fn definition_of(vm: &Vm, delay_s: u16) -> PlanVm {
     PlanVm {
         id: vm.meta.id,
         name: vm.meta.name.clone(),

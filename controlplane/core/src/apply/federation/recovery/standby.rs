@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::federation::recovery::{OwnerReport, PlanVm, RecoveryState};
+use novacron_protocol::federation::mapping::VmMappings;
+use novacron_protocol::federation::recovery::{OwnerReport, OwnershipClaim, PlanVm, RecoveryState};
 use novacron_protocol::limits::NAME_LEN_MAX;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
@@ -29,7 +30,12 @@ use crate::state::State;
 impl Transaction<'_> {
     /// Stores the owner's definitions. One that a user could not create here is refused, and any
     /// earlier definition and replica of that VM stay.
-    pub(super) fn accept_definitions(&mut self, id: ObjectId, report: &OwnerReport) {
+    pub(super) fn accept_definitions(
+        &mut self,
+        id: ObjectId,
+        report: &OwnerReport,
+        mappings: &VmMappings,
+    ) {
         let is_busy = !matches!(report.state, RecoveryState::Syncing | RecoveryState::Ready);
         self.edit_progress(id, |progress| progress.phase = is_busy.then_some(report.state));
         let accepted = self.recovery_plan(id).and_then(|plan| plan.status.progress.accepted);
@@ -44,16 +50,17 @@ impl Transaction<'_> {
             });
         }
         self.edit_plan(id, |RecoveryPlan { spec, status, .. }| {
-            spec.mappings = report.mappings.inverted();
+            spec.mappings = mappings.inverted();
             status.members.retain(|member| position(member.vm.id).is_some());
         });
-        let mut problem = None;
+        // Acceptance lets the owner release the claims of removed VMs, which a host here may have.
+        let mut problem = self.resync_problem();
         for offered in &report.vms {
             self.edit_member(id, offered.id, |PlanMember { vm, .. }| {
                 (vm.host, vm.starts, vm.delay_s) = (offered.host, offered.starts, offered.delay_s);
             });
             let mut vm = offered.clone();
-            report.mappings.apply(&mut vm.spec);
+            mappings.apply(&mut vm.spec);
             if let Err(rejection) = self.accept_definition(id, vm) {
                 problem.get_or_insert(format!("cannot accept VM {}: {rejection}", offered.name));
             }
@@ -178,47 +185,18 @@ impl Transaction<'_> {
 
     pub(super) fn force_failover(&mut self, plan: &RecoveryPlan) -> Result<(), Rejection> {
         check_has_replicas(plan, "take over")?;
+        let complete = plan.status.members.iter().filter(|it| it.complete_replica().is_some());
+        let taken: BTreeSet<VmId> = complete.map(|member| member.vm.id).collect();
         self.take_over(plan, plan.status.epoch + 1);
+        self.drop_members(plan.meta.id, |vm| !taken.contains(&vm));
+        self.edit_progress(plan.meta.id, |progress| progress.taken = taken);
         Ok(())
     }
 
-    /// Whether a host has reported the VM of `member` after a restore of the control plane. That
-    /// proves a takeover that the restored backup does not have.
-    fn was_taken_over(&self, plan: &RecoveryPlan, member: &PlanMember) -> bool {
-        let is_live = |vm: &Vm| {
-            vm.meta.project == plan.meta.project && vm.status.target != TargetState::Absent
-        };
-        self.last_restore.is_some()
-            && member.replica.is_some()
-            && self.vm(member.vm.id).is_some_and(is_live)
-    }
-
-    /// Records a takeover again that a restore of the control plane has undone.
-    pub(super) fn redo_takeover(&mut self, id: ObjectId) {
-        let is_undone = |plan: &&RecoveryPlan| {
-            plan.status.members.iter().any(|member| self.was_taken_over(plan, member))
-        };
-        match self.recovery_plan(id).filter(is_undone).cloned() {
-            Some(plan) if plan.status.is_owner() => self.forget_used_replicas(&plan),
-            Some(plan) => self.take_over(&plan, plan.status.epoch + 1),
-            None => {}
-        }
-    }
-
-    fn forget_used_replicas(&mut self, plan: &RecoveryPlan) {
-        for member in &plan.status.members {
-            if self.was_taken_over(plan, member) {
-                self.edit_member(plan.meta.id, member.vm.id, |it| {
-                    *it = PlanMember::new(it.vm.clone());
-                });
-            }
-        }
-    }
-
-    /// Makes this cluster the owner in `epoch` of the VMs that have a complete replica.
+    /// Makes this cluster the owner in `epoch`.
     pub(super) fn take_over(&mut self, plan: &RecoveryPlan, epoch: u32) {
         let describe = |member: &PlanMember| match member.replica_at() {
-            _ if self.was_taken_over(plan, member) => format!("{}, already here", member.vm.name),
+            _ if self.vm(member.vm.id).is_some() => format!("{}, already here", member.vm.name),
             Some(at) => format!("{} as of {}", member.vm.name, format_minute(at)),
             None => format!("not {}, which has no replica", member.vm.name),
         };
@@ -228,16 +206,12 @@ impl Transaction<'_> {
             plan.spec.peer,
             vms.join("; ")
         );
-        let members = plan.status.members.iter();
-        let taken =
-            members.filter(|it| it.complete_replica().is_some() || self.was_taken_over(plan, it));
-        let taken: BTreeSet<VmId> = taken.map(|member| member.vm.id).collect();
         self.record_ownership(plan, EventKind::RecoveryTakenOver, message);
-        self.forget_used_replicas(plan);
         self.edit_plan(plan.meta.id, |RecoveryPlan { status, .. }| {
-            status.members.retain(|member| taken.contains(&member.vm.id));
+            // A replica that is incomplete in a restored backup may be complete on its host.
+            status.members.retain(|member| member.replica.is_some());
             status.members.iter_mut().for_each(|member| member.vm.host = None);
-            (status.epoch, status.progress) = (epoch, PlanProgress { taken, ..<_>::default() });
+            (status.epoch, status.progress) = (epoch, PlanProgress::default());
             status.startup.clear();
         });
     }
@@ -248,6 +222,12 @@ impl Transaction<'_> {
         let mut problem = None;
         for member in &plan.status.members {
             let Some(replica) = member.complete_replica() else { continue };
+            // After a restore, a host that has yet to report may be running the VM already.
+            if self.resync_problem().is_some()
+                && !plan.status.progress.taken.contains(&member.vm.id)
+            {
+                continue;
+            }
             if let Err(rejection) = self.create_recovered_vm(&plan, member, replica) {
                 problem.get_or_insert(format!("cannot create VM {}: {rejection}", member.vm.name));
                 continue;
@@ -269,6 +249,7 @@ impl Transaction<'_> {
         self.require_host(replica.host)?;
         let mut vm = self.recovered_vm(&plan.meta.project, &member.vm)?;
         vm.status.origin = DiskOrigin::Replica;
+        vm.status.claim = Some(OwnershipClaim { plan: plan.meta.id, epoch: plan.status.epoch });
         self.edit_member(plan.meta.id, member.vm.id, |it| *it = PlanMember::new(it.vm.clone()));
         self.insert_vm(vm);
         self.change_replicas(member.vm.id, |replicas| replicas.resync(replica.clone()));
