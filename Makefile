@@ -21,6 +21,8 @@ SEEDS ?= 200
 SECONDS ?= 600
 CLIENTS ?=
 FAULTS ?= all
+# `make sim FEDERATION=1` simulates two peered clusters.
+FEDERATION ?=
 # `make sim-bugs BUG=ForgetVote` injects only that bug.
 BUG ?=
 # Commit that `make fresh-test` checks out.
@@ -185,10 +187,10 @@ fix: $(NODE_MODULES) ## Format the code and apply the linters' suggestions
 	$(NPM) run --silent fix
 
 .PHONY: sim
-sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one
+sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one; FEDERATION=1
 	@packaging/setup.sh build
 	$(BUILD_SIMULATOR)
-	target/debug/novacron-sim --seeds $(SEEDS) --seconds $(SECONDS) \
+	target/debug/novacron-sim --seeds $(SEEDS) --seconds $(SECONDS) $(if $(FEDERATION),--federation) \
 		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS))
 
 .PHONY: sim-bugs

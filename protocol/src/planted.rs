@@ -38,6 +38,10 @@ pub enum InjectedBug {
     WriteTooNew,
     /// Injected bug: after a failover, the VM's former host deletes the only copy of its disks.
     DeleteLastCopy,
+    /// Injected bug: a cluster that has handed a VM over tells its peer that the migration is unknown.
+    DenyHandover,
+    /// Injected bug: a cluster keeps its reservation for a VM whose migration the peer has aborted.
+    IgnoreAbort,
 }
 
 impl InjectedBug {

@@ -2,12 +2,17 @@
 
 use novacron_controlplane::raft::{HardState, StoredSnapshot};
 use novacron_controlplane_core::command::NewUser;
-use novacron_controlplane_core::command::{ClusterCommand, ImageCommand, NewImage, Redemption};
+use novacron_controlplane_core::command::{
+    ClusterCommand, ImageCommand, NewImage, PeerCommand, Redemption,
+};
+use novacron_controlplane_core::resources::federation::peer::PeerClusterSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::resources::pool::StoragePoolSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
+use novacron_protocol::federation::peer::PeerContact;
+use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::storage::pool::{
     LockSupport, PoolBackend, PoolHealth, PoolReport, PoolSettings,
@@ -20,23 +25,21 @@ use novacron_protocol::{
 };
 use uuid::Uuid;
 
+use crate::case::TestCase;
 use crate::env::release;
 
 const SECRET: Digest = Digest([1; 32]);
 
 /// The snapshot and hard state with which the first member starts.
-pub fn first_snapshot(
-    members: usize,
-    hosts: usize,
-    has_shared_pool: bool,
-) -> (StoredSnapshot, HardState) {
+pub fn first_snapshot(case: &TestCase) -> (StoredSnapshot, HardState) {
+    let TestCase { cluster, members, hosts, has_shared_pool, .. } = *case;
     let mut state = State::default();
     let mut apply = |command| {
         let index = state.applied().next();
         let applied = state.apply(index, &release::envelope(Timestamp(1), command));
         applied.expect("bootstrap commands are valid");
     };
-    apply(initialise());
+    apply(initialise(cluster_id(cluster)));
     apply(Command::Image(ImageCommand::Import(image())));
     for role in [JoinRole::Member, JoinRole::Host] {
         let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
@@ -52,7 +55,7 @@ pub fn first_snapshot(
     }
     for node in 0..hosts {
         let number = u8::try_from(100 + node).expect("there are a few hosts");
-        apply(redeem(JoinRole::Host, number, host_name(node), host_id(node), None));
+        apply(redeem(JoinRole::Host, number, host_name(node), host_id(cluster, node), None));
     }
     if has_shared_pool {
         apply(Command::create(pool()));
@@ -60,8 +63,22 @@ pub fn first_snapshot(
     StoredSnapshot::single_voter(&state, MemberId(1), Term(1)).expect("the initial state is small")
 }
 
-pub fn host_id(node: usize) -> HostId {
-    HostId::from_uuid(Uuid::from_u128(node as u128 + 1))
+pub fn cluster_id(cluster: usize) -> ClusterId {
+    ClusterId::from_uuid(Uuid::from_u128(cluster as u128 + 1))
+}
+
+pub fn host_id(cluster: usize, node: usize) -> HostId {
+    HostId::from_uuid(Uuid::from_u64_pair(cluster as u64, node as u64 + 1))
+}
+
+/// The command that lets `cluster` migrate VMs into the default project.
+pub fn add_peer(cluster: ClusterId) -> Command {
+    let [name, project, role] =
+        ["peer", "default", "operator"].map(|it| it.parse().expect("the name is valid"));
+    let spec = PeerClusterSpec { projects: [project].into(), role, accept_migrations: true };
+    let contact =
+        PeerContact { trust: TrustBundle::first(vec![1]), addresses: vec![addresses(1).cluster] };
+    PeerCommand::Add { manifest: Box::new(Manifest::new(cluster, name, spec)), contact }.into()
 }
 
 pub fn host_name(node: usize) -> Name {
@@ -131,9 +148,9 @@ fn redeem(
     }))
 }
 
-fn initialise() -> Command {
+fn initialise(cluster: ClusterId) -> Command {
     Command::Cluster(ClusterCommand::Initialise {
-        cluster: ClusterId::from_uuid(Uuid::from_u128(1)),
+        cluster,
         name: "simulated".parse().expect("the name is valid"),
         member: Manifest::new(
             MemberId(1),

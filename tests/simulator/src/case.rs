@@ -20,6 +20,10 @@ const PLANNED: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestCase {
     pub seed: u64,
+    /// Whether the cluster of [`Self::peer`] runs too.
+    pub has_peer: bool,
+    /// 1 for that peer, and otherwise 0.
+    pub cluster: usize,
     pub members: usize,
     pub hosts: usize,
     pub clients: usize,
@@ -39,6 +43,7 @@ pub struct TestCase {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaseLimits {
     pub length: Duration,
+    pub has_peer: bool,
     pub clients: Option<usize>,
     /// The faults to inject, by position in the seed's fault plan; `None` injects all.
     pub faults: Option<Vec<usize>>,
@@ -70,6 +75,8 @@ impl TestCase {
         let is_altered = limits.clients.is_some() || limits.faults.is_some();
         let case = Self {
             seed,
+            has_peer: limits.has_peer,
+            cluster: 0,
             members,
             hosts,
             clients,
@@ -80,6 +87,14 @@ impl TestCase {
             is_altered,
         };
         case.within_length()
+    }
+
+    /// The test case of the second cluster, which always has all of its own clients and faults.
+    pub fn peer(&self) -> Option<Self> {
+        let limits =
+            CaseLimits { length: self.length, has_peer: true, clients: None, faults: None };
+        let seed = SimRng::new(self.seed).next_u64();
+        self.has_peer.then(|| Self { cluster: 1, ..Self::new(seed, &limits) })
     }
 
     /// Whether the run has placement rules, an instance group and the rebalancer.
@@ -120,6 +135,9 @@ impl fmt::Display for TestCase {
         let Self { seed, clients, length, .. } = self;
         let seconds = length.as_secs();
         write!(f, "make sim SEED={seed} SECONDS={seconds}")?;
+        if self.has_peer {
+            f.write_str(" FEDERATION=1")?;
+        }
         if !self.is_altered {
             return Ok(());
         }

@@ -4,6 +4,7 @@ mod disks;
 mod fleet;
 mod logs;
 mod machines;
+mod owners;
 pub mod recorder;
 mod register;
 mod scheduling;
@@ -22,6 +23,7 @@ pub use self::disks::DiskChecks;
 pub use self::fleet::FleetChecks;
 use self::logs::LogChecks;
 pub use self::machines::HostChecks;
+pub use self::owners::{ClusterView, OwnerChecks};
 pub use self::register::{History, RegisterOp, RegisterResult, RequestRecord};
 use self::states::StateChecks;
 use crate::checks::recorder::LogWrite;
@@ -41,6 +43,8 @@ pub enum Invariant {
     HardRulesHold,
     GroupsDoNotOvershoot,
     VmsRunOnce,
+    OneOwner,
+    NoLeaks,
     LeasesDoNotOverlap,
     LostHostsAreReplaced,
     GenerationsGrow,
@@ -80,6 +84,8 @@ impl Invariant {
             Self::HardRulesHold => "no placement or migration breaks a hard rule",
             Self::GroupsDoNotOvershoot => "a group never grows beyond its size and surge",
             Self::VmsRunOnce => "a VM runs on one host",
+            Self::OneOwner => "one cluster owns a VM",
+            Self::NoLeaks => "reservations and migrations between clusters end",
             Self::LeasesDoNotOverlap => "a VM is under one lease at a time",
             Self::LostHostsAreReplaced => {
                 "protected VMs of a lost host fail over if there is capacity"

@@ -129,7 +129,7 @@ impl Client {
         let pause = Duration::from_secs([2, 5, 10][rng.index(3)]);
         let workload = match node % 2 {
             _ if node == 2 && case.has_scheduling() => {
-                Workload::Scheduling(SchedulingWorkload::new(case.hosts))
+                Workload::Scheduling(SchedulingWorkload::new(case.cluster, case.hosts))
             }
             0 => Workload::Names(NameWorkload::default()),
             _ => Workload::Fleet(FleetWorkload::new(node, case)),

@@ -84,7 +84,7 @@ pub struct AgentTurn {
 }
 
 impl Machine {
-    pub fn new(node: usize, has_shared_pool: bool, mut rng: SimRng) -> Self {
+    pub fn new(id: HostId, node: usize, has_shared_pool: bool, mut rng: SimRng) -> Self {
         // Give the simulated hosts few CPUs and little memory, so that a VM sometimes fits on no
         // host.
         let capacity = HostCapacity {
@@ -99,7 +99,7 @@ impl Machine {
         inventory.pool_reports.extend(has_shared_pool.then(bootstrap::pool_report));
         inventory.address = Some(([10, 0, 1, node as u8], 1).into());
         Self {
-            id: bootstrap::host_id(node),
+            id,
             inventory,
             journal: JournalState::default(),
             hypervisor: Hypervisor::default(),

@@ -29,6 +29,9 @@ struct Options {
     /// Set the simulated duration of each run, in seconds
     #[arg(long, default_value_t = 600)]
     seconds: u64,
+    /// Simulate two peered clusters that migrate VMs to each other
+    #[arg(long)]
+    federation: bool,
     /// Override the number of clients
     #[arg(long)]
     clients: Option<usize>,
@@ -60,6 +63,7 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let limits = CaseLimits {
         length: Duration::from_secs(options.seconds),
+        has_peer: options.federation,
         clients: options.clients,
         faults: options.faults.0,
     };
@@ -76,6 +80,9 @@ fn main() -> ExitCode {
     println!("{events} events, {entries} entries, {requests} requests");
     println!("{partitions} partitions, {failovers} failovers");
     println!("{} migrations, {} group instances", total.migrations, total.instances);
+    if options.federation {
+        println!("{} handovers between the clusters", total.cluster_migrations);
+    }
     println!("seeds={seeds} failed={failed}");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -92,6 +99,7 @@ fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u
             total.partitions += summary.partitions;
             total.failovers += summary.failovers;
             total.migrations += summary.migrations;
+            total.cluster_migrations += summary.cluster_migrations;
             total.instances += summary.instances;
         }
         Err(failure) => {

@@ -3,6 +3,7 @@
 
 mod clients;
 mod faults;
+pub mod federation;
 mod machines;
 mod members;
 pub mod queue;
@@ -14,6 +15,7 @@ use novacron_controlplane::raft::SnapshotDelivery;
 use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::raft::RaftMessage;
 
+use crate::bootstrap::host_id;
 use crate::case::TestCase;
 use crate::checks::{Checks, Invariant, Violation};
 use crate::client::{Client, ClientReply, ClientRequest};
@@ -21,9 +23,12 @@ use crate::env::network::{Network, Node};
 use crate::env::rng::SimRng;
 use crate::env::sessions::{SessionKey, Sessions};
 use crate::env::trace::TraceLog;
-use crate::machine::{AgentWork, Machine};
+use crate::machine::{AgentWork, Machine, MigrationWork};
 use crate::member::{Caller, Member};
 use crate::world::queue::EventQueue;
+
+/// The client index of the reads and writes that a [`federation::Federation`] makes.
+const PEER_CLIENT: usize = usize::MAX;
 
 /// All simulated nodes and checks of one test case.
 #[derive(Debug)]
@@ -47,6 +52,15 @@ pub struct World {
     /// Hash of the times of all simulation events. Runs with the same seed must have the same hash.
     trace: u64,
     events: u64,
+    to_peer: Vec<PeerOutput>,
+}
+
+/// Work that involves the other cluster of a federation.
+#[derive(Debug)]
+enum PeerOutput {
+    Reply(Caller, ClientReply),
+    /// A step of a migration from the host with this index.
+    Migrate(usize, MigrationWork),
 }
 
 #[derive(Debug)]
@@ -127,6 +141,8 @@ pub struct RunSummary {
     pub partitions: u64,
     pub failovers: u64,
     pub migrations: u64,
+    /// Number of handovers between two clusters.
+    pub cluster_migrations: u64,
     /// Number of running guests that lost their shared disks to another host.
     pub fenced_guests: u64,
     /// Number of VMs that instance groups created.
@@ -142,7 +158,9 @@ impl World {
         let client = |node| Client::new(node, &case, rng.fork());
         let clients = (0..case.clients).map(client).collect();
         let machines = (0..case.hosts)
-            .map(|node| Machine::new(node, case.has_shared_pool, rng.fork()))
+            .map(|node| {
+                Machine::new(host_id(case.cluster, node), node, case.has_shared_pool, rng.fork())
+            })
             .collect();
         let mut queue = EventQueue::default();
         for node in 0..case.members {
@@ -176,6 +194,7 @@ impl World {
             trace_log,
             trace: 0,
             events: 0,
+            to_peer: Vec::new(),
         }
     }
 
@@ -184,16 +203,18 @@ impl World {
     /// # Errors
     /// The first invariant violation.
     pub fn run(&mut self) -> Result<RunSummary, Violation> {
-        while let Some((at, event)) = self.queue.pop() {
-            if at > self.case.length {
-                break;
-            }
-            self.now = at;
-            self.events += 1;
-            self.trace = self.trace.rotate_left(1) ^ at.as_nanos() as u64;
-            self.handle(event)?;
+        while self.queue.next_at() <= self.case.length {
+            self.step()?;
         }
         self.conclude()
+    }
+
+    fn step(&mut self) -> Result<(), Violation> {
+        let Some((at, event)) = self.queue.pop() else { return Ok(()) };
+        self.now = at;
+        self.events += 1;
+        self.trace = self.trace.rotate_left(1) ^ at.as_nanos() as u64;
+        self.handle(event)
     }
 
     pub fn now(&self) -> Duration {
@@ -252,6 +273,10 @@ impl World {
                 self.receive(member, payload);
                 Ok(())
             }
+            (Node::Client(PEER_CLIENT), Payload::Reply(caller, reply)) => {
+                self.to_peer.push(PeerOutput::Reply(caller, reply));
+                Ok(())
+            }
             (Node::Client(client), Payload::Reply(caller, reply)) => {
                 self.reply_to_client(client, caller, reply)
             }
@@ -296,6 +321,7 @@ impl World {
             partitions: self.case.faults.iter().filter(|it| it.kind.is_partition()).count() as u64,
             failovers: self.checks.fleet.failovers(),
             migrations: self.checks.fleet.migrations(),
+            cluster_migrations: 0,
             fenced_guests: self.shared_disks.fenced_guests,
             instances: self.checks.fleet.instances(),
             trace: self.trace,

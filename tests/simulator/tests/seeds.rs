@@ -13,7 +13,7 @@ use novacron_simulator::runner::run::run;
 const LENGTH: Duration = Duration::from_secs(120);
 
 fn limits(length: Duration) -> CaseLimits {
-    CaseLimits { length, clients: None, faults: None }
+    CaseLimits { length, has_peer: false, clients: None, faults: None }
 }
 
 /// `make sim` runs the same checks on many random seeds.
@@ -27,6 +27,16 @@ fn fixed_seeds_keep_all_invariants() {
     });
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     assert!(migrations > 0 && instances > 0, "{migrations} migrations, {instances} instances");
+}
+
+#[test]
+fn each_vm_has_one_owner_in_two_clusters() {
+    let mut handovers = 0;
+    run_seeds(0, 2, &CaseLimits { has_peer: true, ..limits(LENGTH) }, |(case, result)| {
+        let summary = result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+        handovers += summary.cluster_migrations;
+    });
+    assert!(handovers > 0);
 }
 
 #[test]
@@ -83,7 +93,8 @@ fn packet_loss_and_disk_stalls_cause_no_election() {
 
 fn check_leader_stability(seeds: u64, length: Duration) {
     for seed in 0..seeds {
-        let healthy = CaseLimits { length, clients: None, faults: Some(Vec::new()) };
+        let healthy =
+            CaseLimits { length, has_peer: false, clients: None, faults: Some(Vec::new()) };
         let healthy = TestCase { members: 3, ..TestCase::new(seed, &healthy) };
         let last = healthy.quiet_at();
         let begins = (5..).step_by(7).map(Duration::from_secs).take_while(|at| *at < last);

@@ -14,6 +14,8 @@ use novacron_protocol::federation::migration::{
     MoveOffer, MoveRequest, MoveResponse, MoveStep, OfferedPort,
 };
 use novacron_protocol::limits::TEXT_LEN_MAX;
+#[cfg(feature = "planted")]
+use novacron_protocol::planted::{InjectedBug, is_injected};
 use novacron_protocol::{ClusterId, HostId};
 
 use crate::resources::federation::cluster_move::{
@@ -165,6 +167,8 @@ fn query_response(
         return match &moving.phase {
             // The destination has lost its first reservation, and accepted a repeated offer.
             phase if phase.target().is_some_and(|to| to.to != host) => None,
+            #[cfg(feature = "planted")]
+            MovePhase::HandedOver { .. } if is_injected(InjectedBug::DenyHandover) => None,
             MovePhase::HandedOver { .. } => Some(MoveResponse::HandedOver),
             _ => Some(MoveResponse::Pending),
         };
@@ -193,6 +197,12 @@ pub fn handle_response(
         }
         (MoveStep::Prepare(_), MoveResponse::Refused { reason }) => {
             MoveEvent::Failed { reason: sanitize(&reason) }
+        }
+        #[cfg(feature = "planted")]
+        (MoveStep::Query { has_arrived: false, .. }, MoveResponse::Unknown)
+            if is_injected(InjectedBug::IgnoreAbort) =>
+        {
+            return None;
         }
         (MoveStep::Commit { .. }, MoveResponse::Arrived) => MoveEvent::Arrived,
         (MoveStep::Query { .. }, MoveResponse::HandedOver) => MoveEvent::HandedOver,

@@ -33,7 +33,8 @@ fn main() -> ExitCode {
 fn is_found(bug: InjectedBug, first: u64) -> bool {
     planted::inject(bug);
     let (started, name) = (Instant::now(), format!("{bug:?}"));
-    let limits = CaseLimits { length: LENGTH, clients: None, faults: None };
+    let has_peer = matches!(bug, InjectedBug::DenyHandover | InjectedBug::IgnoreAbort);
+    let limits = CaseLimits { length: LENGTH, has_peer, clients: None, faults: None };
     for batch in (first..first + SEEDS_MAX).step_by(BATCH as usize) {
         let mut found = Vec::new();
         run_seeds(batch, BATCH, &limits, |(case, result)| {

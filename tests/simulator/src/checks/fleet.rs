@@ -32,12 +32,17 @@ impl FleetChecks {
         self.accepted.insert(operation);
     }
 
+    /// The newest cluster state that any member has applied.
+    pub fn latest(&self) -> &State {
+        &self.latest
+    }
+
     /// Number of VMs that failed over.
     pub fn failovers(&self) -> u64 {
         self.failovers
     }
 
-    /// Number of completed migrations. The rebalancer starts all of them.
+    /// Number of completed migrations.
     pub fn migrations(&self) -> u64 {
         self.migrations
     }
@@ -93,7 +98,7 @@ impl FleetChecks {
         }
         let could_go = |vm: &Vm| {
             let allows = |host| scheduling::broken_rule(state, vm, host).is_none();
-            let is_migrating = vm.status.migration.is_some();
+            let is_migrating = vm.status.migration.is_some() || vm.status.cluster_move.is_some();
             !is_migrating && state.hosts().any(|host| can_take(host, vm) && allows(host))
         };
         let lost = |vm: &Vm| {
@@ -113,7 +118,9 @@ impl FleetChecks {
             });
             let is_gone = |id| state.host(id).is_some_and(|host| !host.is_connected());
             let waits = |vm: &Vm| {
-                lost(vm).is_some()
+                // `OwnerChecks` judges migrations between clusters.
+                vm.status.cluster_move.is_some()
+                    || lost(vm).is_some()
                     || vm.status.migration.iter().any(|it| is_gone(it.peer))
                     || (vm.status.host.is_none() && !could_go(vm))
             };

@@ -79,6 +79,19 @@ impl HostChecks {
         Ok(())
     }
 
+    /// Checks that no VM of these hosts also runs on the hosts of `peer`.
+    pub(super) fn check_disjoint(&self, peer: &Self) -> Result<(), Violation> {
+        match self.running.keys().find(|vm| peer.running.contains_key(vm)) {
+            Some(vm) => Err(Invariant::VmsRunOnce.violated(format!("{vm} runs in both clusters"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Accepts the stop requests that the clients of `peer` have sent, for VMs that migrate here.
+    pub fn allow_halts_of(&mut self, peer: &Self) {
+        self.may_halt.extend(&peer.may_halt);
+    }
+
     /// Records a client request that may stop a VM.
     pub fn allow_halt(&mut self, vm: VmId) {
         self.may_halt.insert(vm);

@@ -20,6 +20,7 @@ const VMS_MAX: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct FleetWorkload {
+    cluster: usize,
     node: usize,
     hosts: usize,
     has_leases: bool,
@@ -38,6 +39,7 @@ impl FleetWorkload {
         let (hosts, has_leases, has_rules) = (case.hosts, case.has_leases, case.has_scheduling());
         let (vms, last, creating, deleting) = (Vec::new(), None, None, None);
         Self {
+            cluster: case.cluster,
             node,
             hosts,
             has_leases,
@@ -56,7 +58,7 @@ impl FleetWorkload {
         let known = (!self.vms.is_empty()).then(|| self.vms[rng.index(self.vms.len())]);
         match (rng.below(20), known, self.last) {
             (0..=2, ..) => {
-                let host = bootstrap::host_id(rng.index(self.hosts));
+                let host = bootstrap::host_id(self.cluster, rng.index(self.hosts));
                 let reason = "work".to_owned();
                 let command = match rng.below(20) {
                     0 => Command::Cluster(ClusterCommand::Disarm { reason }),
@@ -130,7 +132,9 @@ impl FleetWorkload {
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };
-        let name = format!("vm-{}-{}", self.node, self.created).parse().expect("the name is valid");
+        let name = format!("vm{}-{}-{}", self.cluster, self.node, self.created)
+            .parse()
+            .expect("the name is valid");
         NewVm { id: VmId::from_uuid(rng.uuid()), name, spec, start, operation }
     }
 }

@@ -17,13 +17,14 @@ use crate::env::rng::SimRng;
 
 #[derive(Debug)]
 pub(super) struct SchedulingWorkload {
+    cluster: usize,
     hosts: usize,
     requests: u32,
 }
 
 impl SchedulingWorkload {
-    pub(super) fn new(hosts: usize) -> Self {
-        Self { hosts, requests: 0 }
+    pub(super) fn new(cluster: usize, hosts: usize) -> Self {
+        Self { cluster, hosts, requests: 0 }
     }
 
     /// Returns the next command, or `None` for a read.
@@ -42,8 +43,11 @@ impl SchedulingWorkload {
                 let taint = Taint { key: name("reserved"), value: None, soft: false };
                 let taints = rng.chance(300).then_some(taint).into_iter().collect();
                 let spec = HostSpec { taints, ..HostSpec::default() };
-                let host =
-                    Manifest::new(bootstrap::host_id(node), bootstrap::host_name(node), spec);
+                let host = Manifest::new(
+                    bootstrap::host_id(self.cluster, node),
+                    bootstrap::host_name(node),
+                    spec,
+                );
                 Some(Command::update(
                     Manifest { labels: bootstrap::host_labels(node), ..host },
                     None,

@@ -16,12 +16,13 @@ pub const PREVIOUS: Version = Version(SUPPORTED.newest.0 - 1);
 /// Wraps `command` in an [`Envelope`] that states the protocol version needed to apply it.
 ///
 /// To test upgrades, the simulator pretends that creating a VM with `OnDrift::Adopt` needs the
-/// newest version. All other commands need only the previous version.
+/// newest version. All other commands within a cluster need only the previous version.
 pub fn envelope(at: Timestamp, command: Command) -> Envelope {
     let version = match &command {
         Command::Vm(VmCommand::Create(new)) if new.spec.on_drift == OnDrift::Adopt => {
             SUPPORTED.newest
         }
+        Command::Federation(_) => Version::FEDERATION,
         _ => PREVIOUS,
     };
     Envelope { version, ..Envelope::system(at, command) }

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Maximum number of lines in the simulation's event trace. The oldest lines are dropped first.
 const LINES_MAX: usize = 60;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct TraceLog {
     lines: Option<VecDeque<String>>,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use novacron_agent_core::{DestinationReadiness, TaskOutcome, VmTask};
 use novacron_protocol::VmId;
-use novacron_protocol::migration::{MigrationRole, MigrationTarget};
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
 
 use super::{AgentWork, Machine};
 
@@ -55,6 +55,11 @@ impl MigrationWork {
 }
 
 impl Machine {
+    /// Whether the journal records that this `attempt` handed `vm` over to its destination.
+    pub fn has_handed_over(&self, vm: VmId, attempt: u32) -> bool {
+        self.journal.outcomes.get(&vm) == Some(&MigrationOutcome::Completed { attempt })
+    }
+
     /// Runs one step of an outgoing migration, and returns the next step with its duration.
     /// `destination` is `None` if the network separates the two hosts.
     pub fn migrate(

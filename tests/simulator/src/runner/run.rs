@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::case::TestCase;
 use crate::checks::{Invariant, Violation};
 use crate::env::trace::TraceLog;
+use crate::world::federation::Federation;
 use crate::world::{RunSummary, World};
 
 /// An invariant violation and its simulation time.
@@ -33,15 +34,22 @@ pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> 
     static HOOK: Once = Once::new();
     HOOK.call_once(capture_panics);
     PANIC.set(Some(String::new()));
+    let mut peer = case.peer().map(|case| World::new(case, trace_log.clone()));
     let mut world = World::new(case.clone(), trace_log);
-    let ended = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
+    let ended = panic::catch_unwind(AssertUnwindSafe(|| match &mut peer {
+        Some(peer) => Federation::new([&mut world, peer]).run(),
+        None => world.run(),
+    }));
     let panicked = PANIC.take().unwrap_or_default();
     let violation = match ended {
         Ok(Ok(summary)) => return Ok(summary),
         Ok(Err(violation)) => violation,
         Err(_) => Invariant::NoPanic.violated(panicked),
     };
-    Err(Failure { violation, at: world.now(), trace_log: world.into_trace_log() })
+    let (at, mut trace_log) = (world.now(), world.into_trace_log());
+    trace_log
+        .extend(peer.into_iter().flat_map(World::into_trace_log).map(|it| format!("peer: {it}")));
+    Err(Failure { violation, at, trace_log })
 }
 
 /// Installs a hook that captures panics on simulation threads and prints all others.

@@ -6,7 +6,7 @@ use novacron_agent_core::VmTask;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_transport_core::backoff::Backoff;
 
-use super::{Event, World};
+use super::{Event, PeerOutput, World};
 use crate::checks::Violation;
 use crate::env::network::Node;
 use crate::env::sessions::{Delivery, SessionKey};
@@ -108,7 +108,10 @@ impl World {
         work: MigrationWork,
     ) -> Result<Option<(Duration, AgentWork)>, Violation> {
         let to = self.machines.iter().position(|machine| machine.id == work.target.to);
-        let to = to.expect("the destination is a simulated host");
+        let Some(to) = to else {
+            self.to_peer.push(PeerOutput::Migrate(from, work));
+            return Ok(None);
+        };
         let is_open = self.network.is_open(Node::Machine(from), Node::Machine(to));
         let [source, destination] =
             self.machines.get_disjoint_mut([from, to]).expect("a migration has two hosts");

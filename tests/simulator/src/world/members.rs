@@ -56,8 +56,7 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
         keep_entries,
         nonce: 0,
     };
-    let (first, hard_state) =
-        bootstrap::first_snapshot(case.members, case.hosts, case.has_shared_pool);
+    let (first, hard_state) = bootstrap::first_snapshot(case);
     let mut create = |node: usize| {
         let mut member = Member::new(node, options(node), sizes, rng.fork());
         member.clock.set_rate(Duration::ZERO, rng.within(DRIFT) as u32);

@@ -26,6 +26,11 @@ impl<E> EventQueue<E> {
         self.heap.push(Reverse((at, self.scheduled, slot)));
     }
 
+    /// The time of the next event, or `Duration::MAX` if there is none.
+    pub fn next_at(&self) -> Duration {
+        self.heap.peek().map_or(Duration::MAX, |Reverse((at, ..))| *at)
+    }
+
     pub fn pop(&mut self) -> Option<(Duration, E)> {
         let Reverse((at, _, slot)) = self.heap.pop()?;
         self.free.push(slot);
