@@ -106,6 +106,27 @@ mod long {
     }
 
     #[test]
+    fn snapshot_migrates_with_its_vm_and_reverts_in_the_other_cluster() -> Result<()> {
+        let plan = FederationPlan::new("fedsnap", Driver::Qemu);
+        with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {
+            let db = CounterVm::create(east, "")?;
+            east.cli().run_line("vm stop db --force")?;
+            let saved = db.acknowledged(east, 0)?;
+            east.cli().run_line("vm snapshot create db saved")?;
+            east.cli().run_line("vm start db")?;
+            wait::for_true("later writes", LIMIT, || Ok(db.acknowledged(east, 0)? > saved + 3))?;
+            migrate(east, west, "")?;
+            for line in ["vm stop db --force", "vm snapshot revert db saved", "vm start db"] {
+                west.cli().run_line(line)?;
+            }
+            let found = wait::until("a boot", LIMIT, || Ok(db.values(west, 0, "FOUND")?.pop()))?;
+            // A value is on the disk before it is printed.
+            ensure!((saved..=saved + 1).contains(&found), "saved {saved}, found {found}");
+            Ok(())
+        })
+    }
+
+    #[test]
     fn mappings_choose_the_network_and_the_pool() -> Result<()> {
         let plan = FederationPlan::new("fedmap", Driver::Qemu);
         with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {

@@ -102,3 +102,20 @@ fn operator_resolves_a_migration_to_a_dead_peer() {
     let audit = || east.get("/audit?all_projects=true").json.to_string();
     eventually(|| audit().contains("declared to belong here").then_some(()));
 }
+
+#[test]
+fn migration_to_a_peer_needs_the_permissions_connect_and_delete() {
+    let (east, _west) = peered();
+    run_web(&east);
+    for (name, verbs, status) in [
+        ("no-connect", json!(["read", "write", "delete"]), 403),
+        ("no-delete", json!(["read", "write", "connect"]), 403),
+        ("both", json!(["read", "write", "connect", "delete"]), 202),
+    ] {
+        let spec = json!({ "rules": [{ "verbs": verbs, "kinds": ["vms"] }] });
+        east.post("/roles", json!({ "name": name, "spec": spec })).expect(201);
+        let token = east.project_user(name, "default", name);
+        let request = east.request("POST", "/vms/web/migrate").bearer(&token);
+        request.send(Some(json!({ "to_cluster": "west" }))).expect(status);
+    }
+}

@@ -69,6 +69,18 @@ fn the_best_cluster_reserves_room_until_the_vm_is_created() {
     west.post("/federation/placements?cluster=east", large_vm(&west, "far")).expect(403);
 }
 
+/// West offers its only room to both requests, so one of them must fall back to east.
+#[test]
+fn concurrent_placements_get_one_cluster_each() {
+    let (east, west) = clusters();
+    std::thread::scope(|scope| {
+        for body in ["web", "db"].map(|name| large_vm(&east, name)) {
+            scope.spawn(|| east.post("/federation/placements?prefer=cost", body).expect(200));
+        }
+    });
+    assert_eq!((held(&east), held(&west)), (1, 1));
+}
+
 #[test]
 fn a_cluster_without_quota_or_without_a_link_is_passed_over() {
     let (east, west) = clusters();
