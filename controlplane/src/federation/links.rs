@@ -51,7 +51,7 @@ struct Link {
     failure: Mutex<Option<DialFailure>>,
     status: Mutex<LinkStatus>,
     /// Notified when the peer connects to this member.
-    heard: Notify,
+    contacted: Notify,
 }
 
 #[derive(Debug, Clone)]
@@ -163,13 +163,13 @@ impl PeerLinks {
     pub(crate) fn retry_now(&self, peer: ClusterId) {
         let link = self.link(peer);
         *link.failure.lock() = None;
-        link.heard.notify_one();
+        link.contacted.notify_one();
     }
 
     /// Waits for `pause`, or until [`Self::retry_now`].
     pub(super) async fn pause(&self, peer: ClusterId, pause: Duration) {
         let link = self.link(peer);
-        let _ = timeout(pause, link.heard.notified()).await;
+        let _ = timeout(pause, link.contacted.notified()).await;
     }
 
     /// Records the result of a check, and returns whether the peer's reachability has changed.

@@ -5,7 +5,7 @@
 //! commits the command from [`handle_request`], and then returns the [`response`].
 //!
 //! The source commits a move before its first request, and forgets it only after an abort or after
-//! the arrival. A destination that hears `Unknown` before the arrival may therefore discard the VM.
+//! the arrival. A destination that gets `Unknown` before the arrival may therefore discard the VM.
 //! This is the presumed abort of Mohan et al., "Transaction Management in the R* Distributed
 //! Database Management System" (TODS 1986).
 

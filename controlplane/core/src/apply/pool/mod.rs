@@ -104,7 +104,7 @@ impl Transaction<'_> {
         if let Some(host) = hosts.find(|it| it.status.leftovers.iter().any(|vm| uses(&vm.spec))) {
             return Some(format!("{host} has yet to release the disks of its former VMs"));
         }
-        // Storage that is lost for good cannot be emptied. Deleting its pool deletes no data.
+        // Storage that is permanently lost cannot be emptied. Deleting its pool deletes no data.
         self.pool_hosts(pool, PoolHealth::Ready).next()?;
         match (self.pool_volumes(pool).len(), status.removals.len()) {
             (0, 0) => None,

@@ -127,7 +127,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Ends the move of a VM whose host is lost for good. Both copies of the disk stay. Returns
+    /// Ends the move of a VM whose host is permanently lost. Both copies of the disk stay. Returns
     /// whether the copy that the spec names may lack writes.
     pub(crate) fn abandon_disk_move(&mut self, id: VmId) -> bool {
         let Some(mut vm) = self.vm(id).cloned() else { return false };

@@ -161,7 +161,7 @@ impl Site {
 struct Clusters([Site; 2]);
 
 impl Clusters {
-    /// East runs three VMs, and has a plan for them that west has not heard of.
+    /// East runs three VMs, and has a plan for them that west has not received.
     fn new() -> Self {
         let mut clusters = Self::without_plan(1);
         clusters.0[EAST].apply(Command::create(manifest(&["db", "app", "web"]))).unwrap();
@@ -347,7 +347,7 @@ fn only_an_operator_takes_over_from_a_silent_owner_which_then_stops_and_keeps_it
     assert_eq!(west.targets(), []);
     assert_rejected(east.fail_over(true), "its replicas are in cluster west");
 
-    // West has not heard that a VM left the plan, and that the plan is being deleted.
+    // West does not know that a VM left the plan, and that the plan is being deleted.
     east.apply(Command::update(manifest(&["db", "app"]), None)).unwrap();
     east.apply(Command::delete::<RecoveryPlanSpec>(PLAN, None)).unwrap();
     west.fail_over(true).unwrap();
