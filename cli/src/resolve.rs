@@ -40,7 +40,6 @@ resource_views! {
     novacron_protocol::backup::view::BackupView => "backup",
     novacron_protocol::identity::project::ProjectView => "project",
     novacron_protocol::identity::access::BindingView => "binding",
-    novacron_protocol::identity::access::RoleView => "role",
     novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
     novacron_protocol::federation::recovery::RecoveryPlanView => "recovery-plan",
     novacron_protocol::backup::schedule::ScheduleView => "schedule",

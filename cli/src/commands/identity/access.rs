@@ -3,12 +3,13 @@
 use std::fmt::Display;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::Name;
-use novacron_protocol::api::resource::ResourceManifest;
+use novacron_protocol::api::resource::{ResourceManifest, ResourceMeta};
 use novacron_protocol::identity::access::{
     AccessDecision, AccessKind, BindingInput, BindingSubject, BindingView, PermissionRule,
-    PermissionsView, RoleInput, RoleView, Verb,
+    RoleInput, Verb,
 };
+use novacron_protocol::{Name, ObjectId};
+use serde::Deserialize;
 
 use crate::client::{ApiRequest, JsonResponse};
 use crate::commands::resource;
@@ -96,25 +97,56 @@ pub(crate) struct CanIArgs {
     kind: Option<AccessKind>,
 }
 
+/// A rule in a response. It has strings, because a newer member may know more verbs and kinds.
+#[derive(Debug, Deserialize)]
+struct ListedRule {
+    verbs: Vec<String>,
+    kinds: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ListedPermissions {
+    cluster: Vec<ListedRule>,
+    project: Vec<ListedRule>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ListedRole {
+    #[serde(flatten)]
+    meta: ResourceMeta<ObjectId>,
+    spec: ListedRoleSpec,
+    built_in: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct ListedRoleSpec {
+    rules: Vec<ListedRule>,
+}
+
+impl resolve::ResourceView for ListedRole {
+    const KIND: &'static str = "role";
+    const PLURAL: &'static str = "roles";
+}
+
 pub(crate) fn run_role(invocation: &Invocation, command: RoleCommand) -> CliResult {
     match command {
         RoleCommand::Create(RoleArgs { name, allow }) => {
             let manifest = ResourceManifest::new(name, RoleInput { rules: allow });
-            let role: JsonResponse<RoleView> = invocation.client()?.post("/roles", &manifest)?;
+            let role: JsonResponse<ListedRole> = invocation.client()?.post("/roles", &manifest)?;
             invocation.output.print(&role.value, format!("role {} is created\n", manifest.name))
         }
         RoleCommand::Update(RoleArgs { name, allow }) => {
             let client = invocation.client()?;
-            let meta = resolve::find::<RoleView>(client, name.as_str())?.view.meta;
+            let meta = resolve::find::<ListedRole>(client, name.as_str())?.view.meta;
             let spec = RoleInput { rules: allow };
             let manifest = ResourceManifest { name: meta.name, labels: meta.labels, spec };
             let request = ApiRequest::replace(&format!("/roles/{}", meta.id), &manifest, meta.etag);
-            let role: JsonResponse<RoleView> = client.execute(&request)?.json()?;
+            let role: JsonResponse<ListedRole> = client.execute(&request)?.json()?;
             invocation.output.print(&role.value, format!("role {} is updated\n", manifest.name))
         }
         RoleCommand::List => resource::list(invocation, "", list_roles),
         RoleCommand::Show { role } => resource::show(invocation, &role, show_role),
-        RoleCommand::Delete { role } => resource::delete::<RoleView>(invocation, &role),
+        RoleCommand::Delete { role } => resource::delete::<ListedRole>(invocation, &role),
     }
 }
 
@@ -150,17 +182,17 @@ pub(crate) fn can_i(invocation: &Invocation, args: &CanIArgs) -> CliResult {
         output.print(&answer.value, if allowed { "yes\n" } else { "no\n" }.to_owned())?;
         return if allowed { Ok(()) } else { Err(CliError::silent()) };
     }
-    let held = client.get::<PermissionsView>("/auth/permissions")?;
+    let held = client.get::<ListedPermissions>("/auth/permissions")?;
     let mut table = Table::new(&["SCOPE", "VERBS", "KINDS"]);
     for (scope, rules) in [("cluster", &held.view.cluster), ("project", &held.view.project)] {
-        for PermissionRule { verbs, kinds } in rules {
+        for ListedRule { verbs, kinds } in rules {
             table.row(vec![Cell::new(scope), Cell::new(join(verbs)), Cell::new(join(kinds))]);
         }
     }
     output.show(&held.value, || Ok(output.table_or(&table, "no permissions in this project")))
 }
 
-fn list_roles(invocation: &Invocation, roles: &[RoleView]) -> String {
+fn list_roles(invocation: &Invocation, roles: &[ListedRole]) -> String {
     let mut table = Table::new(&["NAME", "TYPE", ">AGE"]);
     for role in roles {
         table.row(vec![
@@ -172,7 +204,7 @@ fn list_roles(invocation: &Invocation, roles: &[RoleView]) -> String {
     invocation.output.table_or(&table, "no roles")
 }
 
-fn show_role(invocation: &Invocation, role: &RoleView) -> String {
+fn show_role(invocation: &Invocation, role: &ListedRole) -> String {
     let mut table = Table::new(&["VERBS", "KINDS"]);
     for rule in &role.spec.rules {
         table.row(vec![Cell::new(join(&rule.verbs)), Cell::new(join(&rule.kinds))]);
