@@ -131,11 +131,20 @@ install_packages() {
     done
 }
 
+# Installs conda-forge's build of a cargo tool. Fails without micromamba.
+install_from_conda() {
+    cargo_home=${CARGO_HOME:-$HOME/.cargo}
+    have micromamba &&
+        micromamba create --yes --quiet --prefix "$cargo_home/conda/$1" --override-channels -c conda-forge "$1" >&2 &&
+        mkdir -p "$cargo_home/bin" && ln -sf "$cargo_home/conda/$1/bin/$1" "$cargo_home/bin/$1"
+}
+
 # Installs a cargo tool without optimisation: built once, run for a second at a time.
 install_cargo_tool() {
     have "$1" && return 0
     [ -x "${CARGO_HOME:-$HOME/.cargo}/bin/$1" ] && return 0
-    say "building $1 (about a minute)"
+    [ "$1" = cargo-deny ] && install_from_conda "$1" && return 0
+    say "building $1 (a few minutes)"
     CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=false \
         cargo install --quiet --locked "$1" >&2
 }
