@@ -125,6 +125,19 @@ impl Site {
         }
     }
 
+    /// Makes the agents turn the replicas that they must retain into volumes.
+    fn retain_replicas(&mut self) {
+        for (host, set) in self.desired_sets() {
+            for replica in
+                set.replicas.iter().filter(|it| matches!(it.side, ReplicationSide::Retain(_)))
+            {
+                let replicas =
+                    vec![ObservedReplica { vm: replica.vm, status: ReplicaStatus::Receiver(None) }];
+                self.apply(HostCommand::ObserveReplicas { host, replicas }).unwrap();
+            }
+        }
+    }
+
     fn sides(&self) -> BTreeMap<VmId, ReplicationSide> {
         let replicas = self.desired_sets().into_iter().flat_map(|(_, set)| set.replicas);
         replicas.map(|replica| (replica.vm, replica.side)).collect()
@@ -221,6 +234,7 @@ impl Clusters {
             self.0[side].assert_keeps_all_disks();
             self.0[side].lab.now += 10;
             self.0[side].run_vms();
+            self.0.iter_mut().for_each(Site::retain_replicas);
             self.replicate(side);
             self.0[side].advance();
             self.send(side);
@@ -260,6 +274,19 @@ fn standby_reserves_space_and_accepts_only_the_owners_host_and_disks() {
     for site in [east, west] {
         assert!(site.sets[&host(1)].foreign_clusters.contains_key(&site.peer));
     }
+}
+
+#[test]
+fn replicas_are_spread_over_hosts_that_can_run_all_vms_together() {
+    let mut clusters = Clusters::without_plan(3);
+    let east = &mut clusters.0[EAST];
+    for (n, _) in VMS {
+        east.lab.edit(n, VmSpec { memory: ByteCount::gib(10), ..spec() }, 900 + n).unwrap();
+    }
+    east.apply(Command::create(manifest(&["db", "app", "web"]))).unwrap();
+    clusters.run_rounds(4);
+    let west = &clusters.0[WEST];
+    assert_eq!(west.plan_state(), RecoveryState::Ready, "{}", west.problem());
 }
 
 #[test]

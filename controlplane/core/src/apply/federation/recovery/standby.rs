@@ -21,7 +21,7 @@ use crate::resources::actor::Actor;
 use crate::resources::backup::restore::boot_test_spec;
 use crate::resources::event::EventKind;
 use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryPlan, StartStep};
-use crate::resources::host::Host;
+use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::resources::vm::replica::{Replica, format_minute};
 use crate::scheduler;
@@ -99,7 +99,8 @@ impl Transaction<'_> {
         let plans = self.recovery_plans().filter(|other| other.meta.project == *project);
         let others = plans.flat_map(|it| &it.status.members).filter(|it| it.vm.id != offered.id);
         self.check_vm_quota(&vm, others.flat_map(|it| &it.disks).map(|(_, size)| *size).sum())?;
-        let replica = Some(self.replica_for(&vm, known.and_then(|it| it.replica.as_ref()))?);
+        let replica =
+            Some(self.replica_for(&plan, &vm, known.and_then(|it| it.replica.as_ref()))?);
         let member = PlanMember { replica, disks: disks_of(&vm), ..PlanMember::new(offered) };
         self.edit_plan(id, |RecoveryPlan { status, .. }| {
             status.members.retain(|known| known.vm.id != member.vm.id);
@@ -109,7 +110,12 @@ impl Transaction<'_> {
     }
 
     /// Chooses the host for the replica of `vm`. A complete replica never moves.
-    fn replica_for(&self, vm: &Vm, known: Option<&Replica>) -> Result<Replica, Rejection> {
+    fn replica_for(
+        &self,
+        plan: &RecoveryPlan,
+        vm: &Vm,
+        known: Option<&Replica>,
+    ) -> Result<Replica, Rejection> {
         let mut vm = vm.clone();
         vm.spec.placement.cloud = CloudPolicy::Never;
         known.into_iter().for_each(|known| vm.status.replicas.resync(known.clone()));
@@ -120,7 +126,8 @@ impl Transaction<'_> {
                 check_feasible(&vm, host, &scheduler::reasons_against_replica(self, &vm, host))?;
                 Some(host)
             }
-            None => scheduler::choose_replica(self, &vm).and_then(|host| self.host(host)),
+            None => scheduler::choose_replica(&self.with_others_placed(plan, vm.meta.id), &vm)
+                .and_then(|host| self.host(host)),
         };
         let Some((host, address)) = host.and_then(|it| Some((it.meta.id, it.address()?))) else {
             let reasons = scheduler::why_no_replica(self, &vm);
@@ -130,6 +137,34 @@ impl Transaction<'_> {
             at: known.and_then(|it| it.at),
             ..Replica::new(host, address, vm.disk_usage())
         })
+    }
+
+    /// Returns a copy of the state in which the VMs of `plan`, except `vm`, occupy the hosts of their
+    /// replicas. They fail over together, so they compete for CPUs and memory.
+    fn with_others_placed(&self, plan: &RecoveryPlan, vm: VmId) -> State {
+        let mut scratch = State::clone(self);
+        let mut tx = Transaction::new(&mut scratch, &Actor::System);
+        for member in plan.status.members.iter().filter(|member| member.vm.id != vm) {
+            if let Some((host, replica_usage)) = member.reservation()
+                && let Ok(other) = tx.recovered_vm(&plan.meta.project, &member.vm)
+            {
+                tx.release(host, &replica_usage);
+                tx.insert_vm(other);
+                tx.assume_placed(member.vm.id, host);
+            }
+        }
+        // All plans with this peer fail over if it is lost. They can have thousands of VMs, so only
+        // the sizes count, and not the placement rules.
+        let others = self
+            .recovery_plans()
+            .filter(|it| it.status.cluster == plan.status.cluster && it.meta.id != plan.meta.id);
+        for member in others.flat_map(|it| &it.status.members) {
+            if let Some(replica) = &member.replica {
+                let VmSpec { cpus, memory, .. } = member.vm.spec;
+                scratch.reserve(replica.host, &ResourceUsage { cpus, memory, ..<_>::default() });
+            }
+        }
+        scratch
     }
 
     /// Builds the record of a stopped VM from a definition, with the checks of a user's request.
