@@ -72,11 +72,19 @@ impl VmMappings {
                 return Some(format!("{to} is not a valid name for a managed network"));
             }
         }
-        let is_used = |pool: &MappedPool| {
-            spec.root.pool == pool.0 || spec.disks.iter().any(|disk| disk.pool == pool.0)
-        };
-        let unused = self.pools.keys().find(|pool| !is_used(pool));
+        let unused = self.pools.keys().find(|pool| !uses_pool(spec, pool));
         unused.map(|pool| format!("it has no disk in pool {pool}"))
+    }
+
+    /// Names a network or pool of `spec` that would not map back, because it has no entry and another
+    /// name maps to it.
+    pub fn ambiguous(&self, spec: &VmSpec) -> Option<String> {
+        let mut networks = self.networks.values().filter(|to| !self.networks.contains_key(*to));
+        let network =
+            networks.find(|to| spec.networks.iter().any(|nic| network_of(nic) == to.as_str()));
+        let pool =
+            self.pools.values().find(|to| !self.pools.contains_key(to) && uses_pool(spec, to));
+        network.map(|it| format!("network {it}")).or(pool.map(|it| format!("pool {it}")))
     }
 
     /// Replaces the networks and pools in `spec`.
@@ -107,6 +115,10 @@ impl VmMappings {
             pools: self.pools.iter().map(|(a, b)| (b.clone(), a.clone())).collect(),
         }
     }
+}
+
+fn uses_pool(spec: &VmSpec, pool: &MappedPool) -> bool {
+    spec.root.pool == pool.0 || spec.disks.iter().any(|disk| disk.pool == pool.0)
 }
 
 fn network_of(nic: &Nic) -> &str {

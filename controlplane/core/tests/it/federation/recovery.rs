@@ -354,6 +354,16 @@ fn failback_restores_power_states_and_inverts_the_mappings() {
 }
 
 #[test]
+fn mapping_onto_a_name_that_a_vm_uses_is_refused() {
+    let Clusters([mut east, _]) = Clusters::new();
+    let [mut networks, mut pools] = [(); 2].map(|()| manifest(&["db"]));
+    networks.spec.mappings.networks.insert("lan".parse().unwrap(), "default".parse().unwrap());
+    assert_rejected(east.apply(Command::update(networks, None)), "db off network default");
+    pools.spec.mappings.pools.insert(MappedPool(Some(name("fast"))), MappedPool(None));
+    assert_rejected(east.apply(Command::update(pools, None)), "db off pool -");
+}
+
+#[test]
 fn cancelled_failover_starts_the_vms_again() {
     let mut clusters = Clusters::ready();
     let east = &mut clusters.0[EAST];

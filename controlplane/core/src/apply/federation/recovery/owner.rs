@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::recovery::{
     PlanVm, RecoveryPlanSpec, RecoveryState, StandbyReport,
 };
@@ -9,7 +10,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{RECOVERY_PLAN_BYTES_MAX, RECOVERY_PLAN_VMS_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DiskOrigin, HaPolicy, TargetState, VmSpec};
-use novacron_protocol::{ByteCount, ObjectId, VmId};
+use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 
 use super::startup_of;
 use crate::apply::lifecycle::Lifecycle;
@@ -110,6 +111,7 @@ impl Transaction<'_> {
         };
         let others = plan.status.members.iter().filter(|member| member.vm.id != vm.meta.id);
         check_size(others.map(|member| &member.vm.spec).chain([spec]))?;
+        check_reversible(&plan.spec.mappings, &vm.meta.name, spec)?;
         unfit_reason(spec)
             .map_or(Ok(()), |reason| Err(conflict!("{vm} is in {plan}, and {reason}")))
     }
@@ -147,6 +149,9 @@ impl Transaction<'_> {
             members.push(PlanMember::new(definition_of(vm, step.delay_s)));
         }
         check_size(members.iter().map(|member| &member.vm.spec))?;
+        for PlanMember { vm, .. } in &members {
+            check_reversible(&plan.spec.mappings, &vm.name, &vm.spec)?;
+        }
         Ok(members)
     }
 
@@ -325,6 +330,15 @@ pub(super) fn unfit_reason(spec: &VmSpec) -> Option<&'static str> {
         (_, HaPolicy::None) => None,
         _ => Some("must have `ha = \"none\"`, because its only replica is in the peer cluster"),
     }
+}
+
+/// Checks that a failback returns the VM to its networks and pools.
+fn check_reversible(mappings: &VmMappings, vm: &Name, spec: &VmSpec) -> Result<(), Rejection> {
+    let Some(target) = mappings.ambiguous(spec) else { return Ok(()) };
+    Err(conflict!(
+        "a failback would move VM {vm} off {target}, because the recovery plan maps another name \
+         to it; map {target} too"
+    ))
 }
 
 /// Checks that the specs of a plan's VMs fit in one report.
