@@ -85,6 +85,8 @@ pub struct PlanProgress {
     /// The planned failover or deletion that the owner is working on. On the standby cluster, what
     /// the owner last reported to be doing.
     pub phase: Option<RecoveryState>,
+    /// Whether a planned failover waits for a first copy, before it stops any VM.
+    pub awaits_first_copy: bool,
     /// The owner's version of the definitions and mappings.
     pub revision: LogIndex,
     /// The owner's revision that the standby cluster has accepted completely.

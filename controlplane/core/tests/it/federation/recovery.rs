@@ -295,6 +295,11 @@ fn planned_failover_stops_in_reverse_order_and_hands_over_after_the_final_copy()
     let [east, west] = &mut clusters.0;
     assert_rejected(west.fail_over(false), "its owner is cluster east");
     east.fail_over(false).unwrap();
+    east.advance();
+    assert_eq!(east.running().len(), 3, "no VM stops before a copy has succeeded");
+    clusters.replicate(EAST);
+    let east = &mut clusters.0[EAST];
+    east.advance();
     for running in [&["db", "app"][..], &["db"], &[]] {
         assert_eq!(east.running(), running);
         east.run_vms();
@@ -366,10 +371,10 @@ fn mapping_onto_a_name_that_a_vm_uses_is_refused() {
 #[test]
 fn cancelled_failover_starts_the_vms_again() {
     let mut clusters = Clusters::ready();
+    clusters.0[EAST].fail_over(false).unwrap();
+    clusters.run_rounds(2);
     let east = &mut clusters.0[EAST];
-    east.fail_over(false).unwrap();
-    east.run_vms();
-    east.advance();
+    assert_eq!(east.running(), ["db"]);
     east.apply(RecoveryCommand::Cancel { plan: PLAN }).unwrap();
     clusters.settle();
     assert_eq!(clusters.0.each_ref().map(|site| site.running().len()), [3, 0]);

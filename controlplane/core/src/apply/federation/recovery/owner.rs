@@ -175,9 +175,12 @@ impl Transaction<'_> {
             let cause = self.recovery_problem(plan).unwrap_or_else(state);
             return Err(conflict!("cannot begin the {action} of {plan}: {cause}"));
         }
-        // Records which VMs are running now.
-        self.advance_owner(plan.meta.id);
-        self.edit_progress(plan.meta.id, |progress| progress.phase = Some(RecoveryState::Stopping));
+        // The first copy proves that replication still works, and shortens the final one.
+        let request = self.applied.0;
+        self.edit_progress(plan.meta.id, |progress| {
+            progress.phase = Some(RecoveryState::Stopping);
+            (progress.request, progress.awaits_first_copy) = (request, true);
+        });
         self.record_request(plan, action);
         Ok(())
     }
@@ -242,7 +245,8 @@ impl Transaction<'_> {
         let Some(vm) = self.plan_vm(plan, member) else { return };
         let (id, mut new) = (vm.meta.id, member.clone());
         new.vm = definition_of(vm, member.vm.delay_s);
-        if is_failing_over(plan) || plan.status.startup.iter().any(|step| step.vm == id) {
+        let is_stopping = is_failing_over(plan) && !plan.status.progress.awaits_first_copy;
+        if is_stopping || plan.status.startup.iter().any(|step| step.vm == id) {
             new.vm.starts = member.vm.starts;
         }
         if member.disks_epoch.is_none() {
@@ -265,6 +269,10 @@ impl Transaction<'_> {
     /// stopping if anything changes a VM in between.
     fn advance_failover(&mut self, plan: &RecoveryPlan) {
         let (id, members) = (plan.meta.id, &plan.status.members);
+        if plan.status.progress.awaits_first_copy && !self.is_plan_ready(plan) {
+            return;
+        }
+        self.edit_progress(id, |progress| progress.awaits_first_copy = false);
         let vms: Option<Vec<&Vm>> = members.iter().map(|it| self.plan_vm(plan, it)).collect();
         let Some(vms) = vms.filter(|_| self.resync_problem().is_none()) else { return };
         let is_at_rest = |vm: &Vm| {
