@@ -95,6 +95,14 @@ impl State {
             return Err(conflict!("cluster {} is already {peer}; remove that first", new.id));
         }
         self.check_peer_name(&new.name)?;
+        // The API authorizes a peer's requests on a plan by this name.
+        let mut plans = self.recovery_plans().filter(|plan| plan.spec.peer == new.name);
+        if plans.any(|plan| plan.status.cluster != new.id) {
+            return Err(conflict!(
+                "a recovery plan still names another cluster {}; delete the plan or choose another name",
+                new.name
+            ));
+        }
         self.check_grant(&new.spec)?;
         self.resources.peer_clusters.check_new(new)
     }
@@ -175,6 +183,7 @@ impl Transaction<'_> {
         let status = PeerClusterStatus { trust: Some(trust), addresses, token };
         self.modify::<PeerClusterSpec, _>(new.id, |_, stored| *stored = status);
         self.touch_foreign_hosts(new.id);
+        self.rename_plan_peer(new.id, &new.name);
         Ok(outcome)
     }
 

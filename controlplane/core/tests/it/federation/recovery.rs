@@ -505,6 +505,19 @@ fn peer_cannot_take_a_vm_or_a_plan_that_it_was_not_offered() {
 }
 
 #[test]
+fn plan_follows_its_peer_to_a_new_name_and_no_other_cluster_gets_the_old_one() {
+    let Clusters([mut east, _]) = Clusters::new();
+    east.apply(PeerCommand::Remove { peer: east.peer, force: true, expected: None }).unwrap();
+    let add = |id, peer| PeerCommand::Add {
+        manifest: Box::new(Manifest::new(id, name(peer), super::grant(&["default"]))),
+        contact: super::contact(),
+    };
+    assert_rejected(east.apply(add(ClusterId::from_uuid(fixture::id(555)), "west")), "still names");
+    east.apply(add(east.peer, "dr")).unwrap();
+    assert_eq!(east.plan().unwrap().spec.peer, name("dr"));
+}
+
+#[test]
 fn test_failover_clones_the_replicas_without_nics_or_not_at_all() {
     let mut clusters = Clusters::ready();
     let west = &mut clusters.0[WEST];

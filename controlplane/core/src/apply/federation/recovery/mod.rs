@@ -15,7 +15,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::vm::{StopMode, TargetState, VmState};
-use novacron_protocol::{ClusterId, HostId, Millis, ObjectId, Timestamp, VmId};
+use novacron_protocol::{ClusterId, HostId, Millis, Name, ObjectId, Timestamp, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::audit::AuditEntry;
@@ -96,6 +96,14 @@ impl Transaction<'_> {
         let id = plan.meta.id;
         self.edit_member(id, report.vm, |known| *known = member);
         true
+    }
+
+    /// Updates the plans that remain from an earlier peering with `cluster`, under any name.
+    pub(super) fn rename_plan_peer(&mut self, cluster: ClusterId, name: &Name) {
+        let plans = self.recovery_plans().filter(|plan| plan.status.cluster == cluster);
+        for id in Vec::from_iter(plans.map(|plan| plan.meta.id)) {
+            self.edit_plan(id, |plan| plan.spec.peer.clone_from(name));
+        }
     }
 
     fn receive_report(&mut self, from: ClusterId, report: &PlanReport) -> ApplyResult {
