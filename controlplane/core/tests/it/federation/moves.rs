@@ -340,6 +340,22 @@ fn vm_given_up_by_the_source_is_not_discarded_by_the_destination() {
 }
 
 #[test]
+fn unfinished_transfer_is_given_up_only_if_the_host_is_down_and_the_destination_can_keep_the_vm() {
+    let (mut east, mut west) = transferring();
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    east.lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    assert!(east.resolve(MigrationOwner::Peer).unwrap_err().message.contains("may still run it"));
+    east.lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
+    east.resolve(MigrationOwner::Peer).unwrap();
+    east.ask(&mut west);
+    west.lab.report(1, VmState::Failed, "no domain").unwrap();
+    west.resolve(MigrationOwner::Here).unwrap();
+    assert_eq!((west.phase(), west.desired().target), (None, TargetState::Stopped));
+    assert_eq!(east.ask(&mut west), MoveResponse::Unknown);
+    west.lab.act(1, VmAction::Start, 901).unwrap();
+}
+
+#[test]
 fn vm_taken_back_by_the_source_leaves_its_disks_in_the_destination() {
     let (mut east, mut west) = transferring();
     east.hand_over();

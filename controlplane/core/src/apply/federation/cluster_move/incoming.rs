@@ -216,6 +216,15 @@ impl Transaction<'_> {
         self.update_vm(id, |status| status.lease_generation = status.revision);
     }
 
+    /// Keeps a VM whose guest did not arrive, stopped. Its disks may be incomplete, so this is not
+    /// recorded as an arrival, after which the source would delete its own.
+    pub(super) fn keep_failed_arrival(&mut self, id: VmId) {
+        self.emit_move(id, EventKind::VmChanged, "is stopped, with possibly incomplete disks from");
+        self.update_vm(id, |status| status.target = TargetState::Stopped);
+        self.set_move_phase(id, None);
+        self.update_vm(id, |status| status.lease_generation = status.revision);
+    }
+
     /// Removes a VM that stays in its source cluster.
     pub(super) fn discard_incoming(&mut self, id: VmId, retention: DiskRetention) {
         self.emit_move(id, EventKind::VmChanged, "did not arrive from");

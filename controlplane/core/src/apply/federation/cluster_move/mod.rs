@@ -4,6 +4,7 @@ mod incoming;
 mod outgoing;
 
 use novacron_protocol::federation::migration::{DesiredMove, MigrationOwner};
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::CLUSTER_MOVES_MAX;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{CloudInit, DesiredVm, DiskRetention, OnDrift, StopMode, TargetState};
@@ -135,6 +136,19 @@ impl Transaction<'_> {
                 "the migration of {vm} is not in doubt; cancel its operation or wait"
             ));
         }
+        let is_unfinished =
+            matches!(moving.phase, MovePhase::Transferring(_) | MovePhase::Cancelling(_));
+        if owner == MigrationOwner::Peer
+            && is_unfinished
+            && let Some(host) =
+                self.host_of(vm).filter(|it| it.status.connectivity != Connectivity::Down)
+        {
+            return Err(conflict!(
+                "cannot give {vm} up: its transfer may be unfinished, and {host} may still run it; \
+                 wait for the host, or run `novacron host confirm-down` if it is lost"
+            ));
+        }
+        let has_failed_here = moving.phase == MovePhase::Received && vm.has_failed();
         let is_outgoing = moving.phase.kind().is_outgoing();
         let decision = match owner {
             MigrationOwner::Here => "was declared to belong here, not to",
@@ -144,6 +158,7 @@ impl Transaction<'_> {
         match (is_outgoing, owner) {
             (true, MigrationOwner::Here) => self.take_back(id),
             (true, MigrationOwner::Peer) => self.give_up(id),
+            (false, MigrationOwner::Here) if has_failed_here => self.keep_failed_arrival(id),
             (false, MigrationOwner::Here) => self.set_move_phase(id, Some(MovePhase::Received)),
             (false, MigrationOwner::Peer) => self.discard_incoming(id, DiskRetention::All),
         }
