@@ -46,6 +46,11 @@ pub(crate) enum ReplugError {
          or delete the snapshot"
     )]
     UnknownNic,
+    #[error(
+        "the guest or one of its snapshots uses user-mode networking, and the destination does not; \
+         give the NIC a network and restart the VM, or delete the snapshot"
+    )]
+    UserModeNic,
 }
 
 /// Encodes this host's default network as a key-value pair for the migration source. Returns `None`
@@ -127,6 +132,10 @@ pub(crate) fn replug(xml: &str, from: &str, moves: &NicMoves) -> Result<String, 
             None if moves_all => return Err(ReplugError::UnknownNic),
             None => continue,
         };
+        // QEMU migrates the state of user-mode networking, and no other backend can load it.
+        if nic.attribute("type") == Some("user") && *link != NicLink::User {
+            return Err(ReplugError::UserModeNic);
+        }
         // The `mtu` element stays, because the guest sees it and libvirt refuses to change it.
         let stays = |part: &Node<'_, '_>| !OF_LINK.contains(&part.tag_name().name());
         let parts = elements(nic).filter(stays);
@@ -189,5 +198,7 @@ mod tests {
         assert_eq!(there.lines().map(str::trim).collect::<String>(), nic("ncb7"));
         let unlisted = replug(&nic("ncb1"), "br0", &NicMoves::All(Vec::new()));
         assert_eq!(unlisted, Err(ReplugError::UnknownNic));
+        let user = format!("<interface type='user'><mac address='{mac}'/></interface>");
+        assert_eq!(replug(&user, "br0", &theirs), Err(ReplugError::UserModeNic));
     }
 }
