@@ -211,6 +211,12 @@ impl CommandLine {
             return Err(CliError::new("only `vm create` accepts `--cluster auto`")
                 .hint("name a cluster from `novacron peer list`"));
         }
+        if invocation.cluster().is_some()
+            && matches!(self.command, Command::Doctor | Command::SupportBundle(_))
+        {
+            return Err(CliError::new("this command cannot act in a peer cluster")
+                .hint("log in to that cluster, and run it without `--cluster`"));
+        }
         match invocation.local() {
             Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
             None => self.command.run(&invocation),

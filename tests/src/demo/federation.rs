@@ -123,7 +123,7 @@ fn end(
     clusters.leave_running();
     narrator.closing(&format!(
         "Both clusters are running after {}. Each has a script that runs its CLI:\n\n    \
-         {east} vm console db --cluster {WEST}\n    \
+         {east} vm show db --cluster {WEST}\n    \
          {west} vm migrate db --to-cluster {EAST}\n    \
          {west} vm list --all-clusters\n\n\
          Remove them with `make demo-down`.\n\n{login}",

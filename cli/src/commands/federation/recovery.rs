@@ -148,6 +148,9 @@ pub(crate) fn run(invocation: &Invocation, command: RecoveryCommand) -> CliResul
             let plan = find(&plan)?;
             client.delete(&format!("{}?force={force}", path(&plan)))?;
             let (name, peer) = (&plan.view.meta.name, &plan.view.spec.peer);
+            output::warn(force.then(|| format!("if cluster {peer} has taken the VMs over, or does so later, they can run in both clusters")).filter(|_| plan.view.role == RecoveryRole::Owner));
+            let test_vms = plan.view.vms.iter().filter_map(|vm| vm.test_vm.as_ref());
+            output::warn(test_vms.map(|vm| format!("the test VM {vm} remains")));
             return invocation.output.show(&plan.value, || match force {
                 true => Ok(format!("deleted recovery plan {name} in this cluster\n")),
                 false => Ok(format!("deleting recovery plan {name} here and in cluster {peer}\n")),

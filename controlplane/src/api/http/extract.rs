@@ -130,6 +130,10 @@ impl QueryParams {
     /// Rejects any parameter that the handler did not consume.
     pub(crate) fn finish(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.pairs.first() else { return Ok(()) };
+        if name == "cluster" {
+            return Err(bad_param(name, "this request cannot go to a peer")
+                .hint("log in to that cluster, and send the request there"));
+        }
         Err(bad_param(&truncate(name), "unknown parameter"))
     }
 }

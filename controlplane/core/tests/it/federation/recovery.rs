@@ -478,7 +478,7 @@ fn standby_refuses_what_a_user_could_not_create() {
     };
     let cases: [(ReportEdit, &str); 6] = [
         (|it| it.project = name("other"), "may not write VMs"),
-        (|it| it.vms_mut()[0].id = vm(9), "is in use"),
+        (|it| it.vms_mut()[0].id = vm(9), "both clusters have this VM"),
         (|it| it.vms_mut()[0].name = name("local"), "already exists"),
         (|it| it.vms_mut()[0].spec.disks[0].size = ByteCount::tib(2), "no host can store"),
         (|it| it.vms_mut()[0].spec.disks[0].pool = Some(name("none")), "there is no pool"),

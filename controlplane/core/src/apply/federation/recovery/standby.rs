@@ -81,6 +81,11 @@ impl Transaction<'_> {
         if self.vm(offered.id).is_some_and(is_leaving) {
             return Err(conflict!("its old copy is still being removed"));
         }
+        if self.vm(offered.id).is_some_and(|vm| vm.meta.project == *project) {
+            return Err(conflict!(
+                "both clusters have this VM and may be running it; delete one copy"
+            ));
+        }
         if self.recovery_plan_of(offered.id).is_some_and(|other| other.meta.id != id) {
             return Err(conflict!("its id is in use"));
         }
