@@ -7,7 +7,7 @@ mod long {
     use anyhow::{Context, Result, ensure};
     use novacron_protocol::federation::recovery::{RecoveryPlanView, RecoveryRole, RecoveryState};
     use novacron_tests::lab::federation::{FederationPlan, with_federation};
-    use novacron_tests::lab::hypervisor::Driver;
+    use novacron_tests::lab::hypervisor::{Driver, qemu_pids};
     use novacron_tests::lab::testing::CpuLoad;
     use novacron_tests::lab::{Lab, guest};
     use novacron_tests::wait;
@@ -111,6 +111,44 @@ echo "FOUND $n $(head -c 5 /dev/vdb | tr -cd 0-9) ."
             })?;
             ensure!(east.fleet().vms()?.len() == VMS.len());
             wait_volumes(east, 2 * VMS.len())
+        })
+    }
+
+    #[test]
+    fn failover_survives_a_restore_of_the_new_owner_from_a_backup_without_the_plan() -> Result<()> {
+        with_federation(FederationPlan::new("fedrest", Driver::Qemu), CpuLoad::High, |clusters| {
+            let (east, west) = (&clusters.east, &clusters.west);
+            let (backup, key) = (west.dir().join("lab.backup"), west.dir().join("backup.key"));
+            fs::write(&key, "a key of at least thirty-two characters\n")?;
+            let key = key.to_string_lossy();
+            run(west, &format!("cluster backup {} --key-file {key}", backup.display()))?;
+            create_vms(east)?;
+            run(east, "recovery create shop --peer west --vm db --vm app --vm web")?;
+            wait_ready(east)?;
+            clusters.cut()?;
+            run(west, "recovery failover shop --force")?;
+            let guests = qemu_pids(&west.hosts[0].space)?;
+
+            // The host reports only after the clusters have agreed that east is the owner.
+            let west = &mut clusters.west;
+            west.hosts[0].agent.kill()?;
+            west.members[0].daemon.kill()?;
+            west.members[0].wipe()?;
+            west.members[0].restore(&backup, &["--key-file", &key])?;
+            west.members[0].daemon.start()?;
+            clusters.heal()?;
+            wait::for_true("west to be the standby cluster", LIMIT, || {
+                Ok(show(&clusters.west)?.role == RecoveryRole::Standby)
+            })?;
+            clusters.west.hosts[0].agent.start()?;
+
+            let (east, west) = (&clusters.east, &clusters.west);
+            wait_volumes(east, 2 * VMS.len())?;
+            ensure!(east.hosts[0].domains()?.is_empty(), "east still has its copies");
+            let plan = wait_ready(west)?;
+            ensure!((plan.role, plan.vms.len()) == (RecoveryRole::Owner, VMS.len()), "{plan:?}");
+            ensure!(qemu_pids(&west.hosts[0].space)? == guests, "a guest was restarted");
+            Ok(())
         })
     }
 
