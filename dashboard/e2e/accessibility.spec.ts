@@ -69,6 +69,10 @@ test("the login page has no serious accessibility violation", async ({ page, fle
 test.describe("no serious accessibility violation in any tab of", { tag: "@long" }, () => {
   test.beforeAll(() => new Fleet().createVm(vm.name, "--stopped"));
   test.beforeAll(() => new Fleet().cli(`group create ${vm.name} --image shell --size 0`));
+  test.beforeAll(() =>
+    new Fleet().cli(`schedule create ${vm.name} start --cron @yearly --selector a=b`),
+  );
+  test.afterAll(() => new Fleet().cli(`delete schedule ${vm.name}`));
   test.afterAll(() => new Fleet().cli(`group delete ${vm.name}`));
   test.afterAll(() => new Fleet().cli(`vm delete ${vm.name}`));
 
