@@ -1,8 +1,9 @@
 // Lets the create form leave the choice of the cluster to the control plane.
 
-import { api, type Schema, unwrap, useAction } from "~/api";
+import { api, type Schema, unwrap, useDenial } from "~/api";
 import { formatDuration } from "~/lib/format";
-import { Button, Card, Properties, SelectField } from "~/ui";
+import { PREVIEW_NAME, useDryRun } from "~/pages/vm-form/dry-run";
+import { Card, Loaded, Properties, SelectField } from "~/ui";
 import { usePeerNames } from "./shared";
 
 type Request = Schema<"CreateVm">;
@@ -23,10 +24,11 @@ export async function reserveCluster(request: Request, project: string, prefer: 
 
 function describe({ refusal, score, cost, rtt_ms }: Schema<"ClusterEvaluation">): string {
   const parts = [score != null && `score ${score}`, cost && `${cost.hourly} per hour`];
-  return refusal ?? [...parts, `${formatDuration(rtt_ms)} away`].filter(Boolean).join(", ");
+  if (refusal) return refusal.replace(`VM ${PREVIEW_NAME}`, "the VM");
+  return [...parts, `${formatDuration(rtt_ms)} away`].filter(Boolean).join(", ");
 }
 
-/** Offers the criteria, and ranks the clusters on request. Hidden if no peer shares the project. */
+/** Offers the criteria, and ranks the clusters. Hidden if no peer shares the project. */
 export function GlobalPlacement({
   request,
   project,
@@ -38,7 +40,14 @@ export function GlobalPlacement({
   value: ClusterChoice;
   onChange: (choice: ClusterChoice) => void;
 }) {
-  const ranking = useAction(() => place(request, project, value, true));
+  const { spec, start } = request;
+  const denial = useDenial(["write", "vms", project]);
+  const ranking = useDryRun(
+    spec,
+    [project, start, value],
+    Boolean(value && spec.image) && !denial,
+    () => place({ name: PREVIEW_NAME, spec, start }, project, value, true),
+  );
   if (!usePeerNames(project)?.length && !value) return null;
   return (
     <Card title="Cluster">
@@ -46,10 +55,7 @@ export function GlobalPlacement({
         <SelectField
           label="Create in"
           value={value}
-          onChange={(choice) => {
-            ranking.reset();
-            onChange(choice);
-          }}
+          onChange={onChange}
           options={[
             { value: "", label: "This cluster" },
             { value: "balanced", label: "The best cluster overall" },
@@ -58,13 +64,17 @@ export function GlobalPlacement({
             { value: "latency", label: "The nearest cluster" },
           ]}
         />
-        {value && (
-          <Button busy={ranking.isPending} onClick={() => ranking.mutate()}>
-            Rank clusters
-          </Button>
+        {value && !ranking.active && (
+          <p className="muted">
+            {denial ?? "Choose an image and fill in the required fields to rank the clusters."}
+          </p>
         )}
-        {ranking.data && (
-          <Properties items={ranking.data.clusters.map((it) => [it.cluster, describe(it)])} />
+        {ranking.active && (
+          <Loaded query={ranking}>
+            {({ clusters }) => (
+              <Properties items={clusters.map((it) => [it.cluster, describe(it)])} />
+            )}
+          </Loaded>
         )}
       </div>
     </Card>

@@ -3,11 +3,9 @@
 import { api, type Schema, unwrap, useDenial } from "~/api";
 import { plural, sentenceCase } from "~/lib/format";
 import { Badge, Loaded, Notice } from "~/ui";
-import { useDryRun } from "./dry-run";
+import { PREVIEW_NAME, useDryRun } from "./dry-run";
 
 const HOSTS_SHOWN = 4;
-/** An unused name, so that the preview works before the user has chosen one. */
-const PREVIEW_NAME = `preview-${crypto.randomUUID().slice(0, 8)}`;
 
 /** Shows the result of a dry run of `request`. */
 export function PlacementPreview({

@@ -96,6 +96,8 @@ export default function VmCreatePage() {
       api.POST("/api/v1/vms", { params: { query: { project, cluster } }, body: request }),
     );
     for (const warning of warnings) toast(warning, "warn");
+    // The combined list shows a peer's new VM only after a few seconds.
+    if (cluster) toast(`Creating ${name} in cluster ${cluster}`);
     navigate(cluster ? `${paths.federation("vms")}?name=${name}` : paths.vm({ project, name }));
   }
 

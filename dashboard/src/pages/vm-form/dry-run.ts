@@ -7,6 +7,8 @@ import { useDebounced } from "~/lib/hooks";
 type Spec = Schema<"VmSpec">;
 
 const TYPING_PAUSE_MS = 400;
+/** An unused name, so that the preview works before the user has chosen one. */
+export const PREVIEW_NAME = `preview-${crypto.randomUUID().slice(0, 8)}`;
 /** The least memory that the API accepts, in bytes. A size is often smaller while it is typed. */
 export const MEMORY_MIN = 16 * 2 ** 20;
 
