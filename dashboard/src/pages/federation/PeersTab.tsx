@@ -80,7 +80,7 @@ function PeeringDialog({ redeems, onClose }: DialogProps & { redeems?: boolean }
         label="Name"
         name="/name"
         required
-        hint="This cluster's name for the other one"
+        hint="What this cluster will call the other one"
         value={name}
         onChange={setName}
       />

@@ -2,8 +2,10 @@
 
 import { Plus } from "lucide-react";
 import { useState } from "react";
+import { Link } from "react-router";
 import { api, type Schema, unwrap, useAction, useList, useProject } from "~/api";
 import { sentenceCase } from "~/lib/format";
+import { paths } from "~/lib/paths";
 import { ifUnchanged, useDialog } from "~/pages/access/shared";
 import {
   Button,
@@ -102,7 +104,9 @@ function SwitchDialog({ plan, onClose }: PlanProps) {
       onClose={onClose}
     >
       <p>
-        The VMs shut down, their last changes are replicated, and they start in{" "}
+        {force
+          ? "The VMs start from their last replicas in "
+          : "The VMs shut down, their last changes are replicated, and they start in "}
         {plan.role === "owner" ? `cluster ${plan.spec.peer}` : "this cluster"}.
       </p>
       {plan.role === "standby" && (
@@ -171,7 +175,7 @@ function PlanCard({ plan }: { plan: Plan }) {
   const isSwitching = plan.state === "stopping" || plan.state === "final-sync";
   const changes = [
     { label: switchLabel(plan), onSelect: ask(SwitchDialog) },
-    isOwner && isSwitching && { label: "Cancel", onSelect: () => send.mutate("cancel") },
+    isOwner && isSwitching && { label: "Cancel failover", onSelect: () => send.mutate("cancel") },
     isOwner && { label: "Replicate now", onSelect: () => send.mutate("sync") },
     !isOwner && !isTesting && { label: "Test", onSelect: ask(TestDialog) },
     isTesting && { label: "End test", onSelect: () => send.mutate("end-test") },
@@ -186,7 +190,7 @@ function PlanCard({ plan }: { plan: Plan }) {
       } ${plan.spec.peer}.`}
       actions={
         <>
-          <StateBadge state={plan.state} />
+          <StateBadge state={plan.state} tone={plan.state === "ready" ? "ok" : "info"} />
           <Menu
             label={`Actions for ${plan.name}`}
             items={[
@@ -204,9 +208,16 @@ function PlanCard({ plan }: { plan: Plan }) {
         rowKey={(it) => it.id}
         columns={[
           { header: "VM", cell: (it) => it.name },
-          { header: "State here", cell: (it) => it.state && <StateBadge state={it.state} /> },
           { header: "Last replica", cell: (it) => <Time at={it.replica_at} /> },
-          isTesting && { header: "Test VM", cell: (it) => it.test_vm },
+          isTesting && {
+            header: "Test VM",
+            cell: ({ test_vm: name }) =>
+              name && <Link to={paths.vm({ project: plan.project, name })}>{name}</Link>,
+          },
+          {
+            header: isTesting && !isOwner ? "State of test VM" : "State here",
+            cell: (it) => it.state && <StateBadge state={it.state} />,
+          },
         ]}
       />
       {dialog}

@@ -169,7 +169,7 @@ export function AlertsTab() {
               width: 110,
               cell: (it) => <StateBadge state={it.silenced ? "silenced" : it.severity} />,
             },
-            CLUSTER_COLUMN,
+            { ...CLUSTER_COLUMN, width: 120 },
             { header: "Summary", cell: (it) => <span title={it.summary}>{it.summary}</span> },
             {
               header: "Subject",

@@ -49,8 +49,8 @@ function ResolveDialog({ vm, onClose }: VmDialogProps) {
       onClose={onClose}
     >
       <p>
-        Do this only if the other cluster cannot answer. Check first whether it runs the VM: a wrong
-        choice leaves two running copies, or none.
+        Do this only if the other cluster or one of the two hosts is lost. Check first whether the
+        other cluster runs the VM: a wrong choice leaves two running copies, or none.
       </p>
       <SelectField
         label="Owner"
@@ -71,7 +71,8 @@ export function PeerMigrationNotice({ vm }: { vm: Vm }) {
   if (!vm.cluster_migration) return null;
   const { cluster, phase, problem } = vm.cluster_migration;
   const isIncoming = phase === "receiving" || phase === "received";
-  const resolve = (isIncoming || phase === "handed-over") && (
+  const isHostLost = phase !== "preparing" && vm.observed.kind === "unknown";
+  const resolve = (isIncoming || phase === "handed-over" || isHostLost) && (
     <Button
       small
       needs={["write", "vms", vm.project]}

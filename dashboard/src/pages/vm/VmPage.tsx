@@ -150,9 +150,17 @@ export default function VmPage() {
     ) : (
       <Navigate to={paths.vm(vm, tab) + location.search} replace />
     );
+  const isGone = error instanceof ApiError && error.status === 404;
+  // The last response is kept, and tells whether the VM was migrating between clusters.
+  const peer = vm?.cluster_migration?.cluster;
   return (
     <Page title={name} crumbs={CRUMBS}>
-      {error instanceof ApiError && error.status === 404 ? (
+      {isGone && peer ? (
+        <EmptyState
+          title="The VM has left this cluster"
+          action={<Button to={`${paths.federation("vms")}?name=${name}`}>Find it in {peer}</Button>}
+        />
+      ) : isGone ? (
         <EmptyState title="VM not found" action={<Button to={paths.vms()}>Show all VMs</Button>}>
           It was deleted, renamed or moved to a peer, or you have no access to project {project}.
         </EmptyState>

@@ -45,6 +45,7 @@ export function useVmActions() {
     const startable = vm.target === "stopped" || vm.state === "stopped" || vm.state === "failed";
     const stoppable = vm.target !== "stopped" || isActive(vm);
     const unplaced = !vm.host && "The VM has no host yet";
+    const migrating = (vm.migration || vm.cluster_migration) && "The VM is already migrating";
     const connect = ["connect", "vms", vm.project] as const;
     const actions: (VmAction | false)[] = [
       startable && { label: "Start", icon: Play, prominent: true, onSelect: send("start") },
@@ -64,13 +65,13 @@ export function useVmActions() {
         icon: ArrowRightLeft,
         prominent: true,
         onSelect: ask(MigrateDialog),
-        disabledReason: vm.migration ? "The VM is already migrating" : unplaced,
+        disabledReason: migrating || unplaced,
       },
       {
         label: "Move to a peer",
         icon: Globe,
         onSelect: ask(PeerMigrationDialog),
-        disabledReason: vm.migration || vm.cluster_migration ? "The VM is migrating" : unplaced,
+        disabledReason: migrating || unplaced,
       },
       { label: "Edit", icon: Pencil, prominent: true, to: paths.vmEdit(vm) },
       { label: "Rename", icon: TextCursorInput, onSelect: ask(RenameDialog) },
