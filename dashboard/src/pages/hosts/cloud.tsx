@@ -1,14 +1,79 @@
-// The summary of a cloud host.
+// The summary and the credentials of a cloud host.
 
-import type { Schema } from "~/api";
+import { useState } from "react";
+import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
 import { formatBytes, formatNumber } from "~/lib/format";
-import { Card, Labels, Notice, Properties, Section, Table, Time } from "~/ui";
+import {
+  Card,
+  ErrorNotice,
+  FormDialog,
+  Labels,
+  Notice,
+  ProjectField,
+  Properties,
+  Section,
+  SelectField,
+  Table,
+  Time,
+} from "~/ui";
+import type { HostDialogProps } from "./dialogs";
 import { AllocationCard } from "./resources";
 
 type Props = { host: Schema<"HostView"> };
 
-/** Explains why a host with credentials does not appear as a cloud host yet. */
+/** Chooses the secret that a cloud host's agent receives, or withdraws it. */
+export function CredentialsDialog({ host, onClose }: HostDialogProps) {
+  const { current } = useProject();
+  const [secret, setSecret] = useState(host.credentials ?? { project: current, name: "" });
+  const { project, name } = secret;
+  const enabled = usePermissions(project).can("read", "secrets");
+  const secrets = useList(
+    "/api/v1/secrets",
+    { project },
+    { all: true, keepPrevious: false, enabled },
+  );
+  const withdraws = Boolean(host.credentials) && !name;
+  const request = { params: { path: { host: host.id } }, body: { secret: name ? secret : null } };
+  return (
+    <FormDialog
+      title={`Cloud credentials of ${host.name}`}
+      submitLabel={withdraws ? "Withdraw credentials" : "Save"}
+      danger={withdraws}
+      needs={withdraws ? undefined : ["write", "secrets", project]}
+      onSubmit={() => unwrap(api.PUT("/api/v1/hosts/{host}/credentials", request))}
+      onClose={onClose}
+    >
+      <p>
+        The host's agent receives the secret's value. Without credentials, its instances keep
+        running and cannot be managed.
+      </p>
+      <ProjectField
+        hint="Use a project that only administrators can access"
+        value={project}
+        onChange={(project) => setSecret({ project, name: "" })}
+      />
+      <SelectField
+        label="Secret"
+        name="/secret"
+        required={!withdraws}
+        hint={secrets.total === 0 && `Project ${project} has no secrets`}
+        options={[{ value: "", label: "None" }, ...secrets.items.map((it) => it.name)]}
+        value={name}
+        onChange={(name) => setSecret({ project, name })}
+      />
+      <ErrorNotice error={secrets.error} />
+    </FormDialog>
+  );
+}
+
+/** Warns if a cloud host has no credentials, or has not reported what it offers. */
 export function CloudNotice({ host }: Props) {
+  if (host.cloud && !host.credentials)
+    return (
+      <Notice tone="warn" title="This host has no cloud credentials">
+        It gets no new VMs, and its instances cannot be managed.
+      </Notice>
+    );
   if (host.cloud || !host.credentials) return null;
   return (
     <Notice tone="warn" title="The cloud has not been reached with these credentials">

@@ -3,6 +3,7 @@
 import { type ComponentType, type ReactNode, useState } from "react";
 import { api, type Schema, unwrap, useAction } from "~/api";
 import type { MenuItem } from "~/ui";
+import { CredentialsDialog } from "./cloud";
 import {
   ConfirmDownDialog,
   CordonDialog,
@@ -45,6 +46,14 @@ export function useHostActions() {
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
+      {
+        label: "Set cloud credentials",
+        needs,
+        onSelect: open(CredentialsDialog),
+        // A host that has not reported its hypervisor yet may be a cloud host.
+        disabledReason:
+          !host.cloud && !host.credentials && host.hypervisor && "It is not a cloud host",
+      },
       {
         label: "Confirm down",
         needs,

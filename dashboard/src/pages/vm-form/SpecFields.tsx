@@ -96,10 +96,36 @@ function CloudInitFields({ spec, vm }: SpecProps) {
   );
 }
 
+function CloudPolicyField({ spec }: Pick<SpecProps, "spec">) {
+  const { placement, display } = spec.value;
+  const policy = placement?.cloud ?? "never";
+  return (
+    <SelectField
+      label="Run on a cloud host"
+      name={`${spec.pointer}/placement/cloud`}
+      hint={policy !== "never" && "The VM can have no display, HA, data disks or managed networks"}
+      value={policy}
+      onChange={(cloud) =>
+        // The create form presets a display, which the API refuses with a cloud policy.
+        spec.update({
+          placement: { ...placement, cloud },
+          display: cloud === "never" ? display : undefined,
+        })
+      }
+      options={[
+        { value: "never", label: "Never" },
+        { value: "overflow", label: "If no other host fits" },
+        { value: "explicit", label: "Always" },
+      ]}
+    />
+  );
+}
+
 function PolicyFields({ spec }: SpecProps) {
   return (
     <Collapsed title="Placement and availability">
       <LabelsField label="Required host labels" {...spec.field("host_labels", {})} />
+      <CloudPolicyField spec={spec} />
       <NumberField
         label="Priority"
         min={0}
