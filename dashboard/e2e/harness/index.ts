@@ -13,7 +13,7 @@ interface Fixtures {
   /** Fails the test at its end if a page had an error that was not allowed. */
   errors: BrowserErrors;
   /** Opens a blank page with its own cookies, logged in at `member` (default: m1). */
-  logIn: (user: string, member?: string) => Promise<Page>;
+  logIn: (user: string, member?: string, fleet?: Fleet) => Promise<Page>;
   /** A page of `administrator`, who may do everything. */
   admin: Page;
   /** A page of `viewer`, who may read everything except secrets. */
@@ -44,19 +44,20 @@ export const test = base.extend<Fixtures>({
     await errors.watch(context);
     await use(context);
   },
-  logIn: async ({ browser, fleet, errors }, use) => {
+  logIn: async ({ browser, fleet: shared, errors }, use) => {
     const contexts: BrowserContext[] = [];
-    await use(async (user, member) => {
+    await use(async (user, member, fleet = shared) => {
+      const account = `${user}@${fleet.name}`;
       const baseURL = fleet.url(member);
       const context = await browser.newContext({ baseURL });
       contexts.push(context);
       await errors.watch(context);
       const response = await context.request.post("/api/v1/auth/login", {
-        data: { user, password: fleet.password, cookie: true, device: devices.get(user) },
+        data: { user, password: fleet.password, cookie: true, device: devices.get(account) },
         headers: { origin: baseURL },
         failOnStatusCode: true,
       });
-      devices.set(user, (await response.json()).device);
+      devices.set(account, (await response.json()).device);
       // The login page normally records this. An expiry of 0 makes the first page renew the tokens.
       const localStorage = [{ name: "novacron.login-expiry", value: "0" }];
       await context.setStorageState({

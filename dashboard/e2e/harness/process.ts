@@ -10,6 +10,9 @@ export function repositoryPath(path: string): string {
   return resolve(fileURLToPath(new URL("../../..", import.meta.url)), path);
 }
 
+/** Directory of the programs under test. */
+export const BIN_DIR = repositoryPath(process.env.NOVACRON_BIN_DIR ?? "target/debug");
+
 /** Runs a command as root and returns its output. Rejects with its stderr if it fails. */
 export async function runAsRoot(command: string[], input = ""): Promise<string> {
   // An empty environment keeps NOVACRON_* variables from configuring the programs under test.
