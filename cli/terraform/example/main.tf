@@ -19,6 +19,11 @@ variable "image_source" {
   default     = "debian-12"
 }
 
+variable "image_name" {
+  description = "Name of the image in the project. Change it whenever image_source changes"
+  default     = "debian"
+}
+
 variable "delete_data" {
   description = "Whether destroying the resources also deletes their disks"
   default     = false
@@ -36,8 +41,13 @@ resource "novacron_project" "shop" {
 
 resource "novacron_image" "debian" {
   project = novacron_project.shop.name
-  name    = "debian"
+  name    = var.image_name
   source  = var.image_source
+
+  # The old image can be deleted only after the group has moved to the new one.
+  lifecycle {
+    create_before_destroy = true
+  }
 }
 
 resource "novacron_network" "shop" {
