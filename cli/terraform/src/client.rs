@@ -260,9 +260,15 @@ impl FieldError {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.detail)?;
-        for error in self.errors.iter().filter(|it| it.message != self.detail) {
-            writeln!(f, "  {}: {}", error.steps().collect::<Vec<_>>().join("."), error.message)?;
+        // The detail often only repeats a field error.
+        if !self.errors.iter().any(|it| self.detail.ends_with(&it.message)) {
+            writeln!(f, "{}", self.detail)?;
+        }
+        for error in &self.errors {
+            match error.steps().collect::<Vec<_>>().join(".").as_str() {
+                "" => writeln!(f, "{}", error.message)?,
+                path => writeln!(f, "{path}: {}", error.message)?,
+            }
         }
         if self.code == "name-taken" {
             writeln!(f, "hint: to manage the existing object, import it")?;

@@ -29,6 +29,10 @@ pub struct Field {
 #[derive(Clone, Copy)]
 pub enum Shape {
     Text,
+    /// One of the given words.
+    Choice(&'static [&'static str]),
+    /// The id of an image, which is a hexadecimal digest.
+    ImageId,
     /// Text that Terraform does not print.
     Secret,
     Number,
@@ -115,6 +119,26 @@ impl Field {
 }
 
 impl Shape {
+    /// Explains why `text` is not a value of this type, if it is not.
+    fn syntax_error(&self, text: &str) -> Option<String> {
+        match self {
+            Self::Size(_) if units::parse_size(text).is_none() => Some(format!(
+                "`{text}` is not a size: write a whole number with B, KiB, MiB, GiB, TiB, KB, MB, \
+                 GB or TB"
+            )),
+            Self::Choice(words) if !words.contains(&text) => {
+                Some(format!("`{text}` is not one of: {}", words.join(", ")))
+            }
+            Self::ImageId if text.len() != 64 || !text.bytes().all(|it| it.is_ascii_hexdigit()) => {
+                Some(format!(
+                    "`{text}` is not an image id; to find an image by name, use \
+                     `data.novacron_image.NAME.id`"
+                ))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns a form of `value` that is the same for all of its spellings.
     fn canonical(&self, value: &Value) -> Value {
         match (self, value) {
@@ -181,6 +205,25 @@ fn attribute(field: &Field) -> Attribute {
         sensitive: matches!(field.shape, Shape::Secret),
         deprecated: false,
     }
+}
+
+/// Returns the JSON pointer and the error of each malformed value in the block `config` at `pointer`.
+pub fn validate(fields: &[Field], config: &Value, pointer: &str) -> Vec<(String, String)> {
+    let validate_field = |field: &Field| {
+        let (value, pointer) = (&config[field.name], format!("{pointer}/{}", field.name));
+        match field.shape {
+            Shape::Section(inner) => validate(inner, value, &pointer),
+            Shape::OptionalBlock(inner) | Shape::Blocks(inner) => items(value)
+                .enumerate()
+                .flat_map(|(at, it)| validate(inner, it, &format!("{pointer}/{at}")))
+                .collect(),
+            shape => {
+                let known = value.as_str().filter(|text| *text != UNKNOWN);
+                Vec::from_iter(known.and_then(|text| Some((pointer, shape.syntax_error(text)?))))
+            }
+        }
+    };
+    fields.iter().flat_map(validate_field).collect()
 }
 
 /// Returns the state that `config` asks for. `prior` is null for a new object.

@@ -5,6 +5,7 @@
 
 mod client;
 mod field;
+mod interrupt;
 mod kinds;
 mod lookup;
 mod provider;
@@ -21,5 +22,6 @@ fn main() -> anyhow::Result<()> {
         "this program is a plugin that Terraform or OpenTofu starts; do not run it yourself"
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    runtime.spawn(interrupt::listen());
     runtime.block_on(tf_provider::serve("novacron", provider::NovaCron::default()))
 }

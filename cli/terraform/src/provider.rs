@@ -28,8 +28,10 @@ pub const SETTINGS: &[Field] = &[
     optional("endpoints", Shape::List(&Shape::Text)).note("HTTPS URLs of the members."),
     optional("token", Shape::Secret).note("An API token. Defaults to `NOVACRON_TOKEN`."),
     optional("ca_pem", Shape::Text).note("The cluster's CA. Defaults to the system's CAs."),
-    optional("project", Shape::Text)
-        .note("The project of new resources that name none. Defaults to `default`."),
+    optional("project", Shape::Text).note(
+        "The project of new resources that name none. Defaults to `NOVACRON_PROJECT`, or else \
+         `default`.",
+    ),
     optional("timeout", Shape::Duration).note(
         "How long to wait for one operation, image transfer or instance group. Defaults to `30m`.",
     ),
@@ -78,12 +80,13 @@ fn connect(config: Value) -> Result<Client> {
         None => Settings::default(),
     };
     let token = block.token.or_else(|| variable("NOVACRON_TOKEN")).or(file.token);
+    let project = block.project.or_else(|| variable("NOVACRON_PROJECT")).or(file.project);
     let timeout_ms = units::parse_duration_ms(block.timeout.as_deref().unwrap_or("30m"));
     Client::new(
         block.endpoints.or(file.endpoints).unwrap_or_default(),
         block.ca_pem.or(file.ca_pem).as_deref(),
         token.context("set `token`, NOVACRON_TOKEN, `config_file` or NOVACRON_CONFIG")?,
-        block.project.or(file.project).unwrap_or_else(|| "default".to_owned()),
+        project.unwrap_or_else(|| "default".to_owned()),
         Duration::from_millis(timeout_ms.context("`timeout` must be a duration such as `30m`")?),
     )
 }
@@ -119,7 +122,7 @@ impl Provider for NovaCron {
         &self,
         _: &mut Diagnostics,
     ) -> Option<HashMap<String, Box<dyn DynamicResource>>> {
-        let resource = |kind| ApiResource { kind, client: self.client.clone() }.into();
+        let resource = |kind| ApiResource::new(kind, self.client.clone()).into();
         Some(kinds::ALL.into_iter().map(|kind| (kind.name.to_owned(), resource(kind))).collect())
     }
 

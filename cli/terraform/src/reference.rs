@@ -96,8 +96,11 @@ impl<'a> Page<'a> {
         let own = [variants[0]].into_iter().chain(items(&variants[0]["oneOf"]));
         let own = own.filter_map(|it| it["description"].as_str()).next().unwrap_or_default();
         let mut description = own.split("\n\n").next().unwrap().replace('\n', " ");
-        let choices = schemas.iter().flat_map(|it| items(&it["enum"]));
-        let choices: Vec<String> = choices.map(|it| format!("`{}`", text(it))).collect();
+        let choices: Vec<_> = schemas.iter().flat_map(|it| items(&it["enum"])).map(text).collect();
+        if let Shape::Choice(words) = field.shape {
+            assert_eq!(words, choices, "the API has other values for {}", field.name);
+        }
+        let choices: Vec<String> = choices.iter().map(|it| format!("`{it}`")).collect();
         if !choices.is_empty() {
             write!(description, " Values: {}.", choices.join(", ")).unwrap();
         }
@@ -107,7 +110,9 @@ impl<'a> Page<'a> {
 
 fn type_name(shape: &Shape) -> String {
     match shape {
-        Shape::Text | Shape::Duration | Shape::Address => "string".to_owned(),
+        Shape::Text | Shape::Choice(_) | Shape::ImageId | Shape::Duration | Shape::Address => {
+            "string".to_owned()
+        }
         Shape::Secret => "string, sensitive".to_owned(),
         Shape::Size(_) => "size".to_owned(),
         Shape::Number => "number".to_owned(),

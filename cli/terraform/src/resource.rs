@@ -1,6 +1,9 @@
 //! Terraform's resource protocol, for every [`Kind`].
 
-use anyhow::{Context as _, Result, anyhow};
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use tf_provider::schema::Schema;
@@ -15,8 +18,17 @@ use crate::provider::SharedClient;
 use crate::wire::{self, UNKNOWN, WireValue, text};
 
 pub struct ApiResource {
-    pub kind: &'static Kind,
-    pub client: SharedClient,
+    kind: &'static Kind,
+    client: SharedClient,
+    /// The states of the existing objects that this run has seen, by [`qualified_name`].
+    ///
+    /// For `-replace` or a tainted object, Terraform asks the provider to plan only a creation.
+    /// An entry with the same name shows that it is a replacement.
+    existing: Mutex<HashMap<String, Value>>,
+}
+
+fn qualified_name(state: &Value) -> String {
+    format!("{}/{}", text(&state["project"]), text(&state["name"]))
 }
 
 /// A state, and the private state, which this provider does not use.
@@ -27,6 +39,14 @@ fn respond(state: Option<Value>) -> NewState {
 }
 
 impl ApiResource {
+    pub fn new(kind: &'static Kind, client: SharedClient) -> Self {
+        Self { kind, client, existing: Mutex::default() }
+    }
+
+    fn existing(&self) -> MutexGuard<'_, HashMap<String, Value>> {
+        self.existing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Runs API calls for the object that `state` describes, and reports their warnings and error.
     fn run<T>(
         &self,
@@ -67,6 +87,29 @@ impl ApiResource {
             diagnostics.root_warning(summary, warning);
         }
         Some(())
+    }
+
+    fn loses_data(&self, state: &Value) -> bool {
+        matches!(self.kind.lifecycle.check_delete(state), Ok(Some(_)))
+    }
+
+    /// Returns `None` if replacing the object `prior` with `planned` is refused.
+    fn check_replace(
+        &self,
+        diagnostics: &mut Diagnostics,
+        prior: &Value,
+        planned: &Value,
+    ) -> Option<()> {
+        self.check_delete(diagnostics, "replace", prior)?;
+        self.run(diagnostics, "replace", prior, |api| {
+            // The deletion sees only the prior state, and would ignore a withdrawn permission.
+            ensure!(
+                !self.loses_data(prior) || self.loses_data(planned),
+                "first apply the setting that keeps its data, by itself; if the resource is \
+                 tainted, run `tofu untaint` before that"
+            );
+            self.kind.lifecycle.check_replace(api, prior, planned)
+        })
     }
 
     fn plan(&self, config: &Value, prior: &Value) -> Value {
@@ -126,6 +169,9 @@ impl Resource for ApiResource {
         let config = wire::decode(config);
         let checked = self.kind.lifecycle.validate(&config);
         let summary = format!("Invalid {}", self.kind.noun);
+        for (pointer, error) in field::validate(&self.kind.fields(), &config, "") {
+            diagnostics.error(summary.clone(), error, attribute_path(pointer.split('/').skip(1)));
+        }
         checked.map_err(|error| diagnostics.root_error(summary, error.to_string())).ok()
     }
 
@@ -142,18 +188,28 @@ impl Resource for ApiResource {
             let Some(view) = view else { return Ok(Value::Null) };
             let mut state = self.state_of(&view, &prior);
             user_data::refresh(api, &view, &prior, &mut state);
+            self.existing().insert(qualified_name(&state), state.clone());
             Ok(state)
         }))
     }
 
     async fn plan_create<'a>(
         &self,
-        _: &mut Diagnostics,
+        diagnostics: &mut Diagnostics,
         _proposed: WireValue,
         config: WireValue,
         _: ValueEmpty,
     ) -> NewState {
-        respond(Some(self.plan(&wire::decode(config), &Value::Null)))
+        let planned = self.plan(&wire::decode(config), &Value::Null);
+        let replaced = self.existing().get(&qualified_name(&planned)).cloned();
+        if let Some(prior) = replaced {
+            self.check_replace(diagnostics, &prior, &planned)?;
+        }
+        if self.client.get().is_ok() {
+            let lifecycle = self.kind.lifecycle;
+            self.run(diagnostics, "create", &planned, |api| lifecycle.check_create(api, &planned))?;
+        }
+        respond(Some(planned))
     }
 
     async fn plan_update<'a>(
@@ -165,12 +221,21 @@ impl Resource for ApiResource {
         _: ValueEmpty,
         _: ValueEmpty,
     ) -> Option<(WireValue, ValueEmpty, Vec<AttributePath>)> {
-        let prior = wire::decode(prior);
-        let mut planned = self.plan(&wire::decode(config), &prior);
+        let (prior, config) = (wire::decode(prior), wire::decode(config));
+        // A replacement would have the configured name, which may be new.
+        let successor = qualified_name(&self.plan(&config, &Value::Null));
+        if !successor.contains(UNKNOWN) {
+            self.existing().insert(successor, prior.clone());
+        }
+        let mut planned = self.plan(&config, &prior);
         let differs = |pointer: &&&str| planned.pointer(pointer) != prior.pointer(pointer);
         let changed = self.kind.immutable.iter().filter(differs);
         let replace: Vec<_> = changed.map(|it| attribute_path(it.split('/').skip(1))).collect();
         if replace.is_empty() {
+            // Only its name identifies the replacement of a tainted object.
+            if planned["name"] == field::IMPORTED && self.loses_data(&planned) {
+                planned["name"] = config["name"].clone();
+            }
             self.run(diagnostics, "plan", &prior, |api| {
                 user_data::plan(api, &prior, &mut planned)?;
                 self.kind.lifecycle.plan_outputs(&prior, &mut planned);
@@ -178,13 +243,7 @@ impl Resource for ApiResource {
                 Ok(())
             })?;
         } else {
-            self.check_delete(diagnostics, "replace", &prior)?;
-            // The deletion sees only the prior state, and would ignore a withdrawn permission.
-            let loses_data = |state| matches!(self.kind.lifecycle.check_delete(state), Ok(Some(_)));
-            if loses_data(&prior) && !loses_data(&planned) {
-                let error = anyhow!("first apply the setting that keeps its data, by itself");
-                self.report(diagnostics, "replace", &prior, &error);
-            }
+            self.check_replace(diagnostics, &prior, &planned)?;
         }
         Some((wire::encode(planned), ValueEmpty::Null, replace))
     }
@@ -251,7 +310,7 @@ impl Resource for ApiResource {
     ) -> Option<()> {
         let (prior, lifecycle) = (wire::decode(prior), self.kind.lifecycle);
         self.run(diagnostics, "delete", &prior, |api| {
-            // Terraform plans no deletion for `-replace` or a tainted object, so check again.
+            // The plan does not recognize every replacement of a tainted object, so check again.
             lifecycle.check_delete(&prior)?;
             lifecycle.delete(api, &prior)
         })
@@ -261,6 +320,10 @@ impl Resource for ApiResource {
         let (project, name) = id.split_once('/').map_or((None, &*id), |it| (Some(it.0), it.1));
         let wanted = json!({ "project": project, "name": name });
         respond(self.run(diagnostics, "import", &wanted, |api| {
+            ensure!(
+                !name.is_empty() && project != Some(""),
+                "`{id}` is not NAME, ID or PROJECT/NAME"
+            );
             let view = self.kind.lifecycle.fetch(api, &json!({ "id": name }))?;
             let view = view.context("it does not exist; write NAME, ID or PROJECT/NAME")?;
             Ok(self.state_of(&view, &Value::Null))

@@ -5,7 +5,9 @@ import http.server
 import json
 import os
 import shutil
+import signal
 import ssl
+import subprocess
 import sys
 import threading
 import tomllib
@@ -23,7 +25,7 @@ IMPORT_IDS = {
     "novacron_instance_group.web": "shop/web",
     "novacron_schedule.nightly": "shop/nightly",
 }
-VOLUME, VM = "novacron_volume.orders", "novacron_vm.db"
+IMAGE, VOLUME, VM = "novacron_image.debian", "novacron_volume.orders", "novacron_vm.db"
 
 
 class LossyProxy(http.server.BaseHTTPRequestHandler):
@@ -147,6 +149,54 @@ def create():
     assert vms["db"]["spec"]["disks"][0]["volume"] and shop("volumes") == []
     assert "postgresql" in user_data()
 
+    step("a volume that is detached before any refresh is not replaced by an empty one")
+    inode = orders_inode()
+    cli("--project shop delete vm db")
+    wait_for("the volume", lambda: volume_names() == ["db-orders"])
+    refused("tofu import ADDRESS shop/ID", "apply", "-auto-approve")
+    run("tofu", "state", "rm", VOLUME)
+    tofu("import", VOLUME, f"shop/{shop('volume db-orders')['id']}")
+    apply({VM: "create"})
+    assert orders_inode() == inode
+
+
+def mistakes():
+    step("invalid values fail in the plan")
+    original = Path("main.tf").read_text()
+    for old, new, error in [
+        ("novacron_image.debian.id", '"debian-12"', "data.novacron_image"),
+        ("novacron_image.debian.id", f'"{"ab" * 32}"', "Cannot create VM db"),
+        ('"1024MiB"', '"1.5GiB"', "whole number"),
+        ('"1024MiB"', '"1GiB"\ndisk = "1G"', "`1G` is not a size"),
+        ('"1024MiB"', '"1GiB"\nfirmware = "UEFI"', "`UEFI` is not one of"),
+        ('"1024MiB"', '"1GiB"\nmemory_max = "512MiB"', "Cannot create VM db"),
+        ("networks {\n    network = novacron_network.shop.name", 'placement {\ncloud = "explicit"', "add `networks {}`"),
+        ('name         = "db"', 'name = "db2"', "separate applies"),
+    ]:
+        edit(old, new)
+        refused(error, "plan", f"-replace={VM}")
+        Path("main.tf").write_text(original)
+    refused("is not NAME, ID or PROJECT/NAME", "import", "-state=empty.tfstate", VM, "default/")
+
+    step("a VM is not replaced while another volume has the name that its volume would get")
+    cli("--project shop volume create db-orders --size 1MiB --host h1")
+    refused("would get the name db-orders", "plan", f"-replace={VM}")
+    cli(f"--project shop delete volume {shop('volume db-orders')['id']}")
+
+    step("objects that are hidden from a token do not count as deleted")
+    scoped = os.environ | {"NOVACRON_TOKEN": cli("api-token create other --project default").strip()}
+    before = run("tofu", "state", "list").stdout
+    refused("project shop is not visible", "plan", env=scoped)
+    refused("project shop is not visible", "destroy", "-auto-approve", "-refresh=false", f"-target={VM}", env=scoped)
+    assert run("tofu", "state", "list").stdout == before
+
+    step("NOVACRON_PROJECT selects the project, and an image's generated configuration is valid")
+    Path("import.tf").write_text('import {\n to = novacron_image.copy\n id = "debian"\n provider = novacron\n}\n')
+    output = tofu("plan", "-generate-config-out=generated.tf", env=os.environ | {"NOVACRON_PROJECT": "shop"})
+    assert "1 to import, 0 to add, 0 to change" in output, output
+    os.remove("import.tf")
+    os.remove("generated.tf")
+
 
 def drift():
     step("drift is detected and repaired, also in omitted attributes and user-data")
@@ -188,7 +238,7 @@ def safety():
     refused("allow_delete = true", "plan", "-var", "host=h2")
     refused("allow_delete = true", "plan", "-destroy")
     edit('"3GiB"', '"1GiB"')
-    assert "would refuse this change now: a disk cannot shrink" in tofu("plan")
+    assert "would refuse this change now: disks.0.size: a disk cannot shrink" in tofu("plan")
     refused("a disk cannot shrink", "apply", "-auto-approve")
     edit('"1GiB"', '"3GiB"')
     edit('"30 2 * * *"', '"30 25 * * *"')
@@ -213,6 +263,29 @@ def safety():
     apply({VM: "create"})
     assert orders_inode() == inode
 
+    step("a volume that the guest has not released is not replaced by an empty one")
+    original = Path("main.tf").read_text()
+    edit(original[original.index("  disks {") : original.index("  networks {")], "")
+    tofu("apply", "-auto-approve")
+    refused("has not released it", "plan")
+    cli("--project shop vm restart db")
+    wait_for("the volume", lambda: "db-orders" in volume_names())
+    Path("main.tf").write_text(original)
+    apply({VM: "update"})
+    assert orders_inode() == inode
+
+
+def new_image():
+    step("an image with a new name replaces the VM and rolls the group")
+    inode = orders_inode()
+    run("qemu-img", "create", "-f", "qcow2", "next.qcow2", "96M")
+    os.environ["TF_VAR_image_source"] = "http://127.0.0.1:8080/next.qcow2"
+    refused("give the new image another `name`", "plan")
+    os.environ["TF_VAR_image_name"] = "next"
+    apply({IMAGE: "create+delete", VM: "delete+create", "novacron_instance_group.web": "update"})
+    [image] = shop("images")
+    assert {vm["spec"]["image"] for vm in shop("vms")} == {image["id"]} and orders_inode() == inode
+
 
 def reimport():
     step("every kind is imported, and the next plan is empty")
@@ -220,7 +293,7 @@ def reimport():
     refused("import it", "apply", "-auto-approve")
     refused("it does not exist", "import", VM, "shop/nothing")
     volume = shop("vm db")["spec"]["disks"][0]["volume"]
-    for address, name in (IMPORT_IDS | {VOLUME: f"shop/{volume}"}).items():
+    for address, name in (IMPORT_IDS | {IMAGE: "shop/next", VOLUME: f"shop/{volume}"}).items():
         tofu("import", address, name)
     tofu("plan", "-detailed-exitcode")
     edit("postgresql", "mariadb")
@@ -248,10 +321,7 @@ def extra():
     # Only `allow_delete` differs, which the cluster does not store.
     apply({"novacron_volume.scratch": "update"})
 
-    step("another image replaces a VM, and a VM that cannot be placed is tainted")
-    edit("data.novacron_image.upload.id", '"' + "ab" * 32 + '"', "extra.tf")
-    assert plan() == {"novacron_vm.spare": "delete+create"}
-    edit('"' + "ab" * 32 + '"', "data.novacron_image.upload.id", "extra.tf")
+    step("a VM that cannot be placed is tainted after a timeout or Ctrl-C")
     Path("pending.tf").write_text(
         'provider "novacron" {\n alias = "hasty"\n timeout = "1s"\n}\n'
         'resource "novacron_vm" "pending" {\n provider = novacron.hasty\n name = "pending"\n cpus = 1\n'
@@ -260,10 +330,18 @@ def extra():
     refused("no host can take the VM", "apply", "-auto-approve")
     assert plan() == {"novacron_vm.pending": "delete+create"}
     edit('"1s"', '"2m"', "pending.tf")
+    known = {vm["id"] for vm in get("vms")}
+    words = ["tofu", "apply", "-auto-approve", "-no-color"]
+    process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True)
+    wait_for("the new VM", lambda: {vm["id"] for vm in get("vms")} - known)
+    os.killpg(process.pid, signal.SIGINT)
+    output, _ = process.communicate(timeout=60)
+    assert "interrupted: operation" in output, output
+    assert plan() == {"novacron_vm.pending": "delete+create"}
 
 
 def destroy():
-    step("destroy removes everything, but no volume that OpenTofu does not manage")
+    step("no replacement deletes data that the new configuration keeps")
     os.environ["TF_VAR_delete_data"] = "true"
     changed = [VM, VOLUME, "novacron_instance_group.web"]
     tofu("apply", "-auto-approve", *(f"-target={address}" for address in changed))
@@ -271,9 +349,17 @@ def destroy():
     edit("= novacron_image.debian.id", "= novacron_image.upload.id")
     refused("first apply the setting", "plan", "-var", "delete_data=false", f"-target={VM}")
     edit("= novacron_image.upload.id", "= novacron_image.debian.id")
+    for address in changed:
+        keep = ["plan", "-var", "delete_data=false"]
+        refused("first apply the setting", *keep, f"-replace={address}")
+        tofu("taint", address)
+        refused("first apply the setting", *keep)
+        tofu("untaint", address)
+
+    step("destroy removes everything, but no volume that OpenTofu does not manage")
     refused("Cannot delete project shop", "destroy", "-auto-approve")
     assert run("tofu", "state", "list").stdout.split() == ["novacron_project.shop"]
-    assert volume_names() == ["db-root", "db-root", "web-1-root", "web-2-root"], volume_names()
+    assert volume_names() == ["db-root"] * 3 + [f"web-{n}-root" for n in range(1, 5)], volume_names()
     for volume in shop("volumes"):
         cli(f"--project shop delete volume {volume['id']}")
     tofu("destroy", "-auto-approve")
@@ -293,5 +379,5 @@ with cluster():
     edit("  cloud_init {", '  stop_timeout = "1s"\n  cloud_init {')
     run(SOURCES / "install.sh", PROVIDER)
     tofu("init")
-    for part in [create, drift, update, safety, reimport, extra, destroy]:
+    for part in [create, mistakes, drift, update, safety, new_image, reimport, extra, destroy]:
         part()

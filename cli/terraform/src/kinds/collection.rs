@@ -10,13 +10,16 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::{Kind, user_data};
-use crate::client::{ApiRequest, Client, RequestBody, is_problem};
-use crate::field;
+use crate::client::{ApiRequest, Client, Problem, RequestBody, is_problem};
 use crate::wire::{self, items, text};
+use crate::{field, interrupt};
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often an update is tried if the object changes between reading and writing it.
 const UPDATE_ATTEMPTS: u32 = 5;
+/// Fields whose validity depends on objects that the same plan may create, change or delete.
+const DEPENDENT_FIELDS: [&str; 6] =
+    ["networks", "volume", "projects", "link", "subnets", "forwards"];
 
 /// The objects of one kind in one project.
 pub struct Collection<'a> {
@@ -35,7 +38,8 @@ pub fn escape(text: &str) -> String {
 impl<'a> Collection<'a> {
     /// Selects the project that `state` names, or else the provider's.
     pub fn new(client: &'a Client, kind: &'static Kind, state: &Value) -> Self {
-        let project = state["project"].as_str().unwrap_or(&client.project).to_owned();
+        let key = if kind.name == "project" { "name" } else { "project" };
+        let project = state[key].as_str().unwrap_or(&client.project).to_owned();
         Self { client, kind, project, warnings: RefCell::default() }
     }
 
@@ -70,7 +74,35 @@ impl<'a> Collection<'a> {
     /// Sends a request. `path` is relative to the collection.
     pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let body = body.map_or(RequestBody::None, RequestBody::Json);
-        self.client.send(&self.request(method, &format!("/{}{path}", self.kind.plural), body))
+        let target = format!("/{}{path}", self.kind.plural);
+        let response = self.client.send(&self.request(method, &target, body));
+        if response.as_ref().is_err_and(|error| is_problem(error, "not-found")) {
+            self.check_visible()?;
+        }
+        response
+    }
+
+    /// Fails if the project may be hidden from the caller. The API then also responds with
+    /// `not-found`, which must not be taken for a deletion.
+    fn check_visible(&self) -> Result<()> {
+        if !self.kind.has_outer("project") && self.kind.name != "project" {
+            return Ok(());
+        }
+        let ask = |route: &str| {
+            let target = format!("/auth/{route}project={}", escape(&self.project));
+            let (method, body) = (Method::GET, RequestBody::None);
+            self.client.send(&ApiRequest { method, target, body, etag: None })
+        };
+        // A role in the project reveals its objects, even without the permission `read projects`.
+        ensure!(
+            ask("can-i?verb=read&kind=projects&")?["allowed"] == true
+                || self.kind.has_outer("project")
+                    && items(&ask("permissions?")?["project"]).next().is_some(),
+            "project {} is not visible to this token; use a token with access to it, or, if the \
+             project was deleted, run `tofu state rm`",
+            self.project
+        );
+        Ok(())
     }
 
     pub fn get(&self, id_or_name: &str) -> Result<Option<Value>> {
@@ -138,12 +170,36 @@ impl<'a> Collection<'a> {
         self.call(Method::PUT, &format!("/{}?dry_run=true", text(&view["id"])), Some(manifest))
     }
 
+    fn is_known(&self, planned: &Value) -> bool {
+        let names = self.kind.spec.iter().map(|field| field.name);
+        names.chain(["name", "project", "labels"]).all(|name| wire::is_known(&planned[name]))
+    }
+
+    /// Tries a creation as a dry run, if its values are known.
+    ///
+    /// # Errors
+    /// If the API rejects a field for a cause that no other change in the plan can remove.
+    pub fn preview_create(&self, planned: &Value) -> Result<()> {
+        // A dry run in a project that does not exist yet would be logged as a denied write.
+        if !self.is_known(planned) || self.call(Method::GET, "?limit=1", None).is_err() {
+            return Ok(());
+        }
+        let is_final = |problem: &Problem| {
+            let mut errors = problem.errors.iter();
+            problem.code == "invalid-request"
+                && errors.any(|it| !it.steps().any(|step| DEPENDENT_FIELDS.contains(&step)))
+        };
+        match self.call(Method::POST, "?dry_run=true", Some(&self.manifest(planned, &Value::Null)))
+        {
+            Err(error) if error.downcast_ref().is_some_and(is_final) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Warns about the side effects of a planned update. A refusal is also only a warning, because
     /// another change in the same plan, such as a higher quota, may remove its cause.
     pub fn preview(&self, prior: &Value, planned: &Value) {
-        let is_known = wire::is_known(&self.manifest(planned, &Value::Null))
-            && self.kind.spec.iter().all(|field| wire::is_known(&planned[field.name]));
-        if !is_known || !self.needs_put(prior, planned) {
+        if !self.is_known(planned) || !self.needs_put(prior, planned) {
             return;
         }
         let Ok(Some(view)) = self.get(text(&prior["id"])) else { return };
@@ -187,10 +243,11 @@ impl<'a> Collection<'a> {
     /// Calls `pending` until it no longer returns what it is waiting for.
     ///
     /// # Errors
-    /// If `pending` fails, or the provider's timeout passes.
+    /// If `pending` fails, the provider's timeout passes, or the user presses Ctrl-C.
     pub fn poll(&self, mut pending: impl FnMut() -> Result<Option<String>>) -> Result<()> {
         let (started, timeout) = (Instant::now(), self.client.timeout);
         while let Some(reason) = pending()? {
+            ensure!(!interrupt::is_requested(), "interrupted: {reason}");
             ensure!(started.elapsed() < timeout, "timeout after {} s: {reason}", timeout.as_secs());
             thread::sleep(POLL_INTERVAL);
         }

@@ -70,6 +70,10 @@ fn wait_for_instances(api: &Collection<'_>, state: &Value) -> Result<()> {
 }
 
 impl Lifecycle for GroupLifecycle {
+    fn validate(&self, config: &Value) -> Result<()> {
+        vm::KIND.lifecycle.validate(&config["template"])
+    }
+
     fn finish_create(&self, api: &Collection<'_>, state: &Value) -> Result<()> {
         wait_for_instances(api, state)
     }

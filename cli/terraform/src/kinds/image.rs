@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::collection::{Collection, escape};
-use super::{ID, IN_PROJECT, Kind, LABELS, Lifecycle, NAME};
+use super::{ID, IN_PROJECT, Kind, LABELS, Lifecycle, NAME, group};
 use crate::client::{self, RequestBody};
 use crate::field::Shape::Text;
 use crate::field::{IMPORTED, flag, optional};
@@ -63,6 +63,10 @@ fn verify(path: &Path, checksum: &str) -> Result<()> {
 impl Lifecycle for ImageLifecycle {
     fn validate(&self, config: &Value) -> Result<()> {
         let (source, file) = (&config["source"], &config["file"]);
+        // `-generate-config-out` copies both from the state of an imported image.
+        if source == IMPORTED && file == IMPORTED {
+            return Ok(());
+        }
         let is_known = wire::is_known(source) && wire::is_known(file);
         ensure!(!is_known || source.is_null() != file.is_null(), "set either `source` or `file`");
         Ok(())
@@ -76,6 +80,30 @@ impl Lifecycle for ImageLifecycle {
             }
             view
         }))
+    }
+
+    /// Imports have no dry run.
+    fn check_create(&self, _: &Collection<'_>, planned: &Value) -> Result<()> {
+        ensure!(
+            ["source", "file", "checksum"].iter().all(|name| planned[name] != IMPORTED),
+            "remove the values `{IMPORTED}`, and set `source` or `file`"
+        );
+        Ok(())
+    }
+
+    /// An image that keeps its name must be deleted first, which a group prevents.
+    fn check_replace(&self, api: &Collection<'_>, prior: &Value, planned: &Value) -> Result<()> {
+        let is_user = |group: &Value| group["spec"]["template"]["image"] == prior["id"];
+        if ["project", "name"].iter().all(|name| planned[name] == prior[name])
+            && let Some(group) = api.sibling(&group::KIND).find(is_user)?
+        {
+            bail!(
+                "instance group {} uses it; give the new image another `name`, and set \
+                 `lifecycle {{ create_before_destroy = true }}`",
+                text(&group["name"])
+            );
+        }
+        Ok(())
     }
 
     fn create(&self, api: &Collection<'_>, planned: &Value) -> Result<Value> {

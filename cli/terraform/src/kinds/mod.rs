@@ -72,6 +72,16 @@ pub trait Lifecycle: Sync {
         api.get(text(&state["id"]))
     }
 
+    /// Refuses the plan for a new object if its creation is certain to fail.
+    fn check_create(&self, api: &Collection<'_>, planned: &Value) -> Result<()> {
+        api.preview_create(planned)
+    }
+
+    /// Refuses a replacement that would fail after Terraform has destroyed something.
+    fn check_replace(&self, _api: &Collection<'_>, _prior: &Value, _planned: &Value) -> Result<()> {
+        Ok(())
+    }
+
     /// Starts to create an object. Returns its view, or a response with an operation.
     fn create(&self, api: &Collection<'_>, planned: &Value) -> Result<Value> {
         api.call(Method::POST, "", Some(&api.manifest(planned, &Value::Null)))

@@ -1,20 +1,24 @@
 //! `novacron_vm`, and the VM spec that it shares with instance groups.
 
-use anyhow::Result;
+use std::time::Instant;
+
+use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::collection::Collection;
 use super::{ID, IN_PROJECT, Kind, Lifecycle, NAME, volume};
 use crate::field::Shape::{
-    Address, Blocks, Bool, Duration, List, Map, Number, OptionalBlock, Secret, Section, Set, Size,
-    Text,
+    Address, Blocks, Bool, Choice, Duration, ImageId, List, Map, Number, OptionalBlock, Secret,
+    Section, Set, Size, Text,
 };
 use crate::field::{Field, Shape, defaulted, flag, labels, optional, output, required};
-use crate::wire::{UNKNOWN, text};
+use crate::wire::{UNKNOWN, items, text};
 
 pub const DISK_SIZE: Shape = Size(512);
 const MEMORY_SIZE: Shape = Size(1 << 20);
+/// How long a cloud host may take to report the addresses of a new VM.
+const ADDRESS_TIMEOUT_S: u64 = 120;
 
 pub const KIND: Kind = Kind {
     name: "vm",
@@ -41,7 +45,7 @@ pub const KIND: Kind = Kind {
 
 /// Device addresses are left out: the API assigns them, and keeps them in an update.
 pub const SPEC: &[Field] = &[
-    optional("image", Text).note("Id of the boot image."),
+    optional("image", ImageId).note("Id of the boot image."),
     required("cpus", Number),
     required("memory", MEMORY_SIZE),
     optional("disk", DISK_SIZE),
@@ -52,30 +56,34 @@ pub const SPEC: &[Field] = &[
     optional("memory_max", MEMORY_SIZE),
     optional("cpu_model", Text),
     optional("machine", Text),
-    defaulted("firmware", Text, r#""default""#),
-    defaulted("os", Text, r#""linux""#),
+    defaulted("firmware", Choice(&["default", "uefi", "bios"]), r#""default""#),
+    defaulted("os", Choice(&["linux", "windows", "generic"]), r#""linux""#),
     optional("secure_boot", Bool),
     optional("tpm", Bool),
     optional("hyperv", Bool),
-    optional("clock", Text),
-    optional("display", Text),
-    optional("video", Text),
+    optional("clock", Choice(&["utc", "localtime"])),
+    optional("display", Choice(&["none", "vnc"])),
+    optional("video", Choice(&["vga", "virtio", "qxl", "cirrus", "vmvga", "bochs"])),
     flag("sound"),
-    defaulted("scsi_controller", Text, r#""virtio-scsi""#),
+    defaulted(
+        "scsi_controller",
+        Choice(&["virtio-scsi", "vmpvscsi", "lsilogic", "lsisas1068"]),
+        r#""virtio-scsi""#,
+    ),
     defaulted("boot_order", List(&Text), r#"["disk", "cdrom"]"#),
     optional("start_order", Number),
     defaulted("start_delay_s", Number, "0"),
     defaulted("stop_timeout", Duration, r#""2m""#),
     defaulted("priority", Number, "0"),
     defaulted("on_disconnect", Duration, r#""keep""#),
-    defaulted("on_drift", Text, r#""reconcile""#),
-    defaulted("ha", Text, r#""none""#),
+    defaulted("on_drift", Choice(&["reconcile", "adopt"]), r#""reconcile""#),
+    defaulted("ha", Choice(&["none", "restart", "recreate", "restore"]), r#""none""#),
     optional("replicate", Duration),
     optional("rpo", Duration),
     flag("delete_protection"),
     optional("root", Section(&[BUS, CACHE, POOL, LIMITS])),
     optional("disks", Blocks(DISK)),
-    optional("cdroms", Blocks(&[optional("image", Text).note("Id of an ISO image.")])),
+    optional("cdroms", Blocks(&[optional("image", ImageId).note("Id of an ISO image.")])),
     optional("networks", Blocks(NIC))
         .note("One block per NIC. An empty block selects the default network."),
     optional("cloud_init", Section(CLOUD_INIT)),
@@ -84,8 +92,12 @@ pub const SPEC: &[Field] = &[
     optional("topology", OptionalBlock(TOPOLOGY)),
 ];
 
-const BUS: Field = optional("bus", Text);
-const CACHE: Field = defaulted("cache", Text, r#""writeback""#);
+const BUS: Field = optional("bus", Choice(&["virtio", "scsi", "sata", "ide"]));
+const CACHE: Field = defaulted(
+    "cache",
+    Choice(&["writeback", "none", "writethrough", "directsync", "unsafe"]),
+    r#""writeback""#,
+);
 const POOL: Field = optional("pool", Text);
 const LIMITS: Field =
     optional("limits", Section(&[optional("iops", Number), optional("bytes_per_second", Size(1))]));
@@ -106,7 +118,7 @@ const NIC: &[Field] = &[
     optional("libvirt_network", Text),
     optional("vlan", Number),
     optional("mac", Address),
-    optional("model", Text),
+    optional("model", Choice(&["virtio", "e1000e", "e1000", "vmxnet3", "rtl8139"])),
     defaulted("addresses", Set(&Address), "[]"),
     flag("allow_spoofing"),
 ];
@@ -122,7 +134,7 @@ const CLOUD_INIT: &[Field] = &[
 
 const PLACEMENT: &[Field] = &[
     optional("policy", Text),
-    defaulted("cloud", Text, r#""never""#),
+    defaulted("cloud", Choice(&["never", "overflow", "explicit"]), r#""never""#),
     flag("preempt"),
     flag("preemptible"),
     defaulted("rebalance", Bool, "true"),
@@ -133,12 +145,12 @@ const PLACEMENT: &[Field] = &[
 ];
 
 const SELECTOR: Field = required("selector", Map(&Text));
-const DOMAIN: Field = defaulted("topology", Text, r#""host""#);
+const DOMAIN: Field = defaulted("topology", Choice(&["host", "rack", "site"]), r#""host""#);
 const WEIGHT: Field = optional("weight", Number);
 
 const DEDICATED: &[Field] = &[
     flag("cpus"),
-    optional("hugepages", Text),
+    optional("hugepages", Choice(&["2MiB", "1GiB"])),
     optional("numa_nodes", Number),
     defaulted("devices", Map(&Number), "{}"),
 ];
@@ -148,12 +160,25 @@ const TOPOLOGY: &[Field] = &[defaulted("cores", Number, "1"), defaulted("threads
 struct VmLifecycle;
 
 impl Lifecycle for VmLifecycle {
+    fn validate(&self, config: &Value) -> Result<()> {
+        let may_use_cloud = !matches!(text(&config["placement"]["cloud"]), "" | "never" | UNKNOWN);
+        ensure!(
+            !may_use_cloud || config["networks"] != json!([]),
+            "a VM with `placement.cloud` needs one NIC with default settings; add `networks {{}}`"
+        );
+        Ok(())
+    }
+
     fn fetch(&self, api: &Collection<'_>, state: &Value) -> Result<Option<Value>> {
         Ok(api.get(text(&state["id"]))?.map(|mut view| {
             view["running"] = (view["target"] != "stopped").into();
             view["host"] = view["host"]["name"].clone();
             view
         }))
+    }
+
+    fn check_replace(&self, api: &Collection<'_>, prior: &Value, planned: &Value) -> Result<()> {
+        volume::check_replaced_vm(api, prior, planned)
     }
 
     fn create(&self, api: &Collection<'_>, planned: &Value) -> Result<Value> {
@@ -163,6 +188,21 @@ impl Lifecycle for VmLifecycle {
         }
         body["start"] = if planned["running"] == true { "start" } else { "leave-stopped" }.into();
         api.call(Method::POST, "", Some(&body))
+    }
+
+    /// Waits for the addresses of a VM on a cloud host, which are reported after its start.
+    fn finish_create(&self, api: &Collection<'_>, state: &Value) -> Result<()> {
+        let started = Instant::now();
+        api.poll(|| {
+            let view = api.get(text(&state["id"]))?.unwrap_or_default();
+            let is_in_cloud =
+                state["placement"]["cloud"] == "explicit" || view["on_cloud_host"] == true;
+            let is_pending = is_in_cloud
+                && state["running"] == true
+                && items(&view["addresses"]).next().is_none()
+                && started.elapsed().as_secs() < ADDRESS_TIMEOUT_S;
+            Ok(is_pending.then(|| "the cloud has reported no address".to_owned()))
+        })
     }
 
     fn plan_outputs(&self, prior: &Value, planned: &mut Value) {
@@ -200,6 +240,11 @@ impl Lifecycle for VmLifecycle {
 
     fn delete(&self, api: &Collection<'_>, state: &Value) -> Result<()> {
         let keep_disks = state["delete_disks"] != true;
-        api.delete(text(&state["id"]), &format!("?keep_disks={keep_disks}"))
+        match api.delete(text(&state["id"]), &format!("?keep_disks={keep_disks}")) {
+            Err(error) if error.to_string().contains("does not support volumes") => {
+                bail!("a cloud host cannot keep disks; first set `delete_disks = true` and apply")
+            }
+            result => result,
+        }
     }
 }

@@ -3,11 +3,13 @@
 //! An attached volume becomes a disk of its VM, and the API no longer lists it. When it is detached,
 //! it gets a new id and the name `VM-DISK`, on the host where the VM then is. The state therefore
 //! records where it is attached, and its name, host and pool are not checked for drift.
+//!
+//! A volume that cannot be found may still exist under another id, so it never counts as deleted.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
@@ -95,6 +97,40 @@ fn find_successor(api: &Collection<'_>, vm: &str, disk: &str) -> Result<Option<V
     }
 }
 
+/// Checks that [`follow_replaced_vm`] will find each volume that the VM `planned` takes over.
+pub fn check_replaced_vm(api: &Collection<'_>, prior: &Value, planned: &Value) -> Result<()> {
+    for old in items(&prior["disks"]).filter(|disk| disk["volume"].is_string()) {
+        let id = &old["volume"];
+        let Some(new) = items(&planned["disks"]).find(|it| it["volume"] == *id) else { continue };
+        ensure!(
+            planned["name"] == prior["name"] && new["name"] == old["name"],
+            "its volumes are found by the names of the VM and disk; rename and replace it in \
+             separate applies"
+        );
+        let name = detached_name(text(&prior["name"]), text(&old["name"]));
+        if let Some(other) = api.sibling(&KIND).find(|it| it["name"] == name && it["id"] != *id)? {
+            bail!(
+                "its volume would get the name {name}, which volume {} already has; first rename \
+                 the VM, or delete that volume if you do not need its data",
+                text(&other["id"])
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Explains how to recover a volume that the provider cannot find.
+fn recovery_help(project: &str, id: &str) -> String {
+    format!(
+        "volume {id} was not found, but its data may still exist: a detached volume gets a new id \
+         and the name VM-DISK.\n\
+         - If a running guest has not released it, run `novacron vm restart` and try again.\n\
+         - If `novacron volume list --project {project}` shows it, run `tofu state rm ADDRESS` and \
+         `tofu import ADDRESS {project}/ID`.\n\
+         - If it was deleted, run `tofu state rm ADDRESS`"
+    )
+}
+
 /// Gives a `disk` of the new VM `vm` the id that its volume got when the VM's predecessor was
 /// deleted. The plan still has the old id.
 pub fn follow_replaced_vm(api: &Collection<'_>, vm: &str, disk: &mut Value) -> Result<()> {
@@ -110,9 +146,16 @@ pub fn follow_replaced_vm(api: &Collection<'_>, vm: &str, disk: &mut Value) -> R
 
 impl Lifecycle for VolumeLifecycle {
     fn fetch(&self, api: &Collection<'_>, state: &Value) -> Result<Option<Value>> {
-        let mut found = find(api, text(&state["id"]))?;
+        let (id, is_import) = (text(&state["id"]), state["name"].is_null());
+        let help = || recovery_help(&api.project, id);
+        let mut found = find(api, id)?;
         if let (None, Some((vm, disk))) = (&found, text(&state["attached_to"]).split_once('/')) {
-            found = find_successor(api, vm, disk)?;
+            found = find_successor(api, vm, disk).with_context(help)?;
+        }
+        ensure!(found.is_some() || is_import, help());
+        // The name that a volume got when it was detached must not cause its replacement.
+        if let Some(volume) = found.as_mut().filter(|it| is_import && it["id"] == id) {
+            volume["name"] = IMPORTED.into();
         }
         // Never mistake an older volume for this one, because it could then be deleted.
         if let Some(volume) = &mut found
