@@ -87,11 +87,14 @@ fn groups(vm: &VmView) -> Vec<String> {
 }
 
 fn variables(vm: &VmView) -> Value {
+    // Ansible reads keys such as `__ansible_type` as type markers, and rejects the whole inventory.
+    let labels: BTreeMap<_, _> =
+        vm.meta.labels.iter().filter(|(key, _)| !key.starts_with("__ansible")).collect();
     let mut variables = json!({
         "novacron_id": vm.meta.id,
         "novacron_name": vm.meta.name,
         "novacron_project": vm.meta.project,
-        "novacron_labels": vm.meta.labels,
+        "novacron_labels": labels,
         "novacron_status": vm.state,
         "novacron_host": vm.host.as_ref().map(|host| &host.name),
         "novacron_addresses": vm.addresses,
@@ -113,13 +116,14 @@ mod tests {
     fn run(options: &str) -> (CliResult<Value>, String) {
         let authority = FakeAuthority::new();
         let member = authority.member(|_, _| {
-            let pending = with_meta(json!({
+            let mut pending = with_meta(json!({
                 "id": "0192ab00-0000-7000-8000-000000000001", "name": "web-1",
                 "spec": { "cpus": 1, "memory": 536_870_912, "image": "ab".repeat(32) },
                 "target": "running", "observed": { "kind": "absent" }, "state": "pending",
                 "created_at": "2026-11-21T08:40:00.000Z",
             }));
             let mut running = pending.clone();
+            pending["labels"] = json!({ "__ansible_type": "x" });
             running["project"] = json!("shop-eu");
             running["state"] = json!("running");
             running["labels"] = json!({ "app.io/tier": "web", "instance-group": "front-end" });
@@ -141,7 +145,7 @@ mod tests {
         let pending = json!({ "hosts": ["web-1.default"] });
         let running = json!({ "hosts": ["web-1.shop-eu"] });
         let expected = json!({
-            "project_default": pending, "status_pending": pending,
+            "project_default": pending, "status_pending": pending, "label___ansible_type_x": pending,
             "project_shop_eu": running, "status_running": running, "host_h1": running,
             "instance_group_front_end": running, "label_app_io_tier_web": running,
         });
@@ -149,6 +153,12 @@ mod tests {
         assert_eq!(meta["hostvars"]["web-1.shop-eu"]["ansible_host"], "192.0.2.5");
         assert_eq!(meta["hostvars"]["web-1.default"]["novacron_status"], "pending");
         assert_eq!(meta["hostvars"]["web-1.default"].get("ansible_host"), None);
+    }
+
+    #[test]
+    fn label_keys_that_ansible_reserves_are_omitted() {
+        assert_eq!(run("--host web-1.default").0.unwrap()["novacron_labels"], json!({}));
+        assert_eq!(run("--host web-1.shop-eu").0.unwrap()["novacron_labels"]["app.io/tier"], "web");
     }
 
     #[test]
