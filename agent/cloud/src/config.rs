@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use novacron_agent::config::Config;
 use novacron_daemon::config::ConfigError;
+use novacron_protocol::limits::MEMORY_MIN;
 use novacron_protocol::scheduling::cloud::{InstanceType, OFFER_ENTRIES_MAX};
 use novacron_protocol::scheduling::cost::Money;
 use novacron_protocol::vm::LocalName;
@@ -103,6 +104,18 @@ impl CloudSettings {
                 return Err(format!("cloud.{key} must have 1 to {OFFER_ENTRIES_MAX} entries"));
             }
         }
+        if self.consistency_window_s == 0 {
+            return Err("cloud.consistency_window_s must be at least 1".to_owned());
+        }
+        let types = self.instance_types.iter().map(|it| ("instance_types", it.cpus, it.memory));
+        for (key, cpus, memory) in types.chain([("limits", self.limits.cpus, self.limits.memory)]) {
+            if cpus.0 == 0 || memory < MEMORY_MIN {
+                return Err(format!(
+                    "cloud.{key} needs at least 1 CPU and {MEMORY_MIN} of memory; write sizes \
+                     with a unit, such as \"2GiB\""
+                ));
+            }
+        }
         let mut names = BTreeSet::new();
         match self.instance_types.iter().find(|it| !names.insert(&it.name)) {
             Some(twice) => Err(format!("cloud.instance_types lists {} twice", twice.name)),
@@ -140,6 +153,9 @@ mod tests {
             ("[\"default\"]", "[]", "projects"),
             ("\"t3.large\"", "\"t3.small\"", "t3.small twice"),
             ("# endpoint = \"https:", "endpoint = \"http:", "endpoint"),
+            ("# consistency_window_s = 600", "consistency_window_s = 0", "consistency_window_s"),
+            ("\"2GiB\"", "2", "instance_types"),
+            ("\"128GiB\"", "128", "limits"),
             ("# timeout_s = 10", "timeout_s = 0", "timeout_s"),
             ("# timeout_s = 10", "secret_access_key = \"x\"", "secret_access_key"),
         ] {
