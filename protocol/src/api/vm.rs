@@ -158,6 +158,9 @@ pub struct VmView {
     pub restore: Option<RestoreView>,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
+    /// Whether `host` is a cloud host. The cloud then provides the VM's NIC.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_cloud_host: bool,
     pub observed: ObservedView,
     /// One-word status of the VM, derived from its requested state, its placement and the state
     /// that its host last reported.

@@ -41,6 +41,9 @@ fn restart(vm: &VmView) -> Option<&str> {
 
 /// Lists each NIC's bridge or network, VLAN and addresses.
 fn networks(vm: &VmView) -> Option<String> {
+    if vm.on_cloud_host {
+        return Some("provided by the cloud".to_owned());
+    }
     let nic = |(at, nic): (usize, &Nic)| {
         if let Some(port) = vm.ports.iter().find(|port| Some(port.slot) == nic.slot) {
             let words = [port.network.to_string(), port.mac.to_string()].into_iter();

@@ -56,6 +56,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         preempted: vm.status.preemption.is_some(),
         restore: state.restore_progress(vm),
         host: host.map(host_ref),
+        on_cloud_host: host.is_some_and(|host| host.cloud().is_some()),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
         restart_reason: Some(vm.restart_reason().to_owned()).filter(|reason| !reason.is_empty()),
