@@ -86,6 +86,28 @@ impl CloudInit {
         line.trim_start().chars().next().is_none_or(|first| first == '#')
     }
 
+    /// Whether a cloud host must wrap the user-data in a cloud-config archive, to add SSH keys or a
+    /// host name.
+    pub fn needs_archive(&self) -> bool {
+        self.hostname.is_some() || self.ssh_keys.iter().any(|line| !Self::is_key_comment(line))
+    }
+
+    /// Returns an error message if the plain user-data needs an archive, but has a format that
+    /// cloud-init ignores there (`findings/cloud-init-archive-include.sh`).
+    pub fn archive_error(&self) -> Option<String> {
+        /// cloud-init looks for the MIME header in this many bytes.
+        const MIME_SEARCH_BYTES: usize = 4096;
+        let text = self.user_data.as_ref().filter(|_| self.needs_archive())?.to_ascii_lowercase();
+        let is_mime = text.find("mime-version:").is_some_and(|at| at < MIME_SEARCH_BYTES);
+        let mut headers = ["#include", "#cloud-config-archive"].into_iter();
+        let header = headers.find(|header| text.trim_start().starts_with(header));
+        let format = header.or(is_mime.then_some("MIME"))?;
+        Some(format!(
+            "cannot combine {format} user-data with SSH keys or a host name on cloud hosts; set \
+             them in the user-data"
+        ))
+    }
+
     /// Returns the path and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(String, String)> {
         let invalid = |field: &str, message: String| Some((field.to_owned(), message));

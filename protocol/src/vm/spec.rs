@@ -401,9 +401,15 @@ impl VmSpec {
         ];
         let changed = self.changed_fields(&plain).filter(|field| !SUPPORTED.contains(field));
         for field in changed.chain(nested.into_iter().flatten()) {
-            let message = "is not supported on cloud hosts; leave it at its default, or set \
-                placement.cloud to `never`";
-            errors.push(field, message);
+            let problem = match field {
+                "networks" => "must be exactly one NIC with default settings on cloud hosts",
+                _ => "is not supported on cloud hosts",
+            };
+            let hint = "leave it at its default, or set placement.cloud to `never`";
+            errors.push(field, format!("{problem}; {hint}"));
+        }
+        if let Some(message) = self.cloud_init.archive_error() {
+            errors.push("cloud_init/user_data", message);
         }
     }
 
