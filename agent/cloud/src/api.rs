@@ -99,7 +99,7 @@ pub struct LaunchRequest<'a> {
     pub instance_type: &'a str,
     /// Minimum size of the root disk. The image's size applies if it is larger.
     pub disk: Option<ByteCount>,
-    pub user_data: Option<&'a str>,
+    pub user_data: Option<&'a [u8]>,
 }
 
 impl fmt::Debug for LaunchRequest<'_> {

@@ -22,7 +22,8 @@ use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState, ShutoffReason};
 use novacron_daemon::Clock;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
-use novacron_protocol::scheduling::cloud::{CloudCredentials, CloudOffer};
+use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::scheduling::cloud::{CloudCredentials, CloudOffer, OFFER_ENTRIES_MAX};
 use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskRetention, TargetState};
 use novacron_protocol::{ByteCount, Digest, HostId, Name, VmId};
 use parking_lot::Mutex;
@@ -67,6 +68,8 @@ struct VolatileState {
     /// The ids of the instances that carry this host's tag but belong to none of its VMs.
     strays: BTreeSet<String>,
     listing_error: Option<String>,
+    /// When the deletion of each VM first found its instance unlisted.
+    unlisted_since: BTreeMap<VmId, Instant>,
 }
 
 /// Excludes other calls for one VM until it is dropped.
@@ -102,7 +105,10 @@ impl CloudHypervisor {
             user_data_max: traits
                 .user_data_max
                 .saturating_sub(ByteCount(user_data::OVERHEAD_BYTES)),
+            error: None,
+            stray_instances: Vec::new(),
         };
+        let listing_error = Some("the cloud has not answered yet".to_owned());
         Ok(Self {
             api,
             host,
@@ -112,7 +118,7 @@ impl CloudHypervisor {
             records: RecordStore::open(data_dir).map_err(storage)?,
             sink,
             desired: Mutex::default(),
-            memory: Mutex::default(),
+            memory: Mutex::new(VolatileState { listing_error, ..VolatileState::default() }),
         })
     }
 
@@ -156,7 +162,7 @@ impl CloudHypervisor {
         let attempt = || self.find(InstanceFilter::Host(self.host), records.values());
         let mut listed = attempt();
         for delay in LISTING_RETRIES {
-            if matches!(listed, Err(CloudError::Temporary(_))) {
+            if matches!(listed, Err(CloudError::Temporary(_) | CloudError::Uncertain(_))) {
                 std::thread::sleep(delay);
                 listed = attempt();
             }
@@ -180,12 +186,16 @@ impl CloudHypervisor {
         Ok((record, instance))
     }
 
-    /// Records the id of the instance of `vm`, unless the VM is being deleted and has no record.
+    /// Records the instance of `vm`, unless the VM is being deleted and has no record.
     fn remember(&self, vm: VmId, instance: &Instance) -> HypervisorResult<()> {
         let is_wanted = self.desired_vm(vm).is_some_and(|it| it.target != TargetState::Absent);
+        let is_terminated = instance.state == InstanceState::Terminated;
         let change = |record: &mut Option<InstanceRecord>| match record {
             Some(record) if record.token == instance.token && record.instance.is_none() => {
                 record.instance = Some(instance.id.clone());
+            }
+            Some(record) if record.instance.as_ref() == Some(&instance.id) => {
+                record.is_terminated |= is_terminated;
             }
             None if is_wanted => {
                 *record = Some(InstanceRecord {
@@ -193,6 +203,7 @@ impl CloudHypervisor {
                     instance_type: instance.instance_type.clone(),
                     requested_at: None,
                     instance: Some(instance.id.clone()),
+                    is_terminated,
                 });
             }
             _ => {}
@@ -244,13 +255,8 @@ impl CloudHypervisor {
         let image = self.offer.images.get(&name).ok_or_else(|| {
             HypervisorError::Refused(format!("the cloud agent's configuration has no image {name}"))
         })?;
-        let user_data = user_data::render(&desired.spec.cloud_init);
-        let (len, max) =
-            (user_data.as_ref().map_or(0, String::len), self.api.traits().user_data_max);
-        if len as u64 > max.0 {
-            let text = format!("the user-data has {len} bytes, but the cloud accepts only {max}");
-            return Err(HypervisorError::Refused(text));
-        }
+        let user_data =
+            user_data::render(&desired.spec.cloud_init, self.api.traits().user_data_max)?;
         let request = LaunchRequest {
             token: &record.token,
             host: self.host,
@@ -295,19 +301,34 @@ impl CloudHypervisor {
         Ok(false)
     }
 
-    /// Terminates the instance of `vm`. Succeeds only if no instance of it can appear later.
+    /// Terminates the instance of `vm`. Is busy while an instance of it may still appear.
     fn terminate(&self, vm: VmId) -> HypervisorResult<()> {
         let (record, instance) = self.look_up(vm)?;
-        let id = match (instance, record.filter(|it| it.may_be_hidden(self.window))) {
-            (Some(instance), _) if instance.state != InstanceState::Terminated => instance.id,
-            (None, Some(record)) => record.instance.ok_or_else(|| {
+        match (instance, record) {
+            (Some(instance), _) if instance.state != InstanceState::Terminated => {
+                self.change(&instance.id, InstanceChange::Terminate)?;
+                tracing::info!(%vm, instance = instance.id, "instance terminated");
+                Ok(())
+            }
+            (None, Some(InstanceRecord { instance: Some(id), is_terminated: false, .. })) => {
+                self.wait_for_unlisted(vm, &id)
+            }
+            (None, Some(record)) if !record.is_terminated && record.may_be_hidden(self.window) => {
                 let text = "waiting to see whether an unanswered request has launched an instance";
-                HypervisorError::Busy(text.to_owned())
-            })?,
-            _ => return Ok(()),
-        };
-        self.change(&id, InstanceChange::Terminate)?;
-        tracing::info!(%vm, instance = id, "instance terminated");
+                Err(HypervisorError::Busy(text.to_owned()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Delays a deletion, because the instance `id` may be new or in another account. The delay
+    /// ends, because the instance may also have been terminated while the agent was stopped.
+    fn wait_for_unlisted(&self, vm: VmId, id: &str) -> HypervisorResult<()> {
+        let since = *self.memory.lock().unlisted_since.entry(vm).or_insert_with(Instant::now);
+        if since.elapsed() < self.window {
+            return Err(HypervisorError::Busy(unlisted(id)));
+        }
+        tracing::warn!(%vm, instance = id, "deleting a VM whose instance is not listed");
         Ok(())
     }
 
@@ -337,7 +358,7 @@ impl CloudHypervisor {
         }
     }
 
-    /// Logs the instances that carry this host's tag but are not `listed` for a VM.
+    /// Records and logs the instances that carry this host's tag but are not `listed` for a VM.
     fn report_strays(&self, found: &[Instance], listed: &BTreeMap<VmId, Instance>) {
         let owned: BTreeSet<&String> = listed.values().map(|it| &it.id).collect();
         let live = found.iter().filter(|it| it.state != InstanceState::Terminated);
@@ -435,6 +456,7 @@ impl Hypervisor for CloudHypervisor {
                     instance_type,
                     requested_at: None,
                     instance: None,
+                    is_terminated: false,
                 });
             }
         };
@@ -458,8 +480,9 @@ impl Hypervisor for CloudHypervisor {
                 InstanceState::Terminated => return Err(lost(&instance.id, &instance.reason)),
             },
             (None, None) => self.launch(vm, &record)?,
+            (None, Some(id)) if record.is_terminated => return Err(lost(id, "")),
             (None, Some(_)) if record.may_be_hidden(self.window) => {}
-            (None, Some(id)) => return Err(lost(id, "the account and region do not list it")),
+            (None, Some(id)) => return Err(HypervisorError::Refused(unlisted(id))),
         }
         self.set_power(vm, InstanceState::Running);
         (self.sink)(HypervisorEvent::Domain(vm));
@@ -486,6 +509,7 @@ impl Hypervisor for CloudHypervisor {
             self.terminate(vm)?;
         }
         self.memory.lock().power.remove(&vm);
+        self.memory.lock().unlisted_since.remove(&vm);
         self.records.update(vm, |record| *record = None).map_err(storage)
     }
 
@@ -520,7 +544,14 @@ impl Hypervisor for CloudHypervisor {
 
 impl CloudDriver for CloudHypervisor {
     fn offer(&self) -> CloudOffer {
-        self.offer.clone()
+        let memory = self.memory.lock();
+        let shorten = |text: &String| text.chars().take(TEXT_LEN_MAX / size_of::<char>()).collect();
+        let strays = memory.strays.iter().filter_map(|id| id.parse().ok());
+        CloudOffer {
+            error: memory.listing_error.as_ref().map(shorten),
+            stray_instances: strays.take(OFFER_ENTRIES_MAX).collect(),
+            ..self.offer.clone()
+        }
     }
 
     fn sync(&self, desired: &DesiredSet) {
@@ -556,6 +587,10 @@ fn storage(error: io::Error) -> HypervisorError {
 
 fn stopping() -> HypervisorError {
     HypervisorError::Busy("waiting for the instance to stop".to_owned())
+}
+
+fn unlisted(id: &str) -> String {
+    format!("instance {id} is not listed; check the credentials and region of the cloud host")
 }
 
 fn lost(id: &str, reason: &str) -> HypervisorError {

@@ -25,6 +25,9 @@ pub(crate) struct InstanceRecord {
     pub(crate) requested_at: Option<Timestamp>,
     /// The id of the instance. Once it is known, the VM is never launched again.
     pub(crate) instance: Option<String>,
+    /// Whether the instance was listed as terminated. A cloud soon stops listing such instances.
+    #[serde(default)]
+    pub(crate) is_terminated: bool,
 }
 
 impl InstanceRecord {

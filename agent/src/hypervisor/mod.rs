@@ -270,7 +270,7 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
 /// What a driver for a cloud needs beyond [`Hypervisor`]. No method blocks.
 pub trait CloudDriver {
-    /// Declares the driver's capabilities, instance types and images.
+    /// Declares the driver's capabilities, instance types and images, and its current problems.
     fn offer(&self) -> CloudOffer;
 
     /// Receives the desired state, with the credentials and user-data, before any task that it

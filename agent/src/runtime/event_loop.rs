@@ -148,6 +148,13 @@ impl Agent {
         }
     }
 
+    /// Reports the problems that a cloud driver found in its latest listing.
+    fn update_cloud(&mut self) {
+        if let Some((inventory, cloud)) = self.inventory.as_mut().zip(self.executor.calls.cloud()) {
+            inventory.cloud = Some(Box::new(cloud.offer()));
+        }
+    }
+
     fn act(&mut self) {
         if let Some(cloud) = self.executor.calls.cloud() {
             cloud.sync(self.core.desired());
@@ -186,6 +193,7 @@ impl Agent {
             LoopInput::Observed(Ok(domains)) => {
                 let reconnected = self.core.hypervisor() == HypervisorHealth::Unreachable;
                 self.core.handle_observed(now, &domains);
+                self.update_cloud();
                 let ids: Vec<VmId> = self.core.vms().map(|(vm, _)| vm.id).collect();
                 self.drift_checks.handle_poll(&ids);
                 if reconnected || !self.described {
@@ -197,6 +205,7 @@ impl Agent {
             LoopInput::Observed(Err(error)) => {
                 self.log_hypervisor_lost(&error);
                 self.core.handle_observe_failed(now);
+                self.update_cloud();
             }
             LoopInput::TaskDone { vm, outcome } => self.handle_task_done(now, vm, outcome),
             LoopInput::Hypervisor(HypervisorEvent::Domain(vm)) => {

@@ -149,7 +149,7 @@ pub struct HostView {
     /// The virtual CPUs, machine types and firmware that the host offers, if it reports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<HostPlatform>,
-    /// What a cloud host offers. Absent for other hosts, and until the credentials have worked.
+    /// What a cloud host offers. Absent for other hosts, and until the agent first connects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud: Option<CloudOffer>,
     /// The secret that holds the credentials of a cloud host.

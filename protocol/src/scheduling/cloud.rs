@@ -10,7 +10,8 @@ use crate::identity::secret::Sealed;
 use crate::vm::LocalName;
 use crate::{ByteCount, ImageId, Name, VcpuCount};
 
-/// Maximum number of instance types, of images and of projects in a [`CloudOffer`].
+/// Maximum number of instance types, of images, of projects and of stray instances in
+/// a [`CloudOffer`].
 pub const OFFER_ENTRIES_MAX: usize = 256;
 /// Maximum size in bytes of a secret that holds the credentials of a cloud host.
 pub const CREDENTIALS_BYTES_MAX: usize = 8 << 10;
@@ -85,6 +86,12 @@ pub struct CloudOffer {
     pub images: BTreeMap<Name, LocalName>,
     /// Maximum total size of a VM's cloud-init settings.
     pub user_data_max: ByteCount,
+    /// Why the agent cannot list the account's instances. The host then gets no new VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The ids of instances that have this host's tag but belong to no VM; at most 256.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stray_instances: Vec<LocalName>,
 }
 
 impl CloudOffer {
@@ -104,7 +111,8 @@ impl CloudOffer {
 
     /// Returns the length of the longest list, which [`OFFER_ENTRIES_MAX`] limits.
     pub fn longest_list(&self) -> usize {
-        self.instance_types.len().max(self.images.len()).max(self.projects.len())
+        let configured = self.instance_types.len().max(self.images.len()).max(self.projects.len());
+        configured.max(self.stray_instances.len())
     }
 }
 
@@ -188,5 +196,8 @@ mod tests {
         assert_eq!(fields("never", extra), Vec::<String>::new());
         let supported = r#""disk": "20GiB", "priority": 3, "cloud_init": {"user_data": "x"}"#;
         assert_eq!(fields("explicit", supported), Vec::<String>::new());
+        let include = r##""cloud_init": {"hostname": "www", "user_data": "#include http://a/"}"##;
+        assert_eq!(fields("explicit", include), ["cloud_init/user_data"]);
+        assert_eq!(fields("never", include), Vec::<String>::new());
     }
 }

@@ -124,6 +124,8 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_dedicated(&inventory.dedicated)?;
     let offered = inventory.cloud.as_deref().map_or(0, CloudOffer::longest_list);
     check_count("entries of a cloud offer", offered, OFFER_ENTRIES_MAX)?;
+    let error = inventory.cloud.as_ref().and_then(|offer| offer.error.as_ref());
+    check_count("error bytes", error.map_or(0, String::len), TEXT_LEN_MAX)?;
     let Some(platform) = &inventory.platform else { return Ok(()) };
     check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;

@@ -174,8 +174,8 @@ impl CloudApi for Ec2 {
         if let Some(subnet) = &self.settings.subnet {
             request.set("SubnetId", subnet);
         }
-        if let Some(text) = launch.user_data {
-            request.set("UserData", BASE64_STANDARD.encode(text));
+        if let Some(bytes) = launch.user_data {
+            request.set("UserData", BASE64_STANDARD.encode(bytes));
         }
         let tags = [
             ("Name", launch.name.to_string()),

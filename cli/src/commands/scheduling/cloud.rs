@@ -15,7 +15,7 @@ use super::rules::joined;
 use crate::client::{Client, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::table::{Cell, Table};
+use crate::output::table::{Cell, Table, Tone};
 use crate::resolve;
 
 #[derive(Debug, Args)]
@@ -111,13 +111,14 @@ pub(crate) fn host_fields(host: &HostView) -> Vec<(&'static str, Cell)> {
     if host.cloud.is_some() || host.credentials.is_some() {
         fields.push(("credentials", Cell::or_dash(host.credentials.as_ref().map(describe_secret))));
     }
-    let Some(CloudOffer { capabilities, projects, instance_types, images, disk_gib_hour, .. }) =
-        &host.cloud
-    else {
-        let waiting = "not reached with these credentials; see the log of the cloud agent";
-        fields.extend(host.credentials.as_ref().map(|_| ("cloud", Cell::new(waiting))));
-        return fields;
-    };
+    let Some(offer) = &host.cloud else { return fields };
+    if let Some(error) = &offer.error {
+        fields.push(("cloud error", Cell::toned(error, Tone::Bad)));
+    }
+    if let Some(ids) = joined(&offer.stray_instances) {
+        fields.push(("stray instances", Cell::toned(ids, Tone::Warn)));
+    }
+    let CloudOffer { capabilities, projects, instance_types, images, disk_gib_hour, .. } = offer;
     fields.push(("capabilities", Cell::or_dash(joined(capabilities))));
     fields.push(("projects", Cell::or_dash(joined(projects))));
     for it in instance_types {

@@ -26,6 +26,8 @@ pub enum CloudConflict {
     Project(Name),
     #[error("it has no credentials (see `novacron host credentials`)")]
     NoCredentials,
+    #[error("it cannot list its instances (see `novacron host show`)")]
+    ListingFailed,
     #[error("it has no instance type with {cpus} CPUs and {memory} memory")]
     InstanceType { cpus: VcpuCount, memory: ByteCount },
     #[error("its configuration maps no cloud image to image {0}")]
@@ -68,7 +70,10 @@ pub(super) fn launch_conflicts(state: &State, vm: &Vm, host: &Host) -> Vec<Cloud
     let image = vm.spec.image.and_then(|id| state.image(id)).map(|image| &image.meta.name);
     let all = [
         (!offer.projects.contains(project)).then(|| CloudConflict::Project(project.clone())),
-        host.spec.credentials.is_none().then_some(CloudConflict::NoCredentials),
+        match host.spec.credentials {
+            None => Some(CloudConflict::NoCredentials),
+            Some(_) => offer.error.is_some().then_some(CloudConflict::ListingFailed),
+        },
         image.filter(|name| !offer.images.contains_key(*name)).cloned().map(CloudConflict::Image),
         user_data_conflict(&vm.spec.cloud_init, offer),
     ];

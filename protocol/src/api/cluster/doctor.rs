@@ -184,6 +184,25 @@ pub fn hosts(hosts: &[HostView]) -> Vec<Finding> {
         let text = "every host is cordoned, so new VMs cannot be placed".to_owned();
         findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
     }
+    findings.extend(hosts.iter().flat_map(cloud_host));
+    findings
+}
+
+/// Checks that a cloud host can use its account, and that each of its instances has a VM.
+fn cloud_host(host: &HostView) -> Vec<Finding> {
+    let Some(offer) = &host.cloud else { return Vec::new() };
+    let (name, mut findings) = (&host.meta.name, Vec::new());
+    if let Some(error) = &offer.error {
+        let text = format!("cloud host {name} cannot list its instances: {error}");
+        let hint = "check the host's credentials, and that its agent reaches the cloud's API";
+        findings.push(Finding::fail("hosts", text, Some(hint)));
+    }
+    if !offer.stray_instances.is_empty() {
+        let ids = names(offer.stray_instances.iter().map(ToString::to_string));
+        let text = format!("cloud host {name} has instances that belong to no VM: {ids}");
+        let hint = "terminate them in the cloud, or remove their tag `novacron:host`";
+        findings.push(Finding::warn("hosts", text, hint));
+    }
     findings
 }
 

@@ -116,6 +116,9 @@ fn driver_lists_all_its_instances_and_touches_no_others() -> Result<()> {
     cloud.dir = tempfile::tempdir()?;
     let driver = cloud.open(0)?;
     assert_eq!(Vec::from_iter(driver.domains()?.iter().map(|it| it.state)), [On; 5]);
+    let offer = driver.offer();
+    assert_eq!(offer.error, None);
+    assert_eq!(json!(offer.stray_instances), json!([cloud.instances_of(vm)?[1].id]));
     driver.undefine(vm)?;
     driver.undefine(vm)?;
     let states = Vec::from_iter(cloud.instances_of(vm)?.into_iter().map(|it| it.state));
@@ -153,6 +156,7 @@ fn undeclared_features_and_bad_input_are_refused_by_name() -> Result<()> {
         cloud.sync(&driver);
         let error = driver.domains().unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("test-key"), "{error}");
+        assert!(driver.offer().error.is_some_and(|error| error.contains(expected)));
         assert!(driver.undefine(vm).is_err(), "a deletion needs the cloud's answer");
     }
     assert!(cloud.account()?.instances.is_empty());

@@ -110,9 +110,10 @@ fn stale_or_failed_listing_does_not_look_like_a_change() -> Result<()> {
     assert_eq!(state(&driver, vm)?, Some(On), "launched, but not listed yet");
     assert!(is_busy(driver.undefine(vm)));
 
-    cloud.control(json!({ "hide": false, "faults": { "DescribeInstances": ["throttle"] } }))?;
+    let faults = json!({ "DescribeInstances": ["throttle", "fail"] });
+    cloud.control(json!({ "hide": false, "faults": faults }))?;
     assert_eq!(state(&driver, vm)?, Some(On));
-    cloud.control(json!({ "faults": { "DescribeInstances": ["fail"] } }))?;
+    cloud.control(json!({ "faults": { "DescribeInstances": ["fail", "fail", "fail"] } }))?;
     assert!(matches!(driver.domains(), Err(HypervisorError::Unreachable(_))));
 
     driver.shutdown(vm)?;
@@ -130,5 +131,29 @@ fn stale_or_failed_listing_does_not_look_like_a_change() -> Result<()> {
     assert!(state(&driver, vm)?.is_some(), "the VM stays until its deletion is confirmed");
     driver.undefine(vm)?;
     assert_eq!((state(&driver, vm)?, &*cloud.only_instance(vm)?.state), (None, "terminated"));
+    Ok(())
+}
+
+#[test]
+fn instance_in_another_account_is_not_taken_for_terminated() -> Result<()> {
+    let (mut cloud, mut other) = (TestCloud::start()?, TestCloud::start()?);
+    let driver = cloud.open(0)?;
+    let (live, gone) = (cloud.define(&driver, 1, |_| {})?, cloud.define(&driver, 2, |_| {})?);
+    driver.start(live)?;
+    driver.start(gone)?;
+    cloud.call_on("terminate_instances", &cloud.only_instance(gone)?.id)?;
+    driver.domains()?;
+
+    std::mem::swap(&mut cloud.dir, &mut other.dir);
+    other.desired = cloud.desired.clone();
+    let driver = other.open(0)?;
+    assert!(driver.start(live).unwrap_err().to_string().contains("check the credentials"));
+    assert!(driver.start(gone).unwrap_err().to_string().contains("terminated outside"));
+    let driver = other.open(LONG_WINDOW_S)?;
+    assert!(is_busy(driver.undefine(live)));
+    driver.undefine(gone)?;
+    let driver = other.open(1)?;
+    wait(|| Ok(driver.undefine(live).is_ok()))?;
+    assert!(other.account()?.instances.is_empty());
     Ok(())
 }
