@@ -223,6 +223,7 @@ impl Transaction<'_> {
             (status.lease_generation, status.hardware_revision) = (Generation(0), Generation(0));
             status.arrival_revision = Generation(0);
         });
+        self.release_cloud_ports(id);
         let usage = self.vm(id)?.usage();
         self.reserve(host_id, &usage);
         self.assign_dedicated(id, host_id);

@@ -1,4 +1,6 @@
 //! Checks that a host can connect a VM to its managed networks.
+//!
+//! A cloud host always passes, because a VM that is placed there gives up its ports.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +29,9 @@ pub enum NetworkMismatch {
 
 /// Returns the first network of `vm` that `host` has not reported as ready.
 pub(super) fn unready(vm: &Vm, host: &Host) -> Option<NetworkMismatch> {
+    if host.cloud().is_some() {
+        return None;
+    }
     vm.status.ports.iter().find_map(|port| {
         let name = || port.network_name.clone();
         match host.network_health(port.network) {
@@ -48,7 +53,7 @@ pub(super) fn excess(
     host: &Host,
     used: ByteCount,
 ) -> Option<NetworkMismatch> {
-    if state.resources.networks.is_empty() {
+    if state.resources.networks.is_empty() || host.cloud().is_some() {
         return None;
     }
     let (id, mut bytes) = (host.meta.id, state.network_bytes(host.meta.id));

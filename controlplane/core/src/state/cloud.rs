@@ -44,6 +44,10 @@ impl State {
         self.hosts().filter(|host| host.cloud().is_none())
     }
 
+    pub(crate) fn is_on_cloud_host(&self, vm: &Vm) -> bool {
+        self.host_of(vm).is_some_and(|host| host.cloud().is_some())
+    }
+
     /// Checks that the host of `vm`, if it has one, has `capability`.
     ///
     /// # Errors
@@ -102,7 +106,7 @@ impl State {
                 name: Some(host.meta.name.clone()),
                 instance_type: Some(instance_type.clone()),
                 cost: Some(offer.hourly(instance_type, disk).into()),
-                has_room: host.has_room_for(size),
+                has_room: offer.error.is_none() && host.has_room_for(size),
             })
         });
         let mut options: Vec<CostOption> = groups.into_values().chain(clouds).collect();

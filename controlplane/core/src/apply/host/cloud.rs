@@ -1,9 +1,9 @@
 //! Sets the credentials of cloud hosts, and refuses what their drivers cannot do.
 
-use novacron_protocol::HostId;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::scheduling::cloud::{CREDENTIALS_BYTES_MAX, Capability, SecretRef};
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{HostId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
@@ -24,7 +24,7 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         let message = match secret {
             Some(SecretRef { project, name }) => {
-                // A cloud host reports no inventory until it has credentials.
+                // A host's kind is unknown until its agent first connects.
                 if host.status.inventory.is_some() && host.cloud().is_none() {
                     return Err(conflict!("cannot set credentials: {host} is not a cloud host"));
                 }
@@ -40,6 +40,14 @@ impl Transaction<'_> {
         self.touch_host(id);
         self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
+    }
+
+    /// Frees the managed addresses of a VM if it is on a cloud host, where it cannot use them.
+    pub(crate) fn release_cloud_ports(&mut self, id: VmId) {
+        if let Some(mut vm) = self.vm(id).filter(|vm| self.is_on_cloud_host(vm)).cloned() {
+            vm.status.ports.clear();
+            self.put(vm.measured());
+        }
     }
 
     /// Rejects an action that the driver of the VM's host does not support.

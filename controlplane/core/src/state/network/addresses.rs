@@ -30,6 +30,9 @@ impl State {
         vm: &Vm,
         old: Option<&Vm>,
     ) -> Result<Vec<NetworkPort>, Rejection> {
+        if self.is_on_cloud_host(vm) {
+            return Ok(Vec::new());
+        }
         let mut planner = PortPlanner { state: self, vm, old, ports: Vec::new() };
         for (at, nic) in vm.spec.networks.iter().enumerate() {
             let port = planner.plan(at, nic).map_err(|mut rejection| {
