@@ -103,6 +103,9 @@ impl Transaction<'_> {
         };
         let Some(vm) = self.vm(report.id).filter(is_at_rest) else { return };
         let (target, result) = (vm.status.target, operation_result(vm, report));
+        // The agent retries a failed deletion, and terminates the instance once the cloud allows it.
+        let is_terminating = target == TargetState::Absent && self.is_on_cloud_host(vm);
+        let result = result.filter(|_| !is_terminating || report.state != VmState::Failed);
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived = report.state == VmState::Running || target.is_met_by(report.state);
         // A repeated report finds no open operation, so a forced stop is recorded once.
