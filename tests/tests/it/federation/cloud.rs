@@ -23,15 +23,16 @@ mod integrations {
 
     #[test]
     fn vm_overflows_into_the_cloud_and_survives_a_crash_during_its_launch() -> Result<()> {
-        let plan =
-            Plan { name: "cloud".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
+        let plan = Plan { name: "cloud".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
         testing::with_lab(plan, CpuLoad::High, |lab| {
             let mut moto =
                 Daemon::new("moto", script(lab, &["serve", PORT]), &lab.dir().join("moto.log"));
             moto.start()?;
+            lab.start_network_services()?;
             let mut agent = join(lab)?;
             place_by_policy(lab, &mut agent)?;
             operate(lab)?;
+            report_stray(lab)?;
 
             agent.expect_running()?;
             ensure!(agent.count_in_log("AuthFailure")? > 0, "the wrong key is not reported");
@@ -111,11 +112,14 @@ mod integrations {
         expect_refusal(lab, "host credentials h1 --secret aws", "not a cloud host")?;
         cli.run_line("host credentials aws --secret aws")?;
         wait::for_true("the wrong key to fail", LIMIT, || {
-            Ok(agent.count_in_log("AuthFailure")? > 0)
+            Ok(cli.run_line("host show aws")?.contains("AuthFailure"))
         })?;
+        ensure!(cli.run_line("doctor").is_err(), "doctor accepts the wrong key");
         fs::write(&file, CREDENTIALS)?;
         cli.run(&["secret", "update", "aws", "-f", &file])?;
-        wait::for_true("the offer", LIMIT, || Ok(lab.fleet().host("aws")?.cloud.is_some()))?;
+        wait::for_true("the right key to work", LIMIT, || {
+            Ok(lab.fleet().host("aws")?.cloud.is_some_and(|offer| offer.error.is_none()))
+        })?;
         expect(&cli.run_line("host show aws")?, "t3.small: 2 CPUs, 2 GiB, 0.02 per hour")?;
         expect(&cli.run_line("vm estimate --cpus 3 --memory 1GiB")?, "146.00")?;
         Ok(agent)
@@ -132,6 +136,14 @@ mod integrations {
         expect_refusal(lab, &create("x", "--cloud explicit --preempt"), "not supported on cloud")?;
         let leak = create("x", "--user-data-secret aws");
         expect_refusal(lab, &leak, "holds the credentials of a cloud host")?;
+        let file = lab.dir().join("user-data");
+        fs::write(&file, "#include https://example.org/")?;
+        let key = lab.dir().join("key.pub");
+        fs::write(&key, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5")?;
+        let include =
+            format!("--cloud overflow --ssh-key {} --user-data {}", key.display(), file.display());
+        expect_refusal(lab, &create("x", &include), "cannot combine #include")?;
+        ensure!(fleet.vm("home")?.ports.len() == 1);
         cli.run_line("host cordon h1")?;
         cli.run_line(&create("waits", "--detach"))?;
         expect(&cli.run_line("vm explain waits")?, "placement.cloud is `never`")?;
@@ -139,7 +151,6 @@ mod integrations {
         // The agent dies while EC2 has executed its request, has not answered, and lists nothing.
         let faults = json!({ "RunInstances": ["throttle", "hang", "lose"] });
         control(lab, json!({ "hide": true, "faults": faults }))?;
-        let file = lab.dir().join("user-data");
         fs::write(&file, USER_DATA)?;
         let options = format!("--cloud overflow --detach --user-data {}", file.display());
         cli.run_line(&create("web", &options))?;
@@ -173,6 +184,8 @@ mod integrations {
 
         cli.run_line("vm resize web --cpus 4")?;
         ensure!(fleet.vm("web")?.needs_restart);
+        ensure!(fleet.vm("web")?.ports.is_empty());
+        expect(&cli.run_line("vm show web")?, "provided by the cloud")?;
         cli.run_line("vm restart web")?;
         let resized = instance(lab)?;
         ensure!(resized["type"] == "m5.xlarge" && resized["state"] == "running", "{resized}");
@@ -187,5 +200,18 @@ mod integrations {
         ensure!(instance(lab)?["state"] == "terminated");
         ensure!(fleet.vm("waits")?.host.is_none(), "a VM without a policy went to the cloud");
         Ok(())
+    }
+
+    fn report_stray(lab: &Lab) -> Result<()> {
+        let tag = json!({ "Key": "novacron:host", "Value": lab.fleet().host("aws")?.meta.id });
+        let tags = json!([{ "ResourceType": "instance", "Tags": [tag] }]);
+        let launch =
+            json!({ "ImageId": "ami-1", "MinCount": 1, "MaxCount": 1, "TagSpecifications": tags });
+        let account = control(lab, json!({ "call": "run_instances", "with": launch }))?;
+        let id = account["instances"][1]["id"].as_str().context("no second instance")?;
+        wait::for_true("the stray instance", LIMIT, || {
+            Ok(lab.cli().run_line("host show aws")?.contains(id))
+        })?;
+        expect(&lab.cli().run_line("doctor")?, &format!("belong to no VM: {id}"))
     }
 }

@@ -13,6 +13,7 @@ use novacron_controlplane_core::scheduler::{self, HostIndex, failover};
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::network::{NetworkLink, NetworkSpec};
 use novacron_protocol::scheduling::cloud::CloudPolicy::{self, Explicit, Never, Overflow};
 use novacron_protocol::scheduling::cloud::{Capability, CloudOffer, InstanceType, SecretRef};
 use novacron_protocol::scheduling::rules::{FailureDomain, SpreadRule};
@@ -53,6 +54,8 @@ fn add_cloud(lab: &mut Fixture, n: u128, hourly: &str) {
         disk_gib_hour: "0.001".parse().unwrap(),
         images: [(name("tiny"), "ami-1".parse().unwrap())].into(),
         user_data_max: ByteCount(1_000),
+        error: None,
+        stray_instances: Vec::new(),
     };
     let (memory, disk) = (ByteCount::tib(64), ByteCount::tib(64));
     let capacity = HostCapacity { cpus: VcpuCount(10_000), memory, disk };
@@ -142,6 +145,44 @@ fn cloud_host_names_what_it_lacks() {
     for part in ["9 CPUs", "project default", "credentials", "image tiny", "user-data"] {
         assert!(found.contains(part), "{part}: {found}");
     }
+}
+
+#[test]
+fn vm_gives_up_its_port_on_the_default_network_in_the_cloud() {
+    let mut lab = lab();
+    let spec = NetworkSpec::new(NetworkLink::Vxlan { nat: true }, ["10.9.0.0/24".parse().unwrap()]);
+    let network = Manifest::new(ObjectId::from_uuid(id(71)), name("default"), spec);
+    lab.apply(Command::create(network)).unwrap();
+    create(&mut lab, 1, Overflow, |_| {}).unwrap();
+    let ports = |lab: &Fixture| lab.state.vm(vm(1)).unwrap().status.ports.len();
+    assert_eq!(ports(&lab), 1);
+    assert_eq!((place(&mut lab, 1), ports(&lab)), (Some(host(3)), 0));
+    let spec = VmSpec { cpus: VcpuCount(1), ..lab.state.vm(vm(1)).unwrap().spec.clone() };
+    lab.edit(1, spec, 3).unwrap();
+    assert_eq!(ports(&lab), 0);
+}
+
+#[test]
+fn host_that_cannot_list_its_instances_gets_no_vms() {
+    let mut lab = lab();
+    let mut inventory = lab.state.host(host(3)).unwrap().status.inventory.clone().unwrap();
+    inventory.cloud.as_mut().unwrap().error = Some("AuthFailure".to_owned());
+    lab.apply(HostCommand::SetInventory { host: host(3), inventory }).unwrap();
+    create(&mut lab, 1, Explicit, |_| {}).unwrap();
+    assert!(reasons(&lab, 1, 3).contains("cannot list its instances"));
+    assert_eq!(place(&mut lab, 1), Some(host(2)));
+}
+
+#[test]
+fn deletion_stays_pending_while_the_cloud_refuses_it() {
+    let mut lab = lab();
+    create(&mut lab, 1, Explicit, |_| {}).unwrap();
+    place(&mut lab, 1).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 3).unwrap();
+    lab.report(1, VmState::Failed, "AuthFailure").unwrap();
+    assert!(lab.state.open_operation_of(vm(1)).is_some());
+    lab.report(1, VmState::Absent, "").unwrap();
+    assert!(lab.state.vm(vm(1)).is_none());
 }
 
 #[test]
