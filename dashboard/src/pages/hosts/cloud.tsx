@@ -66,7 +66,7 @@ export function CredentialsDialog({ host, onClose }: HostDialogProps) {
   );
 }
 
-/** Warns if a cloud host has no credentials, or has not reported what it offers. */
+/** Warns if a cloud host has no credentials, or cannot reach its account with them. */
 export function CloudNotice({ host }: Props) {
   if (host.cloud && !host.credentials)
     return (
@@ -74,10 +74,10 @@ export function CloudNotice({ host }: Props) {
         It gets no new VMs, and its instances cannot be managed.
       </Notice>
     );
-  if (host.cloud || !host.credentials) return null;
+  if ((host.cloud && !host.cloud.error) || !host.credentials) return null;
   return (
     <Notice tone="warn" title="The cloud has not been reached with these credentials">
-      The log of the cloud agent gives the reason.
+      {host.cloud?.error ?? "The cloud agent has not connected yet."}
     </Notice>
   );
 }
