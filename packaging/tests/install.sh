@@ -136,6 +136,28 @@ rss_mib() { awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$(of "$1" MainPID)/st
 step "doctor reports no problems; resident: member $(rss_mib novacron-controlplane) MiB, agent $(rss_mib novacron-agent) MiB"
 must nc doctor
 
+step "the cloud agent joins and runs as its own user, and reports that it has no credentials"
+cat >/etc/novacron/cloud-agent.toml <<'CONFIG'
+data_dir = "/var/lib/novacron/cloud-agent"
+name = "aws"
+
+[cloud]
+projects = ["default"]
+limits = { cpus = 2, memory = "2GiB", disk = "1TiB" }
+instance_types = [{ name = "t3.small", cpus = 2, memory = "2GiB", hourly = "0.02" }]
+disk_gib_hour = "0.0001"
+images = { tiny = "ami-0123456789abcdef0" }
+
+[ec2]
+region = "eu-west-1"
+CONFIG
+must runuser -u novacron-cloud -- novacron-cloud-agent join "$(nc token create --role host)"
+must systemctl start novacron-cloud-agent
+active novacron-cloud-agent
+[ "$(of novacron-cloud-agent User)" = novacron-cloud ] || die "the cloud agent's user"
+lacks_credentials() { nc host show aws | grep -q 'cloud error.*credentials'; }
+eventually 60 lacks_credentials
+
 step "removal stops the daemons and keeps VMs and data"
 must dpkg -r novacron novacron-agent novacron-cloud-agent novacron-controlplane novacron-updater
 if pgrep -x 'novacron.*' >/dev/null; then die "still running: $(pgrep -ax 'novacron.*')"; fi
