@@ -10,7 +10,6 @@ mod fixture;
 mod fleet;
 mod golden;
 mod invariants;
-mod lease_world;
 mod leases;
 mod membership;
 mod migration;

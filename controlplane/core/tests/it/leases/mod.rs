@@ -7,7 +7,9 @@
 //!
 //! Set `LEASE_SEEDS=10000` to run more random seeds, or `LEASE_SEED=17` to run a single seed.
 
-use crate::lease_world::World;
+mod world;
+
+use self::world::World;
 
 fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
