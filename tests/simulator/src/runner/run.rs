@@ -34,8 +34,10 @@ pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> 
     static HOOK: Once = Once::new();
     HOOK.call_once(capture_panics);
     PANIC.set(Some(String::new()));
-    let mut peer = case.peer().map(|case| World::new(case, trace_log.clone()));
-    let mut world = World::new(case.clone(), trace_log);
+    // HA VMs migrate, so the clocks of both clusters must be fit for leases.
+    let has_leases = case.has_leases && case.peer().is_none_or(|peer| peer.has_leases);
+    let create = |case| World::new(TestCase { has_leases, ..case }, trace_log.clone());
+    let (mut world, mut peer) = (create(case.clone()), case.peer().map(create));
     let ended = panic::catch_unwind(AssertUnwindSafe(|| match &mut peer {
         Some(peer) => Federation::new([&mut world, peer]).run(),
         None => world.run(),
