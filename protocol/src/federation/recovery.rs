@@ -21,7 +21,7 @@ use crate::api::resource::ResourceMeta;
 use crate::api::vm::VmStatus;
 use crate::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
 use crate::vm::{PlatformPin, VmSpec};
-use crate::{HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
+use crate::{ClusterId, HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
 
 /// The VMs that fail over together, and how they are adapted to the peer cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +130,7 @@ pub struct RecoveryPlanView {
     pub role: RecoveryRole,
     /// Whether the VMs are away from the cluster that created the plan.
     pub failed_over: bool,
-    /// Number of failovers and failbacks so far.
+    /// Increases with each failover and failback.
     pub epoch: u32,
     pub state: RecoveryState,
     /// What keeps the plan from being ready or from making progress.
@@ -178,7 +178,11 @@ pub struct RecoveryTest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnershipClaim {
     pub plan: ObjectId,
+    /// The plan's other cluster.
+    pub peer: ClusterId,
     pub epoch: u32,
+    /// The VM's own `epoch` when replication began. With another one, the VM has lost those disks.
+    pub disks_epoch: Option<u64>,
 }
 
 /// One cluster's side of a recovery plan, for the other cluster.

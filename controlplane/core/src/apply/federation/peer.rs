@@ -99,7 +99,7 @@ impl State {
         let mut plans = self.recovery_plans().filter(|plan| plan.spec.peer == new.name);
         if plans.any(|plan| plan.status.cluster != new.id) {
             return Err(conflict!(
-                "a recovery plan still names another cluster {}; delete the plan or choose another name",
+                "a recovery plan uses the name {} for a different cluster; delete the plan first",
                 new.name
             ));
         }

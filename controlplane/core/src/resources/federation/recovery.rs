@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::federation::recovery::{
-    OwnerReport, PeerReplica, PlanReport, PlanSide, PlanVm, RecoveryPlanSpec, RecoveryState,
-    StandbyReport,
+    OwnerReport, OwnershipClaim, PeerReplica, PlanReport, PlanSide, PlanVm, RecoveryPlanSpec,
+    RecoveryState, StandbyReport,
 };
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLANS_MAX, TEXT_LEN_MAX};
@@ -120,7 +120,7 @@ pub struct PlanMember {
     pub disks: Vec<(ReplicaFile, ByteCount)>,
     /// The replica in the peer cluster.
     pub remote: Option<PeerReplica>,
-    /// The VM's `epoch` when replication began. With another one, the VM has lost those disks.
+    /// See [`OwnershipClaim::disks_epoch`].
     pub disks_epoch: Option<u64>,
     /// The last [`PlanProgress::request`] that the VM's host has served.
     pub synced: u64,
@@ -208,6 +208,14 @@ impl RecoveryPlanStatus {
     }
 }
 
+impl RecoveryPlan {
+    /// The claim of a VM that joins the plan, or is taken over, now.
+    pub(crate) fn new_claim(&self) -> OwnershipClaim {
+        let RecoveryPlanStatus { cluster: peer, epoch, .. } = self.status;
+        OwnershipClaim { plan: self.meta.id, peer, epoch, disks_epoch: None }
+    }
+}
+
 impl PlanMember {
     pub(crate) fn new(vm: PlanVm) -> Self {
         Self {
@@ -275,7 +283,15 @@ impl State {
         vms.filter(|vm| {
             vm.meta.project == plan.meta.project && vm.status.target != TargetState::Absent
         })
-        .filter_map(|vm| Some((vm, vm.status.claim?.epoch)))
+        .filter_map(|vm| {
+            Some((vm, vm.status.claim.filter(|it| it.peer == plan.status.cluster)?.epoch))
+        })
+    }
+
+    /// The plan that `vm` has left, until the peer confirms that it has not taken the VM over.
+    pub(crate) fn former_plan_of(&self, vm: &Vm) -> Option<&RecoveryPlan> {
+        let plan = self.resources.recovery_plans.get(vm.status.claim?.plan)?;
+        plan.status.progress.former.contains(&vm.meta.id).then_some(plan)
     }
 
     /// Builds [`PlanReport::claims`]. Beyond the limit, it omits the oldest claims.
@@ -392,6 +408,11 @@ impl State {
         member: &PlanMember,
     ) -> Option<String> {
         let name = &member.vm.name;
+        if member.replica.is_some() {
+            return Some(format!(
+                "VM {name} has no complete replica here; remove it from the plan"
+            ));
+        }
         let Some(vm) = self.plan_vm(plan, member) else {
             return Some(format!(
                 "VM {name} no longer exists; remove it from the plan, or force a failover to \

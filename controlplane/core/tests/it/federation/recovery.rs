@@ -5,7 +5,7 @@ mod restore;
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::command::{
-    FailoverScope, HostCommand, Manifest, PeerCommand, VmAction, VmCommand,
+    FailoverScope, HostCommand, Manifest, MoveCommand, PeerCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{ApplyResult, Outcome};
 use novacron_controlplane_core::resources::federation::recovery::{RecoveryCommand, RecoveryPlan};
@@ -392,6 +392,22 @@ fn only_an_operator_takes_over_from_a_silent_owner_which_then_stops_and_keeps_it
     // West does not know that a VM left the plan, and that the plan is being deleted.
     east.apply(Command::update(manifest(&["db", "app"]), None)).unwrap();
     east.apply(Command::delete::<RecoveryPlanSpec>(PLAN, None)).unwrap();
+    let second = Manifest::new(
+        ObjectId::from_uuid(fixture::id(78)),
+        name("second"),
+        manifest(&["web"]).spec,
+    );
+    assert_rejected(east.apply(Command::create(second)), "has not confirmed");
+    east.run_vms();
+    let migration = MoveCommand::Start {
+        vm: vm(3),
+        cluster: east.peer,
+        mappings: VmMappings::default(),
+        auto_converge: false,
+        operation: fixture::operation(900),
+        expected: None,
+    };
+    assert_rejected(east.apply(migration), "has not confirmed");
     west.fail_over(true).unwrap();
     clusters.send(EAST);
     assert_eq!(clusters.0[WEST].targets().len(), 3, "the old owner's report is ignored");
@@ -512,7 +528,10 @@ fn plan_follows_its_peer_to_a_new_name_and_no_other_cluster_gets_the_old_one() {
         manifest: Box::new(Manifest::new(id, name(peer), super::grant(&["default"]))),
         contact: super::contact(),
     };
-    assert_rejected(east.apply(add(ClusterId::from_uuid(fixture::id(555)), "west")), "still names");
+    assert_rejected(
+        east.apply(add(ClusterId::from_uuid(fixture::id(555)), "west")),
+        "a different cluster",
+    );
     east.apply(add(east.peer, "dr")).unwrap();
     assert_eq!(east.plan().unwrap().spec.peer, name("dr"));
 }
@@ -543,20 +562,23 @@ fn test_failover_clones_the_replicas_without_nics_or_not_at_all() {
 
 #[test]
 fn only_a_users_removal_deletes_a_replica() {
-    let Clusters([mut east, mut west]) = Clusters::ready();
-    let removal = Command::delete::<HostSpec>(host(1), None);
-    assert_rejected(west.apply(removal), "replica of VM db");
-    east.apply(Command::update(manifest(&["db", "app"]), None)).unwrap();
-    let mut report = east.report().unwrap();
-    // As after a restore of the owner, a VM is missing without having been removed.
-    let PlanSide::Owner(owner) = &mut report.side else { panic!() };
-    owner.vms.pop();
-    west.receive(report).unwrap();
-    let sides = west.sides();
-    assert_eq!(
-        (sides.get(&vm(2)), sides.get(&vm(3))),
-        (Some(&ReplicationSide::Retain(None)), None)
-    );
+    for state in [RecoveryState::Ready, RecoveryState::Deleting] {
+        let Clusters([mut east, mut west]) = Clusters::ready();
+        let removal = Command::delete::<HostSpec>(host(1), None);
+        assert_rejected(west.apply(removal), "replica of VM db");
+        east.apply(Command::update(manifest(&["db", "app"]), None)).unwrap();
+        let mut report = east.report().unwrap();
+        // As after a restore of the owner, a VM is missing without having been removed.
+        let PlanSide::Owner(owner) = &mut report.side else { panic!() };
+        owner.vms.pop();
+        owner.state = state;
+        west.receive(report).unwrap();
+        let sides = west.sides();
+        assert_eq!(
+            (sides.get(&vm(2)), sides.get(&vm(3))),
+            (Some(&ReplicationSide::Retain(None)), None)
+        );
+    }
 }
 
 #[test]

@@ -60,6 +60,10 @@ impl Transaction<'_> {
             (status.group.is_some(), "it belongs to an instance group"),
             (!vm.spec.dedicated.is_empty(), "it has dedicated resources; remove them first"),
             (self.recovery_plan_of(id).is_some(), "it belongs to a recovery plan"),
+            (
+                self.former_plan_of(vm).is_some(),
+                "a peer has not confirmed that it left a recovery plan",
+            ),
             (status.preemption.is_some(), "it has been preempted"),
             (status.origin != DiskOrigin::Image, "its disks are still being copied"),
             (!status.detached.is_empty(), "its guest has not released a detached disk"),

@@ -33,7 +33,7 @@ impl Transaction<'_> {
     }
 
     /// Forces off the VMs that the peer claims in a later epoch, and keeps their disks as volumes.
-    /// A VM that was never offered to the peer has no claim, so the peer cannot remove it.
+    /// A VM that was never in the plan has no claim, so the peer cannot remove it.
     fn remove_superseded_vms(&mut self, plan: &RecoveryPlan) {
         let (ours, theirs) = (self.plan_claims(plan), &plan.status.progress.peer_claims);
         let vms = self.claimed_vms(plan).filter(|(vm, epoch)| {
@@ -83,11 +83,13 @@ impl Transaction<'_> {
         }
     }
 
-    /// Gives `vm` a claim in `plan`, unless it has one.
-    pub(super) fn claim_vm(&mut self, plan: &RecoveryPlan, vm: VmId) {
-        let (plan, epoch) = (plan.meta.id, plan.status.epoch);
-        if self.claim_of(vm).is_none_or(|claim| claim.plan != plan) {
-            self.set_claim(vm, Some(OwnershipClaim { plan, epoch }));
+    /// Gives a new claim to each member of the plan, except those that it had `before`.
+    pub(super) fn claim_added_vms(&mut self, id: ObjectId, before: &[PlanMember]) {
+        let Some(plan) = self.recovery_plan(id).cloned() else { return };
+        for vm in plan.status.members.iter().map(|member| member.vm.id) {
+            if before.iter().all(|member| member.vm.id != vm) {
+                self.set_claim(vm, Some(plan.new_claim()));
+            }
         }
     }
 
@@ -100,10 +102,11 @@ impl Transaction<'_> {
         self.vm(vm)?.status.claim
     }
 
-    fn set_claim(&mut self, vm: VmId, claim: Option<OwnershipClaim>) -> bool {
+    /// Returns `false`, and changes nothing, if the VM is missing or its record is outdated.
+    pub(super) fn set_claim(&mut self, vm: VmId, claim: Option<OwnershipClaim>) -> bool {
         // A new revision would make the backup's record win over the host's.
         let is_current = self.vm(vm).is_some_and(|vm| !self.is_record_outdated(vm));
-        if is_current {
+        if is_current && self.claim_of(vm) != claim {
             self.update_vm(vm, |status| status.claim = claim);
             self.touch(vm);
         }
@@ -111,7 +114,7 @@ impl Transaction<'_> {
     }
 
     /// Whether the record comes from a backup, and the VM's host has not confirmed it.
-    fn is_record_outdated(&self, vm: &Vm) -> bool {
+    pub(super) fn is_record_outdated(&self, vm: &Vm) -> bool {
         self.host_of(vm).is_some_and(|host| host.status.needs_resync)
     }
 

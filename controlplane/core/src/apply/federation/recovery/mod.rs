@@ -2,7 +2,8 @@
 //!
 //! The epoch rises in two ways only. The owner raises it after it has stopped the VMs and sent their
 //! last changes, and gives them up in the same log entry. The standby cluster raises it when an
-//! operator forces a failover. Everything else follows from the peer's reports.
+//! operator forces a failover. Everything else follows from the peer's reports and, after a restore
+//! of the control plane, from the claims that hosts report.
 
 mod claims;
 mod owner;
@@ -172,6 +173,7 @@ impl Transaction<'_> {
         match &report.side {
             PlanSide::Owner(owner) if owner.state == RecoveryState::Deleting => {
                 if self.resync_problem().is_none() {
+                    self.retain_forgotten_replicas(id, owner);
                     self.remove_plan(id);
                     return Ok(Outcome::Done);
                 }
@@ -232,6 +234,9 @@ impl Transaction<'_> {
         while let Some(StartStep { vm, delay_s, since }) = first(self) {
             let known = self.vm(vm).filter(|vm| vm.status.target != TargetState::Absent);
             if let Some(known) = known {
+                if self.is_record_outdated(known) {
+                    return;
+                }
                 let now = self.clock;
                 let Some(since) = since else {
                     self.set_power(vm, TargetState::Running);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::recovery::{
-    PlanVm, RecoveryPlanSpec, RecoveryState, StandbyReport,
+    OwnershipClaim, PlanVm, RecoveryPlanSpec, RecoveryState, StandbyReport,
 };
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{RECOVERY_PLAN_BYTES_MAX, RECOVERY_PLAN_VMS_MAX};
@@ -40,6 +40,7 @@ impl Lifecycle for RecoveryPlanSpec {
         tx.edit_plan(new.id, |RecoveryPlan { status, .. }| {
             (status.cluster, status.is_home, status.members) = (cluster, true, members);
         });
+        tx.claim_added_vms(new.id, &[]);
         tx.advance_plan(new.id);
         Ok(outcome)
     }
@@ -72,6 +73,7 @@ impl Lifecycle for RecoveryPlanSpec {
             (status.members, status.progress.former) = (members, former);
             status.progress.revision = revision;
         });
+        tx.claim_added_vms(new.id, &old.status.members);
         tx.advance_plan(new.id);
         Ok(outcome)
     }
@@ -138,6 +140,11 @@ impl Transaction<'_> {
             let vm = vm.ok_or_else(|| invalid(format!("there is no VM {}", step.name)))?;
             if let Some(other) = self.recovery_plan_of(vm.meta.id) {
                 return Err(invalid(format!("{vm} is already in {other}")));
+            }
+            if let Some(other) = self.former_plan_of(vm).filter(|it| it.meta.id != plan.id) {
+                return Err(invalid(format!(
+                    "the peer of {other} has not confirmed that {vm} left it"
+                )));
             }
             let reason = unfit_reason(&vm.spec)
                 .or(vm.status.group.as_ref().map(|_| "must not belong to an instance group"))
@@ -244,14 +251,18 @@ impl Transaction<'_> {
     fn refresh_member(&mut self, plan: &RecoveryPlan, member: &PlanMember) {
         let Some(vm) = self.plan_vm(plan, member) else { return };
         let (id, mut new) = (vm.meta.id, member.clone());
+        let claim = vm.status.claim.unwrap_or_else(|| plan.new_claim());
+        if claim.plan != plan.meta.id {
+            // The VM has moved to another plan since the backup that lists it in this one.
+            return self.drop_members(plan.meta.id, |vm| vm == id);
+        }
         new.vm = definition_of(vm, member.vm.delay_s);
         let is_stopping = is_failing_over(plan) && !plan.status.progress.awaits_first_copy;
         if is_stopping || plan.status.startup.iter().any(|step| step.vm == id) {
             new.vm.starts = member.vm.starts;
         }
-        if member.disks_epoch.is_none() {
-            new.disks_epoch = vm.status.host.map(|_| vm.status.epoch);
-        }
+        new.disks_epoch =
+            claim.disks_epoch.or(member.disks_epoch).or(vm.status.host.map(|_| vm.status.epoch));
         // The peer's replica replaces any within this cluster, which is no longer updated.
         let is_safe = new.replica_at().is_some()
             && vm.status.origin == DiskOrigin::Image
@@ -259,7 +270,7 @@ impl Transaction<'_> {
         if is_safe {
             self.change_replicas(id, ReplicaSet::remove_all);
         }
-        self.claim_vm(plan, id);
+        self.set_claim(id, Some(OwnershipClaim { disks_epoch: new.disks_epoch, ..claim }));
         if new != *member {
             self.edit_member(plan.meta.id, id, |member| *member = new);
         }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::federation::mapping::VmMappings;
-use novacron_protocol::federation::recovery::{OwnerReport, OwnershipClaim, PlanVm, RecoveryState};
+use novacron_protocol::federation::recovery::{OwnerReport, PlanVm, RecoveryState};
 use novacron_protocol::limits::NAME_LEN_MAX;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
@@ -43,12 +43,7 @@ impl Transaction<'_> {
             return;
         }
         let position = |vm: VmId| report.vms.iter().position(|it| it.id == vm);
-        if let Some(plan) = self.recovery_plan(id).cloned() {
-            // An owner that was restored from a backup may have forgotten a VM, and lost its disks.
-            self.retain_replicas(&plan, |vm| {
-                position(vm).is_none() && !report.removed.contains(&vm)
-            });
-        }
+        self.retain_forgotten_replicas(id, report);
         self.edit_plan(id, |RecoveryPlan { spec, status, .. }| {
             spec.mappings = mappings.inverted();
             status.members.retain(|member| position(member.vm.id).is_some());
@@ -70,6 +65,14 @@ impl Transaction<'_> {
             status.progress.revision = report.revision;
             status.progress.accepted = problem.is_none().then_some(report.revision);
             status.progress.problem = problem;
+        });
+    }
+
+    /// An owner that was restored from a backup may have forgotten a VM, and lost its disks.
+    pub(super) fn retain_forgotten_replicas(&mut self, id: ObjectId, report: &OwnerReport) {
+        let Some(plan) = self.recovery_plan(id).cloned() else { return };
+        self.retain_replicas(&plan, |vm| {
+            report.vms.iter().all(|it| it.id != vm) && !report.removed.contains(&vm)
         });
     }
 
@@ -227,10 +230,19 @@ impl Transaction<'_> {
         check_has_replicas(plan, "take over")?;
         let complete = plan.status.members.iter().filter(|it| it.complete_replica().is_some());
         let taken: BTreeSet<VmId> = complete.map(|member| member.vm.id).collect();
-        self.take_over(plan, plan.status.epoch + 1);
+        self.take_over(plan, self.forced_epoch(plan));
         self.drop_members(plan.meta.id, |vm| !taken.contains(&vm));
         self.edit_progress(plan.meta.id, |progress| progress.taken = taken);
         Ok(())
+    }
+
+    /// The next epoch in which this cluster is the owner. Without a report since a restore, the peer
+    /// may be in any later epoch, so this one jumps like the other counters of a restored cluster.
+    fn forced_epoch(&self, plan: &RecoveryPlan) -> u32 {
+        let next = plan.status.epoch + 1;
+        let reported_at = plan.status.progress.received.map(|(at, _)| at);
+        let restore = self.last_restore.filter(|restore| reported_at < Some(restore.at));
+        next.max(restore.map_or(0, |restore| restore.attempts() / 2 * 2 + next % 2))
     }
 
     /// Makes this cluster the owner in `epoch`.
@@ -289,7 +301,7 @@ impl Transaction<'_> {
         self.require_host(replica.host)?;
         let mut vm = self.recovered_vm(&plan.meta.project, &member.vm)?;
         vm.status.origin = DiskOrigin::Replica;
-        vm.status.claim = Some(OwnershipClaim { plan: plan.meta.id, epoch: plan.status.epoch });
+        vm.status.claim = Some(plan.new_claim());
         self.edit_member(plan.meta.id, member.vm.id, |it| *it = PlanMember::new(it.vm.clone()));
         self.insert_vm(vm);
         self.change_replicas(member.vm.id, |replicas| replicas.resync(replica.clone()));

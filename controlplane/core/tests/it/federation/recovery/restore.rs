@@ -116,3 +116,42 @@ fn restored_standby_confirms_no_failover_removal_or_deletion_until_its_hosts_rep
     clusters.run_rounds(2);
     assert_eq!(clusters.0.each_ref().map(|site| site.running().len()), [0, 3]);
 }
+
+#[test]
+fn forced_failover_of_a_restored_standby_wins_over_epochs_that_it_has_forgotten() {
+    let (mut clusters, backups) = history(WEST);
+    for owner in [EAST, WEST] {
+        clusters.0[owner].fail_over(false).unwrap();
+        clusters.settle();
+    }
+    let west = &mut clusters.0[WEST];
+    west.restore(&backups[2].1);
+    (1..=2).for_each(|host| west.reconnect(host));
+    west.take_over_alone();
+    clusters.run_rounds(2);
+    assert_eq!(clusters.0.each_ref().map(|site| site.running().len()), [0, 3]);
+}
+
+#[test]
+fn restored_owner_does_not_replicate_empty_disks() {
+    let (mut clusters, backups) = history(EAST);
+    let east = &mut clusters.0[EAST];
+    east.restore(&backups[0].1);
+    // After the backup, each VM has restarted without its disks.
+    east.sets.values_mut().flat_map(|set| &mut set.vms).for_each(|vm| vm.epoch += 1);
+    (1..=2).for_each(|host| east.reconnect(host));
+    clusters.run_rounds(3);
+    let east = &clusters.0[EAST];
+    assert!(east.sides().is_empty() && east.problem().contains("lost its disks"));
+}
+
+#[test]
+fn another_peer_cannot_use_the_claims_of_a_forgotten_plan() {
+    let (Clusters([mut east, mut west]), backups) = history(EAST);
+    west.take_over_alone();
+    east.restore(&backups[0].1);
+    (1..=2).for_each(|host| east.reconnect(host));
+    east.peer = add_peer(&mut east.lab, "north", &["default"]);
+    east.receive(west.report().unwrap()).unwrap();
+    assert_eq!(east.running().len(), 3);
+}
