@@ -31,12 +31,17 @@ fn fixed_seeds_keep_all_invariants() {
 
 #[test]
 fn each_vm_has_one_owner_in_two_clusters() {
-    let mut handovers = 0;
-    run_seeds(0, 2, &CaseLimits { has_peer: true, ..limits(LENGTH) }, |(case, result)| {
-        let summary = result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
-        handovers += summary.cluster_migrations;
-    });
-    assert!(handovers > 0);
+    // Clusters can peer only after their upgrade, which may take the whole run.
+    let is_upgraded = |case: &TestCase| {
+        !case.faults.iter().any(|fault| matches!(fault.kind, FaultKind::OlderRelease(_)))
+    };
+    let limits = CaseLimits { has_peer: true, ..limits(LENGTH) };
+    let cases = (0..).map(|seed| TestCase::new(seed, &limits));
+    for case in cases.filter(|it| is_upgraded(it) && it.peer().iter().all(is_upgraded)).take(2) {
+        let summary = run(&case, TraceLog::default())
+            .unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+        assert!(summary.cluster_migrations > 0, "{case}");
+    }
 }
 
 #[test]
